@@ -227,6 +227,7 @@ impl ClientBuilder {
             observed: ObservedTimestamp::default(),
             replicas,
             indexes: Default::default(),
+            contended: Default::default(),
             zone: self.zone,
             prefer: self.prefer,
         };

@@ -228,8 +228,10 @@ impl FakeState {
             ValidatedRequest::ChangesPage(_) | ValidatedRequest::Consumer(_) => {
                 return Err(Error::invalid("the fake cluster has no changelog"));
             }
-            ValidatedRequest::Feature(_) | ValidatedRequest::Backup(_) => {
-                return Err(Error::invalid("the fake cluster has no indexes, sagas, backups or leases"));
+            ValidatedRequest::Feature(_) | ValidatedRequest::Backup(_) | ValidatedRequest::Lock { .. } => {
+                return Err(Error::invalid(
+                    "the fake cluster has no indexes, sagas, backups, leases or locks",
+                ));
             }
             ValidatedRequest::Empty => Reply::Empty(v1::EmptyReply {}),
         })

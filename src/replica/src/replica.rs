@@ -2,7 +2,6 @@
 //! `reads` adds the methods that read rows.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,7 +13,7 @@ use crate::lock_queue::{LockQueue, LockWaiter};
 use crate::read_index::ReadIndexes;
 use crate::recent_keys::RecentKeys;
 use crate::round_trips::RoundTrips;
-use crate::sequencer::{KeyClaims, RowAllowance, Sequencer};
+use crate::sequencer::{ClaimTurn, KeyClaims, RowAllowance, Sequencer, WaitGraph};
 use crate::timestamps::Timestamps;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard;
@@ -28,8 +27,6 @@ use kvorum_types::{
 /// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
 /// time until the commit's deadline is reserved for reporting the lock to the client.
 const REPLY_SHARE: u32 = 4;
-/// How long a transaction that may hold locks in other shards waits for a claim.
-const CLAIM_PATIENCE: Duration = Duration::from_millis(50);
 
 /// A function that returns the address of a node, or `None` if the node is unknown.
 pub type AddressResolver = Arc<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
@@ -40,6 +37,8 @@ pub struct Replica {
     sequencer: Sequencer,
     locks: Arc<LockQueue>,
     pub claims: KeyClaims,
+    /// The waits for claims in all shards. Only used in the system shard.
+    pub waits: Mutex<WaitGraph>,
     pub(crate) timestamps: Timestamps,
     pub gc_watermarks: Arc<GcWatermarks>,
     pub(crate) read_indexes: Arc<ReadIndexes>,
@@ -104,6 +103,7 @@ impl Replica {
             sequencer,
             locks,
             claims: KeyClaims::default(),
+            waits: Mutex::default(),
             timestamps,
             gc_watermarks,
             read_indexes,
@@ -127,11 +127,12 @@ impl Replica {
     ///
     /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
     pub async fn execute(&self, id: RequestId, operation: Operation, deadline: Instant) -> Result<Outcome> {
-        if self.claims.is_used() {
-            // A claim never makes a single command fail: after half of its time, the command continues anyway.
-            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            Box::pin(self.wait_for_claims(id, &operation, until)).await;
-        }
+        // A claim never makes a single command fail: after half of its time, the command continues anyway.
+        let _turn = if self.has_claims() {
+            Box::pin(self.wait_for_claims(id, &operation, deadline)).await
+        } else {
+            None
+        };
         match self.execute_unlocked(id, &operation, deadline, deadline).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
@@ -160,20 +161,36 @@ impl Replica {
     ) -> Result<Option<Outcome>> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let lock_deadline = deadline - remaining / REPLY_SHARE;
-        let patience =
-            if matches!(command, TxnCommand::Commit { .. }) { remaining / 2 } else { CLAIM_PATIENCE };
-        let operation = Operation::Txn(command);
-        if self.claims.is_used()
-            && !Box::pin(self.wait_for_claims(txn, &operation, Instant::now() + patience)).await
-        {
-            return Ok(None);
+        let (operation, mut turn) = (Operation::Txn(command), None);
+        if self.has_claims() {
+            let Some(admitted) = Box::pin(self.wait_for_claims(txn, &operation, deadline)).await else {
+                return Ok(None);
+            };
+            turn = Some(admitted);
         }
-        self.execute_unlocked(txn, &operation, deadline, lock_deadline).await.map(Some)
+        let outcome = self.execute_unlocked(txn, &operation, deadline, lock_deadline).await?;
+        if let Some(turn) = turn {
+            turn.end(&operation, &outcome);
+        }
+        Ok(Some(outcome))
     }
 
-    async fn wait_for_claims(&self, id: RequestId, operation: &Operation, until: Instant) -> bool {
+    /// A former leader ignores its claims, so that it redirects commands immediately.
+    fn has_claims(&self) -> bool {
+        self.claims.is_used() && self.group.leadership().token().is_some()
+    }
+
+    /// Waits for at most half of the time until `deadline`.
+    async fn wait_for_claims(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Option<ClaimTurn<'_>> {
         let _timer = WaitTimer::start(WaitCause::Lock);
-        self.claims.admit(id, operation, until).await
+        self.claims
+            .admit(id, operation, deadline - deadline.saturating_duration_since(Instant::now()) / 2)
+            .await
     }
 
     /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a
@@ -184,13 +201,22 @@ impl Replica {
         operation: &Operation,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
-        if self.locks.has_queued_keys() || self.claims.is_used() {
+        if self.locks.has_queued_keys() {
             return None;
         }
+        let turn = if self.has_claims() {
+            Some(Box::pin(self.claims.admit(id, operation, Instant::now())).await?)
+        } else {
+            None
+        };
         self.recent_writes.record(|| operation.keys().first().copied());
         self.group.mark_used();
         let _timer = WaitTimer::start(WaitCause::Replication);
-        Some(self.sequencer.execute(id, operation, deadline).await)
+        let result = self.sequencer.execute(id, operation, deadline).await;
+        if let (Some(turn), Ok(outcome)) = (turn, &result) {
+            turn.end(operation, outcome);
+        }
+        Some(result)
     }
 
     /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at

@@ -48,6 +48,7 @@ pub struct ConnectionState {
     pub map: MapCache,
     pub observed: ObservedTimestamp,
     pub replicas: ReplicaSelector,
+    pub contended: calls::locks::ContendedKeys,
     /// The id and the active version of each index, by name.
     pub indexes: Mutex<HashMap<String, (u64, u32)>>,
     /// The client's zone, or an empty string if the client has no zone.

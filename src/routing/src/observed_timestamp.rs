@@ -72,6 +72,7 @@ impl ObservedTimestamp {
             Reply::Batch(batch) => batch.commit_ts,
             Reply::Commit(commit) => commit.commit_ts,
             Reply::GetMany(many) => many.at_ts,
+            Reply::Lock(lock) => return self.observe_fresh(lock.at_ts),
             Reply::ScanPage(page) => page.at_ts,
             Reply::Lease(lease) => lease.ts,
             Reply::Timestamp(timestamp) => timestamp.ts,

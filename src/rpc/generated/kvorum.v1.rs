@@ -1595,6 +1595,149 @@ pub struct CommitRequest {
     /// of `writes`. To delete only a range, delete its first key with `writes`, and the others with this field.
     #[prost(message, repeated, tag = "9")]
     pub delete_ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    /// The expected states of keys in `writes`, at most one for each key. The commit fails with `REASON_CHANGED`
+    /// unless all of them hold just before its timestamp.
+    #[prost(message, repeated, tag = "10")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+}
+/// Locks a key for a transaction, and reads it. Only available in a `Session` with the leader of the key's shard.
+/// Locks only prevent conflicts, and can be lost. So the commit must still list the key in `read_keys` or
+/// `conditions`. A successful commit releases the locks of its keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The 16 bytes that the commit will have as `request_id.unique`. An owner may wait for one lock at a time.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub owner: ::prost::bytes::Bytes,
+    #[prost(enumeration = "lock_request::Action", tag = "4")]
+    pub action: i32,
+    /// Whether the reply may have `STATE_PROVISIONAL`.
+    #[prost(bool, tag = "5")]
+    pub allow_provisional: bool,
+    /// Whether the owner has locked other keys. Only then does the node search for deadlocks.
+    #[prost(bool, tag = "6")]
+    pub holds_others: bool,
+}
+/// Nested message and enum types in `LockRequest`.
+pub mod lock_request {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Invalid.
+        Unspecified = 0,
+        /// Joins the queue of the key, or continues to wait in it.
+        Acquire = 1,
+        /// Renews the owner's locks in the key's shard. A lock expires three seconds after its last request.
+        Renew = 2,
+        /// Releases the owner's locks in the key's shard.
+        Release = 3,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Acquire => "ACTION_ACQUIRE",
+                Self::Renew => "ACTION_RENEW",
+                Self::Release => "ACTION_RELEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "ACTION_ACQUIRE" => Some(Self::Acquire),
+                "ACTION_RENEW" => Some(Self::Renew),
+                "ACTION_RELEASE" => Some(Self::Release),
+                _ => None,
+            }
+        }
+    }
+}
+/// The result of `ACTION_ACQUIRE`. Empty for the other actions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockReply {
+    #[prost(enumeration = "lock_reply::State", tag = "1")]
+    pub state: i32,
+    /// Unset if the key does not exist.
+    #[prost(message, optional, tag = "2")]
+    pub record: ::core::option::Option<Record>,
+    /// A timestamp that was issued after the lock was granted.
+    #[prost(uint64, tag = "3")]
+    pub at_ts: u64,
+    /// Whether another owner was in the way.
+    #[prost(bool, tag = "4")]
+    pub has_waited: bool,
+}
+/// Nested message and enum types in `LockReply`.
+pub mod lock_reply {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The request did not ask for a lock.
+        Unspecified = 0,
+        /// `record` is the state of the key at `at_ts`.
+        Granted = 1,
+        /// `record` has only the value that the previous owner is committing. That commit can fail: put the value
+        /// into `conditions`, or ask again without `allow_provisional`.
+        Provisional = 2,
+        /// Send the request again. The owner keeps its place in the queue.
+        Waiting = 3,
+        /// The wait would never end. Release all locks, and start again with another owner.
+        Deadlock = 4,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Granted => "STATE_GRANTED",
+                Self::Provisional => "STATE_PROVISIONAL",
+                Self::Waiting => "STATE_WAITING",
+                Self::Deadlock => "STATE_DEADLOCK",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "STATE_GRANTED" => Some(Self::Granted),
+                "STATE_PROVISIONAL" => Some(Self::Provisional),
+                "STATE_WAITING" => Some(Self::Waiting),
+                "STATE_DEADLOCK" => Some(Self::Deadlock),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitReply {
@@ -1729,7 +1872,7 @@ pub struct SessionRequest {
     pub call: u64,
     #[prost(
         oneof = "session_request::Request",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -1778,6 +1921,8 @@ pub mod session_request {
         Lease(super::LeaseRequest),
         #[prost(message, tag = "21")]
         Feature(super::FeatureRequest),
+        #[prost(message, tag = "22")]
+        Lock(super::LockRequest),
     }
 }
 /// A call for a feature that has no messages of its own. Only available in a `Session`.
@@ -2145,7 +2290,7 @@ pub struct SessionReply {
     pub call: u64,
     #[prost(
         oneof = "session_reply::Reply",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
     )]
     pub reply: ::core::option::Option<session_reply::Reply>,
 }
@@ -2195,6 +2340,8 @@ pub mod session_reply {
         Lease(super::LeaseReply),
         #[prost(bytes, tag = "22")]
         Feature(::prost::bytes::Bytes),
+        #[prost(message, tag = "23")]
+        Lock(super::LockReply),
     }
 }
 /// A batch of requests. In a session, a node does not forward requests. It serves reads if it has a replica of
@@ -2285,6 +2432,8 @@ pub mod conflict {
         /// Another key has the same value in a unique index. The kind of the error is `invalid`. `key` is the other
         /// key, if the user may read it.
         Duplicate = 7,
+        /// A locking read would have waited for a transaction that waits for this one.
+        Deadlock = 5,
     }
     impl Reason {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2299,6 +2448,7 @@ pub mod conflict {
                 Self::RolledBack => "REASON_ROLLED_BACK",
                 Self::Counter => "REASON_COUNTER",
                 Self::Duplicate => "REASON_DUPLICATE",
+                Self::Deadlock => "REASON_DEADLOCK",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2310,6 +2460,7 @@ pub mod conflict {
                 "REASON_ROLLED_BACK" => Some(Self::RolledBack),
                 "REASON_COUNTER" => Some(Self::Counter),
                 "REASON_DUPLICATE" => Some(Self::Duplicate),
+                "REASON_DEADLOCK" => Some(Self::Deadlock),
                 _ => None,
             }
         }

@@ -346,6 +346,15 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, of, "written")?;
         bytes += write_bytes;
     }
+    for condition in &commit.conditions {
+        if !seen.remove(&condition.key) {
+            return Err(Error::invalid(format!(
+                "the key {} has two conditions, or is not written: only written keys can have a condition",
+                convert::printable(&condition.key)
+            )));
+        }
+        bytes += condition.key.len() + expect_bytes(&condition.key, condition.expect.as_ref())?;
+    }
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }

@@ -30,7 +30,7 @@ mod version;
 
 pub use budget::{BudgetExcess, BudgetKind};
 pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
-pub use command::{BatchResult, BatchStep, Condition, Expect, Operation, Outcome};
+pub use command::{BatchResult, BatchStep, Operation, Outcome};
 pub use descriptor::{Epoch, NodeRecord, ShardDescriptor};
 pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, Result};
 pub use escape::{escape, unescape};
@@ -41,7 +41,7 @@ pub use id::{ClusterId, NodeId, ShardId, StoreId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
 pub use printable::{printable, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
-pub use record::{Record, VersionOrigin};
+pub use record::{Condition, Expect, Record, VersionOrigin};
 pub use refusal::Lock;
 pub use refusal::{MergeObstacle, Refusal};
 pub use timestamp::Timestamp;

@@ -71,6 +71,8 @@ pub const MAX_SHARDS: usize = 4096;
 pub const MAX_TXN_KEYS: usize = 10_000;
 /// The maximum number of ranges that a transaction may read and delete.
 pub const MAX_TXN_RANGES: usize = 1_000;
+/// The maximum number of keys that a transaction may read with `get_for_update`.
+pub const MAX_TXN_LOCKS: usize = 256;
 /// The maximum size of a transaction, in bytes of keys and values. The maximum lifetime of a transaction is
 /// [`MAX_COMMAND_AGE_MS`].
 pub const MAX_TXN_BYTES: usize = MAX_BATCH_BYTES;

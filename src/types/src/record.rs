@@ -1,4 +1,4 @@
-//! The current or past value of a key, with its version metadata.
+//! The current or past value of a key, with its version metadata, and conditions on it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,4 +34,43 @@ pub struct VersionOrigin {
     pub create_ts: Timestamp,
     /// The version number.
     pub version: u64,
+}
+
+/// The expected state of a key in a condition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Expect {
+    /// The key does not exist.
+    Absent,
+    /// The key exists.
+    Present,
+    /// The key exists and has this version number.
+    Version(u64),
+    /// The current version was committed at this timestamp.
+    CommitTs(Timestamp),
+    /// The key has exactly this value.
+    Value(Bytes),
+}
+
+impl Expect {
+    /// Returns whether a key with this record is in the expected state. `None` means that the key does not
+    /// exist.
+    pub fn matches(&self, record: Option<&Record>) -> bool {
+        match (self, record) {
+            (Self::Absent, record) => record.is_none(),
+            (_, None) => false,
+            (Self::Present, Some(_)) => true,
+            (Self::Version(version), Some(record)) => record.version == *version,
+            (Self::CommitTs(commit_ts), Some(record)) => record.commit_ts == *commit_ts,
+            (Self::Value(value), Some(record)) => record.value == *value,
+        }
+    }
+}
+
+/// A condition of a batch or of a commit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Condition {
+    /// The internal key.
+    pub key: Bytes,
+    /// The expected state of the key.
+    pub expect: Expect,
 }

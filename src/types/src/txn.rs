@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExcess, KeyRange, Refusal, Timestamp};
+use super::{BudgetExcess, Condition, Expect, KeyRange, Refusal, Timestamp};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -98,6 +98,8 @@ pub struct TxnPart {
     /// The ranges whose keys are all deleted (rule R12). They contain no written key. A shard accepts them only in a
     /// `Prepare` that has nothing else.
     pub deletions: Vec<KeyRange>,
+    /// The expected states of written keys, just before the commit. The locks of the writes protect them.
+    pub conditions: Vec<Condition>,
 }
 
 impl TxnPart {
@@ -130,7 +132,11 @@ impl TxnPart {
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         let ranges = self.all_ranges().map(KeyRange::size_bytes);
+        let conditions = self.conditions.iter().map(|Condition { key, expect }| {
+            key.len() + if let Expect::Value(value) = expect { value.len() } else { 8 }
+        });
         self.reads.iter().map(Bytes::len).sum::<usize>()
+            + conditions.sum::<usize>()
             + ranges.sum::<usize>()
             + self.writes.iter().map(TxnWrite::size_bytes).sum::<usize>()
     }
@@ -148,6 +154,7 @@ impl TxnPart {
             ranges: self.ranges.iter().filter_map(|read| read.intersect(range)).collect(),
             writes: self.writes.iter().filter(|write| range.contains(write.key())).cloned().collect(),
             deletions: self.deletions.iter().filter_map(|deleted| deleted.intersect(range)).collect(),
+            conditions: self.conditions.iter().filter(|it| range.contains(&it.key)).cloned().collect(),
         }
     }
 

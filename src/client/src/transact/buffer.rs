@@ -146,6 +146,15 @@ impl TxnBuffer {
         }
     }
 
+    pub(super) fn may_write(&self) -> bool {
+        self.phase == TxnPhase::Open
+    }
+
+    /// Returns the keys that were read, and the written keys, both sorted.
+    pub(super) fn keys(&self) -> (Vec<Bytes>, Vec<Bytes>) {
+        (self.reads.iter().cloned().collect(), self.writes.keys().cloned().collect())
+    }
+
     /// Buffers a write and combines it with the transaction's earlier writes to the key.
     pub(super) fn write(&mut self, key: &[u8], write: BufferedWrite) -> Result<()> {
         self.check_open()?;
@@ -281,6 +290,7 @@ impl TxnBuffer {
             saga_step: step,
             workflow_operations: workflows,
             delete_ranges: Vec::new(),
+            conditions: Vec::new(),
         })
     }
 }

@@ -11,6 +11,8 @@
 
 mod backoff;
 mod buffer;
+mod lock_plan;
+mod reader;
 mod scan;
 mod txn;
 
@@ -26,6 +28,7 @@ use crate::Client;
 use backoff::ConflictBackoff;
 use kvorum_routing::Deadline;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+use lock_plan::LockPlan;
 
 /// The minimum time that must be left for another attempt.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(5);
@@ -78,6 +81,7 @@ pub struct TransactionBuilder {
     priority: Priority,
     max_attempts: u32,
     read_only: bool,
+    is_optimistic: bool,
 }
 
 impl Client {
@@ -88,7 +92,8 @@ impl Client {
     /// that case, the closure runs again, until the client's deadline. So all effects of the closure outside
     /// the store must be safe to repeat. When the closure returns an error, nothing is written.
     ///
-    /// Transactions that only read never conflict.
+    /// After two conflicts, the transaction locks the conflicting keys before it reads, like
+    /// [`Txn::get_for_update`]. Transactions that only use ordinary reads never conflict.
     ///
     /// Write the closure as `async |txn| { ... }`. It then borrows the variables that it uses, so that it can
     /// run several times.
@@ -188,6 +193,7 @@ impl Client {
             priority: Priority::default(),
             max_attempts: u32::MAX,
             read_only: false,
+            is_optimistic: false,
         }
     }
 }
@@ -226,6 +232,12 @@ impl TransactionBuilder {
         self
     }
 
+    /// Makes the transaction lock only the keys of [`Txn::get_for_update`], even after repeated conflicts.
+    pub fn optimistic(mut self) -> Self {
+        self.is_optimistic = true;
+        self
+    }
+
     /// Runs the transaction; see [`Client::transact`].
     ///
     /// # Errors
@@ -250,7 +262,7 @@ impl TransactionBuilder {
         Fut: Future<Output = Result<T, E>>,
     {
         let until = self.client.connection.deadline.until()?;
-        let client = self.client.with_deadline_at(until.into_std());
+        let mut plan = LockPlan::new(self.client.with_deadline_at(until.into_std()), !self.is_optimistic);
         let mut state = TxnAttempts {
             until,
             attempts: 0,
@@ -261,24 +273,28 @@ impl TransactionBuilder {
         loop {
             state.attempts += 1;
             state.began = Instant::now();
-            let txn = Txn::new(client.clone());
+            let txn = plan.begin_attempt();
             if self.read_only {
                 txn.read_only()?;
             }
-            let value = match timeout_at(until, body(txn.clone())).await {
-                Ok(Ok(value)) => value,
-                Ok(Err(error)) => {
-                    txn.abandon();
-                    return Err(error);
-                }
+            let error = match timeout_at(until, body(txn.clone())).await {
+                Ok(Ok(value)) => match txn.commit(until).await {
+                    Ok(commit_ts) => return Ok(CommitResult { value, commit_ts, attempts: state.attempts }),
+                    Err(error) => error,
+                },
+                Ok(Err(rejection)) => match txn.abandon().await {
+                    Ok(()) => return Err(rejection),
+                    Err(error) => error,
+                },
                 Err(_) => {
-                    txn.abandon();
+                    txn.inner.buffer.lock().end();
                     return Err(self.timeout_error(state.attempts).into());
                 }
             };
-            match txn.commit(until).await {
-                Ok(commit_ts) => return Ok(CommitResult { value, commit_ts, attempts: state.attempts }),
-                Err(error) => sleep(self.wait_after(error, &mut state)?).await,
+            let locks_more = plan.after_failure(&txn, &error, state.attempts);
+            let wait = self.wait_after(error, &mut state)?;
+            if !locks_more {
+                sleep(wait).await;
             }
         }
     }

@@ -69,7 +69,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
     let begun = begin(&inner, &options);
     async_stream::try_stream! {
         let Some((range, scan, mut merger)) = begun? else { return };
-        let at = inner.start_ts().await?;
+        let at = inner.reader.start_ts().await?;
         // Read more stored rows than the limit, because each of the transaction's own writes can hide one.
         let wanted = options.limit_rows.map(|rows| rows.saturating_add(merger.own.len() as u64));
         let stored = ScanOptions { at: Some(at), limit_rows: wanted, limit_bytes: None, ..options.clone() };

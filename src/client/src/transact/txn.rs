@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::buffer::{self, BufferedWrite, TxnBuffer};
+use super::reader::TxnReader;
 use crate::Client;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, KeyRange, Record, RequestId, Result, Timestamp};
@@ -17,8 +17,7 @@ use kvorum_types::{Error, KeyRange, Record, RequestId, Result, Timestamp};
 /// it.
 ///
 /// All reads see the store at one moment, the start timestamp, together with the transaction's own writes.
-/// Writes are buffered in the client until the closure returns: until then, nothing is sent and nothing is
-/// locked.
+/// Writes are buffered in the client until the closure returns.
 ///
 /// Cloning is cheap, and all clones are the same transaction. Calls may run concurrently. After the closure
 /// has returned, all calls fail.
@@ -29,15 +28,14 @@ pub struct Txn {
 
 pub(super) struct TxnInner {
     pub(super) client: Client,
-    /// The start timestamp, which the first read determines.
-    start: OnceCell<Timestamp>,
+    pub(super) reader: TxnReader,
     pub(super) buffer: Mutex<TxnBuffer>,
 }
 
 impl Txn {
     /// Starts a transaction whose reads have the deadline of `client`.
-    pub(super) fn new(client: Client) -> Self {
-        Self { inner: Arc::new(TxnInner { client, start: OnceCell::new(), buffer: Mutex::default() }) }
+    pub(super) fn new(client: Client, reader: TxnReader) -> Self {
+        Self { inner: Arc::new(TxnInner { client, reader, buffer: Mutex::default() }) }
     }
 
     /// Returns the timestamp of all reads. It is higher than every timestamp that was issued before the
@@ -47,7 +45,7 @@ impl Txn {
     /// `Unavailable` if the cluster issued no timestamp before the deadline.
     pub async fn start_ts(&self) -> Result<Timestamp> {
         self.inner.buffer.lock().check_open()?;
-        self.inner.start_ts().await
+        self.inner.reader.start_ts().await
     }
 
     /// Reads a value, including the transaction's own writes. If the transaction has written to the key, the
@@ -70,6 +68,45 @@ impl Txn {
         self.get(key).await?.map_or(Ok(0), |record| record.counter())
     }
 
+    /// Locks a key until the end of the attempt, and reads it. Transactions that lock the same key take turns in the
+    /// order of their requests, instead of conflicting. Other writes to the key wait too, but reads don't.
+    ///
+    /// The record contains only the value: its timestamps, version and lease are 0. If this is the transaction's first
+    /// read, the previous holder of the lock may still be committing the value. If that commit fails, the closure runs
+    /// again, and its result is discarded.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// client
+    ///     .transact(async |txn| {
+    ///         let left = txn.get_for_update("stock/7").await?.map_or(Ok(0), |record| record.counter())?;
+    ///         txn.put("stock/7", (left - 1).max(0).to_string())
+    ///     })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get), and:
+    /// - `Conflict` after a deadlock, or if a locked key has changed since the transaction's earlier reads. Later reads
+    ///   can fail in this way too. Return from the closure, which then runs again.
+    /// - `Invalid` if the transaction is read-only, or has already locked 256 keys.
+    /// - `Denied` if the user may not write the key.
+    pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
+        let keys = [Bytes::copy_from_slice(key.as_ref())];
+        let [key] = &keys;
+        validate::key(key)?;
+        let own = self.inner.buffer.lock().own_writes(&keys)?.pop().flatten();
+        if !self.inner.buffer.lock().may_write() {
+            return Err(Error::invalid("a read-only transaction can't lock keys: use `get`, or `transact`"));
+        }
+        let stored = self.inner.reader.read_for_update(key).await?;
+        self.inner.buffer.lock().record_reads(&keys)?;
+        let base = buffer::apply_write(key, stored.map(BufferedWrite::Put).as_ref(), None)?;
+        buffer::apply_write(key, own.as_ref(), base)
+    }
+
     /// Reads several keys and returns their values in the same order. The keys may be in different shards.
     /// The limits of [`Client::get_many`](super::super::Client::get_many) apply.
     pub async fn get_many<K: AsRef<[u8]>>(
@@ -82,8 +119,10 @@ impl Txn {
         let needs_read = |own: &Option<BufferedWrite>| own.as_ref().is_none_or(BufferedWrite::needs_base);
         let to_read: Vec<Bytes> =
             keys.iter().zip(&own).filter(|(_, own)| needs_read(own)).map(|(key, _)| key.clone()).collect();
+        let may_write = self.inner.buffer.lock().may_write();
         let mut found =
-            if to_read.is_empty() { Vec::new() } else { self.inner.read(&to_read).await? }.into_iter();
+            if to_read.is_empty() { Vec::new() } else { self.inner.reader.read(&to_read, may_write).await? }
+                .into_iter();
         self.inner.buffer.lock().record_reads(&to_read)?;
         let show = |(key, own): (&Bytes, &Option<BufferedWrite>)| {
             let base = if needs_read(own) { found.next().flatten() } else { None };
@@ -178,60 +217,46 @@ impl Txn {
         self.inner.buffer.lock().writes_in(range).into_iter().next().map(|(key, _)| key)
     }
 
-    pub(super) fn abandon(&self) {
+    /// Ends the transaction without a commit. Fails if the closure's result may depend on a wrong value.
+    pub(super) async fn abandon(&self) -> Result<()> {
         self.inner.buffer.lock().end();
+        self.inner.reader.end(None, &[]).await.map(drop)
     }
 
     /// Ends the transaction and commits its writes. Returns the commit timestamp. Without writes, returns the
     /// timestamp of the reads, or 0 if there were no reads.
     pub(super) async fn commit(&self, until: Instant) -> Result<Timestamp> {
-        let started = self.inner.start.get().copied();
-        let commit = self.inner.buffer.lock().end();
+        let (reader, (reads, writes)) = (&self.inner.reader, self.inner.buffer.lock().keys());
+        let mut commit = self.inner.buffer.lock().end();
+        let started = reader.end(commit.as_mut(), &writes).await?;
         let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };
         let shared = &self.inner.client.connection.shared;
         let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
-        let id = match started {
-            Some(seen) => RequestId { seen_ts: seen, unique: shared.observed.unique() },
+        let seen_ts = match started {
+            Some(seen) => seen,
             // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
             None if commit.writes.iter().any(has_lease) || !commit.workflow_operations.is_empty() => {
-                RequestId { seen_ts: self.inner.start_ts().await?, unique: shared.observed.unique() }
+                self.inner.client.timestamp().await?
             }
             // The commit checks whether the data that was read has changed since the start timestamp. Nothing
             // was read here, so any recent timestamp will do.
-            None => shared.new_id(until).await?,
+            None => shared.new_id(until).await?.seen_ts,
         };
-        commit.start_ts = id.seen_ts.0;
+        commit.start_ts = seen_ts.0;
         validate::commit(&commit)?;
-        shared.commit(commit, id, until).await
+        let result = shared.commit(commit, RequestId { seen_ts, unique: reader.locks.owner }, until).await;
+        if result.is_ok() {
+            reader.locks.committed(&reads, &writes);
+        } else {
+            let notes = &mut *reader.notes.lock();
+            (notes.reads, notes.writes) = (reads, writes);
+        }
+        result
     }
 }
 
 impl fmt::Debug for Txn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Txn").field("start_ts", &self.inner.start.get()).finish_non_exhaustive()
-    }
-}
-
-impl TxnInner {
-    pub(super) async fn start_ts(&self) -> Result<Timestamp> {
-        self.start.get_or_try_init(|| self.client.timestamp()).await.copied()
-    }
-
-    /// Reads keys at the start timestamp. The first read determines the start timestamp: if its keys are in
-    /// one shard, the node that serves the read also chooses the timestamp, which saves the client a separate
-    /// request.
-    async fn read(&self, keys: &[Bytes]) -> Result<Vec<Option<Record>>> {
-        let mut first = None;
-        let slot = &mut first;
-        let begin = || async move {
-            let values = self.client.get_many(keys).await?;
-            *slot = Some(values.records);
-            Ok::<_, Error>(values.at_ts)
-        };
-        let start = *self.start.get_or_try_init(begin).await?;
-        match first {
-            Some(records) => Ok(records),
-            None => Ok(self.client.get_many_at(keys, start).await?.records),
-        }
+        f.debug_struct("Txn").field("start_ts", &self.inner.reader.start.get()).finish_non_exhaustive()
     }
 }

@@ -74,7 +74,7 @@ impl TxnCommit {
     }
 
     fn check_limits(&self, max: &TxnLimits) -> Result<()> {
-        let TxnPart { reads, ranges, writes, deletions } = &self.part;
+        let TxnPart { reads, ranges, writes, deletions, .. } = &self.part;
         if writes.is_empty() {
             return Err(Error::invalid(
                 "the transaction has no writes: a read-only transaction needs no commit",

@@ -26,6 +26,7 @@ impl RequestCheck<'_> {
             Request::Delete(delete) => self.write_key(&delete.key),
             Request::CompareAndSwap(swap) => self.write_key(&swap.key),
             Request::Add(add) => self.write_key(&add.key),
+            Request::Lock(lock) => self.write_key(&lock.key),
             Request::Get(get) => self.read_key(&get.key),
             Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.read_key(key)),
             Request::Batch(batch) => self.batch(batch),

@@ -11,7 +11,7 @@ use super::consumers::Consumers;
 use super::feature::{CommitDraft, FeatureContext, Features, missing};
 use super::guarded_writes::GuardedWrites;
 use super::in_flight::InFlightGuard;
-use super::{backup, history};
+use super::{backup, history, locks};
 use crate::internal_rows::rest;
 use crate::member::Member;
 use crate::reads::ReadResponse;
@@ -93,6 +93,12 @@ impl Dispatcher {
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
+            ValidatedRequest::Lock { owner, request } => Box::pin(async move {
+                let (replica, _guard) = (self.containing(&request.key)?, self.node.in_flight.begin_wait()?);
+                locks::handle(self.node.rows.reads(&replica, deadline), owner, *request)
+                    .await
+                    .map(Reply::Lock)
+            }),
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
             ValidatedRequest::Commit { id_unique, start_ts, part, sagas: operations } => {
                 let commit = TxnCommit { id: RequestId { seen_ts: start_ts, unique: id_unique }, part };

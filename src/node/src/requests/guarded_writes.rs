@@ -17,15 +17,15 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::internal_rows::InternalRows;
-use crate::txn::{self, TxnRouter};
+use crate::txn::{self, TxnClaims, TxnRouter};
 use kvorum_core::batch::{BatchAsTxn, set_commit_ts};
 use kvorum_core::txn::TxnCommit;
 use kvorum_pacing::Backoff;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
 use kvorum_types::{
-    BatchResult, BatchStep, Error, ErrorKind, Operation, Outcome, ReadAt, Record, Refusal, RequestId, Result,
-    Timestamp, TxnPart, TxnWrite,
+    BatchResult, BatchStep, Error, ErrorKind, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
+    RequestId, Result, Timestamp, TxnPart, TxnWrite,
 };
 
 const QUEUES: u64 = 1024;
@@ -69,6 +69,7 @@ impl GuardedWrites {
         };
         let mut backoff = Backoff::from_millis(1, 25);
         while Instant::now() < deadline {
+            let _claims = self.claim(replica, id, &operation, deadline).await?;
             let (at, succeeded) = match replica.execute(id, operation.clone(), deadline).await? {
                 Outcome::Refused(Refusal::Guarded { at, succeeded }) => (at, succeeded),
                 outcome => return Ok(outcome),
@@ -83,6 +84,25 @@ impl GuardedWrites {
             backoff.wait().await;
         }
         Err(contended())
+    }
+
+    /// Takes one turn among locking reads for both the command and its transaction. With two turns, others could always
+    /// write in between. Like other commands, it waits for only half of its time.
+    async fn claim(
+        &self,
+        replica: &Replica,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Option<TxnClaims>> {
+        if !replica.claims.is_used() {
+            return Ok(None);
+        }
+        let ranges = operation.keys().into_iter().cloned().map(KeyRange::single).collect();
+        let mut claims = TxnClaims::new(self.router.clone(), id.unique, ranges);
+        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        timeout_at(until, claims.acquire()).await.unwrap_or(Ok(()))?;
+        Ok(Some(claims))
     }
 
     async fn commit(

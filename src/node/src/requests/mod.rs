@@ -10,6 +10,7 @@ pub mod reply_memory;
 pub mod request_kind;
 
 pub mod in_flight;
+mod locks;
 
 pub mod feature;
 

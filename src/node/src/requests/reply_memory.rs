@@ -46,7 +46,7 @@ impl ReplyForecast {
     pub fn of(request: &Request) -> Self {
         let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
         match request {
-            Request::Get(_) => Self::read(0),
+            Request::Get(_) | Request::Lock(_) => Self::read(0),
             // With less, concurrent requests could each hold a part of the memory, and none could keep its reply.
             Request::GetMany(many) => {
                 let value_bytes = many.keys.len().saturating_mul(limits::MAX_VALUE_BYTES);
@@ -190,6 +190,7 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
     match reply {
         Reply::Get(get) => visit(value(&mut get.record)),
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
+        Reply::Lock(lock) => visit(value(&mut lock.record)),
         Reply::GetMany(many) => many.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
         Reply::Batch(batch) => {
             for result in &mut batch.results {

@@ -99,6 +99,7 @@ impl RequestKind {
 pub fn is_wait(request: &Request) -> bool {
     match request {
         Request::ChangesPage(page) => page.up_to_ts == 0 && !page.count_only,
+        Request::Lock(_) => true,
         _ => feature::is_wait(request),
     }
 }

@@ -8,7 +8,17 @@ use super::router::{AttemptResult, TxnRouter};
 use super::wire::{TxnReply, TxnRequest};
 use kvorum_pacing::Backoff;
 use kvorum_raft::task;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, Timestamp, TxnId};
+
+/// Reports a wait to the leader of the system shard, and returns whether `waiter` must give up. A report can be lost, so
+/// repeat it while the wait lasts.
+pub async fn is_deadlock(router: &TxnRouter, waiter: u128, holder: u128) -> bool {
+    let (waiter, to) =
+        (TxnId { seen_ts: Timestamp::ZERO, unique: waiter }, Bytes::from_static(&[keyspace::SYSTEM]));
+    let result = router.attempt(waiter, &to, TxnRequest::WaitFor(holder)).await;
+    matches!(result, AttemptResult::Answered(TxnReply::Deadlock))
+}
 
 /// The claims of one transaction. They are released when this value is dropped.
 pub struct TxnClaims {
@@ -37,9 +47,14 @@ impl TxnClaims {
             let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
             self.claimed.insert(to.clone());
             // After a failure, continue without this claim: the transaction may not even need the shard.
-            while let AttemptResult::Answered(TxnReply::ClaimedByOther) =
+            while let AttemptResult::Answered(TxnReply::ClaimedByOther(holder)) =
                 self.router.attempt(self.owner, &to, TxnRequest::Claim(here.clone())).await
             {
+                if let Some(holder) = holder
+                    && is_deadlock(&self.router, self.owner.unique, holder).await
+                {
+                    break;
+                }
                 tokio::time::sleep(Backoff::URGENT.steady_delay()).await;
             }
         }

@@ -135,8 +135,10 @@ pub(super) fn execute(
                 TxnEvent::LockStatus { call, prepare_ts: locked }
             }
             // The owner of the claim may be waiting for the locks of this transaction in another shard.
-            AttemptResult::Answered(TxnReply::ClaimedByOther) => TxnEvent::GiveUp,
-            AttemptResult::Answered(TxnReply::Done | TxnReply::Guards(_)) => TxnEvent::Failed { call },
+            AttemptResult::Answered(TxnReply::ClaimedByOther(_)) => TxnEvent::GiveUp,
+            AttemptResult::Answered(TxnReply::Done | TxnReply::Deadlock | TxnReply::Guards(_)) => {
+                TxnEvent::Failed { call }
+            }
             AttemptResult::WrongShard => match router.newest_ranges().await {
                 Ok(shards) => TxnEvent::Moved { call, shards },
                 Err(error) => failed(txn, call, &error),

@@ -16,7 +16,7 @@ mod resolve;
 mod router;
 mod wire;
 
-pub use claim::TxnClaims;
+pub use claim::{TxnClaims, is_deadlock};
 pub use coordinate::{commit, commit_command};
 pub use guards::set_guard;
 pub use recover::run as run_recovery;

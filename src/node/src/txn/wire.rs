@@ -13,6 +13,7 @@ use kvorum_core::shard::WriteGuards;
 use kvorum_replica::barrier::BarrierWait;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_replica::sequencer::ClaimResult;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::{
     Error, ErrorKind, KeyRange, Moved, Operation, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus,
@@ -53,6 +54,8 @@ pub enum TxnRequest {
     /// Claim keys for all transactions with the unique part of this id, or renew this claim.
     Claim(Vec<KeyRange>),
     ReleaseClaim,
+    /// Record that the transaction waits for a claim of this owner.
+    WaitFor(u128),
 }
 
 /// A request about a transaction, with a key that determines the shard.
@@ -74,10 +77,13 @@ pub enum TxnReply {
     Status(TxnStatus),
     /// The prepare timestamp of the lock. `None` if the transaction has not locked the key.
     LockStatus(Option<Timestamp>),
-    /// The claim was acquired or released.
+    /// The claim was acquired or released, or the wait was recorded.
     Done,
-    /// The claim of another transaction is still in the way. A command was not executed.
-    ClaimedByOther,
+    /// The claim of another transaction is still in the way. A command was not executed. A claim
+    /// learns the other owner.
+    ClaimedByOther(Option<u128>),
+    /// The wait would close a cycle.
+    Deadlock,
 }
 
 impl TxnRequest {
@@ -89,7 +95,11 @@ impl TxnRequest {
                 TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
             )
             | Self::Claim(_) => WAITING_CALL,
-            Self::Command(_) | Self::Status { .. } | Self::LockStatus { .. } | Self::ReleaseClaim => CALL,
+            Self::Command(_)
+            | Self::Status { .. }
+            | Self::LockStatus { .. }
+            | Self::ReleaseClaim
+            | Self::WaitFor(_) => CALL,
         }
     }
 }
@@ -133,7 +143,7 @@ pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
         TxnRequest::Guards | TxnRequest::SetGuard(_) => "shard guards",
         TxnRequest::Command(command) => command_name(command),
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } => "shard status",
-        TxnRequest::Claim(_) | TxnRequest::ReleaseClaim => "shard claim",
+        TxnRequest::Claim(_) | TxnRequest::ReleaseClaim | TxnRequest::WaitFor(_) => "shard claim",
     };
     let shard = replicas.containing(&call.to).map(|replica| replica.group().id().to_string());
     tracing::info_span!(target: TRACE_TARGET, "shard", otel.name = name, shard)
@@ -171,14 +181,20 @@ pub async fn serve(replicas: &LocalReplicas, call: TxnMessage, deadline: Instant
         TxnRequest::Command(command) => Ok(replica
             .execute_txn(call.txn, command, deadline)
             .await?
-            .map_or(TxnReply::ClaimedByOther, TxnReply::Outcome)),
+            .map_or(TxnReply::ClaimedByOther(None), TxnReply::Outcome)),
         TxnRequest::Claim(ranges) => {
             replica.check_leads()?;
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            // Like a lock, a claim expires, because its owner may crash.
-            let expires = Instant::now() + Duration::from_millis(limits::LOCK_TTL_MS);
-            let is_first = replica.claims.claim(call.txn.unique, ranges, expires, until).await;
-            Ok(if is_first { TxnReply::Done } else { TxnReply::ClaimedByOther })
+            Ok(match replica.claims.claim(call.txn.unique, ranges, false, until).await {
+                ClaimResult::Granted | ClaimResult::Provisional(_) => TxnReply::Done,
+                ClaimResult::BlockedBy(holder) => TxnReply::ClaimedByOther(Some(holder)),
+                ClaimResult::NoRoom => TxnReply::ClaimedByOther(None),
+            })
+        }
+        TxnRequest::WaitFor(holder) => {
+            replica.check_leads()?;
+            let may_wait = replica.waits.lock().try_wait(call.txn.unique, holder, Instant::now());
+            Ok(if may_wait { TxnReply::Done } else { TxnReply::Deadlock })
         }
         TxnRequest::ReleaseClaim => {
             replica.claims.release(call.txn.unique);

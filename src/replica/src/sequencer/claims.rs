@@ -1,38 +1,79 @@
-//! Claims, which let a transaction make progress although others keep changing the keys that it reads.
+//! Claims: the queues behind locking reads, and behind the retries of etcd's API.
 //!
-//! After a conflict, a transaction can claim its keys at their leaders, and try again. New writes to these keys, and
-//! later claims, wait until the claim has ended:
+//! A transaction claims keys at their leaders before it reads them. New writes to these keys, and later claims, wait
+//! until the claim has ended:
 //!
 //! ```text
-//! T      conflict   claim a..m   read   commit   release
-//! put b                      wait ...................... execute
+//! T      claim a..m   read   commit   release
+//! put b          wait ....................... execute
 //! ```
 //!
-//! Claims exist only in memory, and only delay commands. Commits are validated as usual, so losing a claim can cause
-//! another conflict, but no wrong result.
+//! If a commit depends only on the value of one claimed key, the claim is *handed on* before the commit is replicated.
+//! The next owner gets a *provisional* value, and makes it a condition of its own commit:
+//!
+//! ```text
+//! T1   read 7   commit "if 7, put 8" ────────────── replicated
+//! T2   wait ... get 8   commit "if 8, put 9" ────── replicated
+//! ```
+//!
+//! Claims exist only in memory. Commits are validated as usual, so losing a claim can cause a conflict, but no wrong
+//! result.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use kvorum_types::{KeyRange, Operation, RequestId, TxnCommand};
+use kvorum_core::counter;
+use kvorum_types::{
+    Condition, Decision, Expect, KeyRange, Operation, Outcome, RequestId, TxnCommand, TxnOutcome, TxnWrite,
+    limits,
+};
 
 /// The maximum memory for the claims of a shard.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
 const CLAIM_OVERHEAD_BYTES: usize = 1024;
+/// A claim expires unless it is renewed, because its owner may crash.
+const TTL: Duration = Duration::from_millis(limits::LOCK_TTL_MS);
+/// How long a command waits if its transaction may block others. The search for deadlocks doesn't see these waits.
+const HOLDER_PATIENCE: Duration = Duration::from_millis(50);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ClaimResult {
+    Granted,
+    /// The previous owner is committing this value. `None` is a deletion.
+    Provisional(Option<Bytes>),
+    /// The claim keeps its place in the queue, at whose head is this owner.
+    BlockedBy(u128),
+    /// The shard has too many claims.
+    NoRoom,
+}
+
+#[derive(PartialEq, Eq)]
+enum ClaimState {
+    /// The owner waits, or has a provisional value from a commit that may have failed.
+    Unconfirmed,
+    Granted,
+    /// The owner is committing this value.
+    HandedOn(Option<Bytes>),
+    /// The place of a waiting write. It delays later claims, but no other writes.
+    Write,
+}
 
 struct KeyClaim {
-    /// The unique part of the ids of all attempts of the transaction.
+    /// The unique part of the transaction's id.
     owner: u128,
     ticket: u64,
     /// Sorted, and without overlaps.
     ranges: Vec<KeyRange>,
     size_bytes: usize,
     expires: Instant,
-    released: CancellationToken,
+    state: ClaimState,
+    /// Wakes the claims and commands that wait directly behind this one.
+    changed: CancellationToken,
 }
 
 impl KeyClaim {
@@ -41,11 +82,55 @@ impl KeyClaim {
     }
 }
 
+impl Drop for KeyClaim {
+    fn drop(&mut self) {
+        self.changed.cancel();
+    }
+}
+
 #[derive(Default)]
 struct ClaimQueue {
     /// In the order of their tickets.
     claims: Vec<KeyClaim>,
     next_ticket: u64,
+}
+
+impl ClaimQueue {
+    /// Returns the ticket of the new claim, or `None` if there is no room.
+    fn push(&mut self, owner: u128, ranges: Vec<KeyRange>, state: ClaimState) -> Option<u64> {
+        let sizes = ranges.iter().map(|range| size_of::<KeyRange>() + range.size_bytes());
+        let size_bytes = CLAIM_OVERHEAD_BYTES + sizes.sum::<usize>();
+        let used_bytes: usize = self.claims.iter().map(|claim| claim.size_bytes).sum();
+        if used_bytes > 0 && used_bytes + size_bytes > MAX_BYTES {
+            return None;
+        }
+        let (ticket, expires, changed) = (self.next_ticket, Instant::now() + TTL, CancellationToken::new());
+        self.next_ticket += 1;
+        self.claims.push(KeyClaim { owner, ticket, ranges, size_bytes, expires, state, changed });
+        Some(ticket)
+    }
+
+    fn find(&mut self, owner: u128, ranges: &[KeyRange]) -> Option<&mut KeyClaim> {
+        self.claims.iter_mut().find(|claim| claim.owner == owner && claim.ranges == ranges)
+    }
+
+    /// Offers `value` to the next owner of `key`, in place of any earlier value. Returns whether `owner` may do so.
+    fn hand_on(&mut self, owner: u128, key: &[KeyRange], value: Option<Bytes>) -> bool {
+        let Some(own) = self.find(owner, key).filter(|own| own.state == ClaimState::Granted) else {
+            return false;
+        };
+        own.state = ClaimState::HandedOn(value);
+        std::mem::take(&mut own.changed).cancel();
+        let ticket = own.ticket;
+        self.claims.retain(|claim| claim.ticket >= ticket || claim.ranges != key);
+        true
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClaimWaiter {
+    Write,
+    Claim { takes_provisional: bool },
 }
 
 /// The claims of a shard.
@@ -69,109 +154,274 @@ impl KeyClaims {
         result
     }
 
-    /// Adds or renews a claim. Returns whether all earlier claims on its keys have ended before the deadline. If not,
-    /// the claim keeps its place. Returns false immediately if the shard has too many claims.
+    /// Adds or renews a claim, and waits for the earlier claims on its keys. `takes_provisional` requires that
+    /// `ranges` is a single key.
     pub async fn claim(
         &self,
         owner: u128,
         ranges: Vec<KeyRange>,
-        expires: Instant,
+        takes_provisional: bool,
         deadline: Instant,
-    ) -> bool {
+    ) -> ClaimResult {
         let ranges = KeyRange::merge(ranges);
-        let sizes = ranges.iter().map(|range| size_of::<KeyRange>() + range.size_bytes());
-        let size_bytes = CLAIM_OVERHEAD_BYTES + sizes.sum::<usize>();
-        let ticket = self.update(|ClaimQueue { claims, next_ticket }| {
-            if let Some(known) =
-                claims.iter_mut().find(|claim| claim.owner == owner && claim.ranges == ranges)
-            {
-                known.expires = expires;
-                return Some(known.ticket);
+        let ticket = self.update(|queue| match queue.find(owner, &ranges) {
+            Some(known) => {
+                known.expires = Instant::now() + TTL;
+                Some(known.ticket)
             }
-            if !claims.is_empty()
-                && size_bytes + claims.iter().map(|claim| claim.size_bytes).sum::<usize>() > MAX_BYTES
-            {
-                return None;
-            }
-            let (ticket, ranges, released) = (*next_ticket, ranges.clone(), CancellationToken::new());
-            *next_ticket += 1;
-            claims.push(KeyClaim { owner, ticket, ranges, size_bytes, expires, released });
-            Some(ticket)
+            None => queue.push(owner, ranges.clone(), ClaimState::Unconfirmed),
         });
-        let Some(ticket) = ticket else { return false };
-        self.wait(owner, ticket, &ranges, deadline).await
+        let Some(ticket) = ticket else { return ClaimResult::NoRoom };
+        let result =
+            self.wait(owner, ticket, &ranges, ClaimWaiter::Claim { takes_provisional }, deadline).await;
+        if !matches!(result, ClaimResult::BlockedBy(_))
+            && let Some(own) = self.queue.lock().find(owner, &ranges)
+        {
+            own.state = ClaimState::Granted;
+        }
+        result
+    }
+
+    pub fn renew(&self, owner: u128) {
+        self.update(|queue| {
+            for claim in queue.claims.iter_mut().filter(|claim| claim.owner == owner) {
+                claim.expires = Instant::now() + TTL;
+            }
+        });
     }
 
     pub fn release(&self, owner: u128) {
-        self.update(|queue| {
-            for claim in queue.claims.extract_if(.., |claim| claim.owner == owner) {
-                claim.released.cancel();
-            }
-        });
+        self.update(|queue| queue.claims.retain(|claim| claim.owner != owner));
     }
 
-    /// Waits for the claims that exist now on the keys of a command. Returns false if one remains at the deadline. The
-    /// owners of claims, and commands that end transactions or maintain the shard, never wait.
-    pub async fn admit(&self, id: RequestId, operation: &Operation, deadline: Instant) -> bool {
-        let single = |key: &Bytes| KeyRange::single(key.clone());
-        let ranges: Vec<KeyRange> = match operation {
-            // A prepare also locks what it has read.
-            Operation::Txn(TxnCommand::Prepare { part, .. }) => {
-                part.named_keys().map(single).chain(part.all_ranges().cloned()).collect()
+    /// Waits for the claims that exist now on the keys of a command, except for keys that its transaction has claimed.
+    /// Returns `None` if one remains for too long. Commands that end transactions or maintain the shard never wait.
+    pub async fn admit(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        mut deadline: Instant,
+    ) -> Option<ClaimTurn<'_>> {
+        let (owner, mut ranges) = (id.unique, blocked_ranges(operation));
+        let mut turn = ClaimTurn { claims: self, owner, place: None, handed_on: None };
+        let (ticket, is_owner) = self.update(|queue| {
+            let (own, others): (Vec<_>, Vec<_>) = queue
+                .claims
+                .iter()
+                .filter(|claim| claim.state != ClaimState::Write)
+                .partition(|claim| claim.owner == owner);
+            let claimed = |claims: &[&KeyClaim], range: &KeyRange| {
+                claims.iter().any(|claim| claim.overlaps(std::slice::from_ref(range)))
+            };
+            ranges.retain(|range| !claimed(&own, range) && claimed(&others, range));
+            let found = (queue.next_ticket, !own.is_empty());
+            // With places in several queues, a write could become part of a deadlock.
+            if ranges.len() == 1 {
+                turn.place = queue.push(owner, ranges.clone(), ClaimState::Write);
             }
-            Operation::Batch { .. } => operation.keys().into_iter().map(single).collect(),
-            _ => operation.written_keys().into_iter().map(single).collect(),
+            found
+        });
+        if is_owner
+            || matches!(
+                operation,
+                Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. })
+            )
+        {
+            deadline = deadline.min(Instant::now() + HOLDER_PATIENCE);
+        }
+        if !ranges.is_empty()
+            && self.wait(owner, ticket, &ranges, ClaimWaiter::Write, deadline).await != ClaimResult::Granted
+        {
+            return None;
+        }
+        if let Some((key, value)) = predictable_write(operation) {
+            let key = [KeyRange::single(key.clone())];
+            turn.handed_on = self.update(|queue| queue.hand_on(owner, &key, value)).then_some(key);
+        }
+        Some(turn)
+    }
+
+    async fn wait(
+        &self,
+        owner: u128,
+        ticket: u64,
+        ranges: &[KeyRange],
+        waiter: ClaimWaiter,
+        deadline: Instant,
+    ) -> ClaimResult {
+        let blocks = |claim: &&KeyClaim| {
+            claim.ticket < ticket
+                && claim.owner != owner
+                && (waiter != ClaimWaiter::Write || claim.state != ClaimState::Write)
+                && claim.overlaps(ranges)
         };
-        let ticket = self.update(|queue| {
-            queue.claims.iter().all(|claim| claim.owner != id.unique).then_some(queue.next_ticket)
-        });
-        let Some(ticket) = ticket else { return true };
-        self.wait(id.unique, ticket, &ranges, deadline).await
-    }
-
-    async fn wait(&self, owner: u128, ticket: u64, ranges: &[KeyRange], deadline: Instant) -> bool {
         loop {
-            let last = self.update(|queue| {
-                let mut earlier =
-                    queue.claims.iter().filter(|claim| claim.ticket < ticket && claim.owner != owner);
-                earlier
-                    .rfind(|claim| claim.overlaps(ranges))
-                    .map(|claim| (claim.released.clone(), claim.expires))
+            let step = self.update(|queue| {
+                let Some(last) = queue.claims.iter().rfind(blocks) else { return Ok(ClaimResult::Granted) };
+                match (&last.state, waiter) {
+                    (ClaimState::HandedOn(value), ClaimWaiter::Claim { takes_provisional: true }) => {
+                        Ok(ClaimResult::Provisional(value.clone()))
+                    }
+                    _ if deadline <= Instant::now() => {
+                        Ok(ClaimResult::BlockedBy(queue.claims.iter().find(blocks).unwrap_or(last).owner))
+                    }
+                    _ => Err((last.changed.clone(), last.expires)),
+                }
             });
-            let Some((released, expires)) = last else { return true };
-            if timeout_at(expires.min(deadline), released.cancelled()).await.is_err() && expires >= deadline {
-                return false;
+            let (changed, expires) = match step {
+                Ok(result) => return result,
+                Err(awaited) => awaited,
+            };
+            // The next round finds out why the wait has ended.
+            let _ = timeout_at(expires.min(deadline), changed.cancelled()).await;
+        }
+    }
+}
+
+/// The turn of an admitted command. Dropping it counts as a failure of the command.
+pub struct ClaimTurn<'a> {
+    claims: &'a KeyClaims,
+    owner: u128,
+    /// The ticket of the command's place in the queue.
+    place: Option<u64>,
+    /// The key whose new value the next owner may have received.
+    handed_on: Option<[KeyRange; 1]>,
+}
+
+impl ClaimTurn<'_> {
+    /// Releases the claims of the command's transaction if its writes are now stored in this shard.
+    pub fn end(mut self, operation: &Operation, outcome: &Outcome) {
+        if matches!(outcome, Outcome::Txn(TxnOutcome::Committed { .. }))
+            && matches!(
+                operation,
+                Operation::Txn(TxnCommand::Commit { .. } | TxnCommand::CommitPrimary { .. })
+            )
+            || matches!(
+                operation,
+                Operation::Txn(TxnCommand::Finish { decision: Decision::Committed { .. }, .. })
+            )
+        {
+            self.handed_on = None;
+            self.claims.release(self.owner);
+        }
+    }
+}
+
+impl Drop for ClaimTurn<'_> {
+    fn drop(&mut self) {
+        if let Some(place) = self.place {
+            self.claims.update(|queue| queue.claims.retain(|claim| claim.ticket != place));
+        }
+        // The commits that build on this one will fail too. Without this, they would hand on wrong values forever.
+        if let Some(key) = &self.handed_on {
+            for claim in &mut self.claims.queue.lock().claims {
+                if claim.state != ClaimState::Write && claim.overlaps(key) {
+                    claim.state = ClaimState::Unconfirmed;
+                }
             }
         }
     }
 }
 
+/// Returns the keys for whose claims a command waits.
+fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
+    let single = |key: &Bytes| KeyRange::single(key.clone());
+    KeyRange::merge(match operation {
+        // A prepare also locks what it has read.
+        Operation::Txn(TxnCommand::Prepare { part, .. }) => {
+            part.named_keys().map(single).chain(part.all_ranges().cloned()).collect()
+        }
+        Operation::Batch { .. } => operation.keys().into_iter().map(single).collect(),
+        _ => operation.written_keys().into_iter().map(single).collect(),
+    })
+}
+
+/// If a commit depends only on the value of one key, returns this key and its new value, unless that is large.
+fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
+    let Operation::Txn(TxnCommand::Commit { part, .. }) = operation else { return None };
+    let [Condition { key, expect }] = &part.conditions[..] else { return None };
+    let value = match (part.writes.iter().find(|write| write.key() == key)?, expect) {
+        _ if part.has_reads() => return None,
+        (TxnWrite::Put { value, .. }, _) if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
+            Some(value.clone())
+        }
+        (TxnWrite::Delete { .. }, _) => None,
+        (TxnWrite::Add { delta, .. }, Expect::Value(old)) => {
+            Some(counter::text(counter::sum(key, Some(&old[..]), *delta).ok()?))
+        }
+        _ => return None,
+    };
+    Some((key, value))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures::FutureExt;
 
+    use super::ClaimResult::{BlockedBy, Granted, Provisional};
     use super::*;
-    use kvorum_types::Timestamp;
+    use kvorum_types::{Timestamp, TxnPart};
+
+    fn id(unique: u128) -> RequestId {
+        RequestId { seen_ts: Timestamp(1), unique }
+    }
+
+    async fn lock(claims: &KeyClaims, owner: u128, takes_provisional: bool) -> ClaimResult {
+        claims
+            .claim(owner, vec![KeyRange::single(Bytes::from("a1"))], takes_provisional, Instant::now())
+            .await
+    }
+
+    fn increment(from: &'static str) -> Operation {
+        let part = TxnPart {
+            writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1 }],
+            conditions: vec![Condition { key: "a1".into(), expect: Expect::Value(from.into()) }],
+            ..TxnPart::default()
+        };
+        Operation::Txn(TxnCommand::Commit { primary: "a1".into(), part })
+    }
 
     #[tokio::test]
     async fn claims_and_writes_take_turns_and_abandoned_claims_expire() {
         let (claims, deadline) = (KeyClaims::default(), Instant::now() + Duration::from_secs(3600));
-        let id = |unique| RequestId { seen_ts: Timestamp(1), unique };
         let [inside, outside] = ["a1", "b"].map(|key| Operation::Delete { key: key.into() });
-        let claim = |owner| Box::pin(claims.claim(owner, vec![KeyRange::prefix("a")], deadline, deadline));
-        assert_eq!(claim(1).now_or_never(), Some(true));
-        let (mut write, mut second) = (Box::pin(claims.admit(id(9), &inside, deadline)), claim(2));
-        assert_eq!((write.as_mut().now_or_never(), second.as_mut().now_or_never()), (None, None));
-        assert_eq!(claim(1).now_or_never(), Some(true), "a renewal keeps its place");
-        assert_eq!(claims.admit(id(1), &inside, deadline).now_or_never(), Some(true));
-        assert_eq!(claims.admit(id(9), &outside, deadline).now_or_never(), Some(true));
+        let claim = |owner| claims.claim(owner, vec![KeyRange::prefix("a")], false, Instant::now());
+        assert_eq!(claim(1).await, Granted);
+        let mut write = Box::pin(claims.admit(id(9), &inside, deadline));
+        assert!(write.as_mut().now_or_never().is_none());
+        assert_eq!((claim(2).await, lock(&claims, 3, true).await), (BlockedBy(1), BlockedBy(1)));
+        assert_eq!(claim(1).await, Granted, "a renewal keeps its place");
+        assert!(claims.admit(id(1), &inside, Instant::now()).await.is_some());
+        assert!(claims.admit(id(8), &outside, Instant::now()).await.is_some());
         claims.release(1);
-        assert_eq!((write.now_or_never(), second.now_or_never()), (Some(true), Some(true)));
-        assert!(!claims.admit(id(9), &inside, Instant::now()).await);
-        let soon = Instant::now() + Duration::from_millis(10);
-        assert!(claims.claim(2, vec![KeyRange::prefix("a")], soon, deadline).await);
-        assert!(claims.admit(id(9), &inside, deadline).await && !claims.is_used());
+        let turn = write.now_or_never().flatten().expect("the write is next");
+        assert_eq!(claim(2).await, BlockedBy(9));
+        drop(turn);
+        assert_eq!((lock(&claims, 3, true).await, claim(2).await), (BlockedBy(2), Granted));
+        assert!(claims.admit(id(9), &inside, Instant::now()).await.is_none());
+        for claim in &mut claims.queue.lock().claims {
+            claim.expires = Instant::now() + Duration::from_millis(10);
+        }
+        assert!(claims.admit(id(9), &inside, deadline).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn values_are_handed_on_until_a_commit_fails() {
+        let (claims, now) = (KeyClaims::default(), Instant::now());
+        assert_eq!((lock(&claims, 1, true).await, lock(&claims, 2, true).await), (Granted, BlockedBy(1)));
+        let first = claims.admit(id(1), &increment("7"), now).await.expect("the owner");
+        assert_eq!(lock(&claims, 2, false).await, BlockedBy(1));
+        assert_eq!(lock(&claims, 2, true).await, Provisional(Some("8".into())));
+        let second = claims.admit(id(2), &increment("8"), now).await.expect("the owner");
+        first.end(&increment("7"), &Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(2) }));
+        assert_eq!(lock(&claims, 3, true).await, Provisional(Some("9".into())));
+        drop(second);
+        claims.release(2);
+        let _third = claims.admit(id(3), &increment("9"), now).await.expect("the owner");
+        assert_eq!(lock(&claims, 4, true).await, BlockedBy(3));
+        claims.release(3);
+        assert_eq!(lock(&claims, 4, true).await, Granted);
+        claims.release(4);
+        assert!(!claims.is_used());
     }
 }

@@ -16,6 +16,7 @@
 mod queue;
 
 mod claims;
+mod deadlocks;
 mod in_flight;
 mod searches;
 
@@ -34,7 +35,8 @@ use crate::barrier::Barrier;
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
-pub use claims::KeyClaims;
+pub use claims::{ClaimResult, ClaimTurn, KeyClaims};
+pub use deadlocks::WaitGraph;
 use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_raft::Group;

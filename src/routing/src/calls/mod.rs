@@ -7,6 +7,7 @@ mod feature;
 pub mod forward;
 pub mod index;
 mod lease;
+pub mod locks;
 mod query;
 pub mod reads;
 pub mod saga;

@@ -146,6 +146,7 @@ fn conflict_to_proto(conflict: &Conflict) -> v1::Conflict {
     let reason = match conflict.reason {
         ConflictReason::Changed => Reason::Changed,
         ConflictReason::Locked => Reason::Locked,
+        ConflictReason::Deadlock => Reason::Deadlock,
         ConflictReason::RolledBack => Reason::RolledBack,
         ConflictReason::Counter => Reason::Counter,
         ConflictReason::Duplicate => Reason::Duplicate,
@@ -164,6 +165,7 @@ fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
     let reason = match conflict.reason() {
         Reason::Changed => ConflictReason::Changed,
         Reason::Locked => ConflictReason::Locked,
+        Reason::Deadlock => ConflictReason::Deadlock,
         Reason::RolledBack => ConflictReason::RolledBack,
         Reason::Counter => ConflictReason::Counter,
         Reason::Duplicate => ConflictReason::Duplicate,

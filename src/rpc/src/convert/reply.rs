@@ -208,6 +208,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         }
         Reply::Get(_)
         | Reply::GetMany(_)
+        | Reply::Lock(_)
         | Reply::ScanPage(_)
         | Reply::ChangesPage(_)
         | Reply::Consumer(_)

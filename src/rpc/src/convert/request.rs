@@ -52,6 +52,10 @@ pub enum ValidatedRequest {
         part: TxnPart,
         sagas: FeatureOperations,
     },
+    Lock {
+        owner: u128,
+        request: Box<v1::LockRequest>,
+    },
     ScanPage(ScanQuery),
     ChangesPage(ChangesQuery),
     Consumer(v1::consumer_request::What),
@@ -105,6 +109,7 @@ macro_rules! header_field {
             Request::Add(request) => request.header.$borrow(),
             Request::Batch(request) => request.header.$borrow(),
             Request::ScanPage(request) => request.scan.$borrow().and_then(|scan| scan.header.$borrow()),
+            Request::Lock(request) => request.header.$borrow(),
             Request::Commit(request) => request.header.$borrow(),
             Request::ChangesPage(request) => request.header.$borrow(),
             Request::Consumer(request) => request.header.$borrow(),
@@ -182,6 +187,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             }
             ValidatedRequest::ScanPage(ScanQuery { count_only: page.count_only, ..scan_from_proto(scan)? })
         }
+        Request::Lock(lock) => lock_from_proto(lock)?,
         Request::Commit(commit) => commit_from_proto(commit)?,
         Request::ChangesPage(page) => ValidatedRequest::ChangesPage(changes_query_from_proto(page)?),
         Request::Consumer(request) => ValidatedRequest::Consumer(request.what.ok_or_else(|| {
@@ -213,15 +219,25 @@ fn compare_and_swap(swap: v1::CompareAndSwapRequest) -> Result<Operation> {
 /// Converts and validates a batch.
 pub fn batch_from_proto(batch: v1::BatchRequest) -> Result<Operation> {
     validate::batch(&batch)?;
-    let condition = |condition: v1::Condition| {
-        let expect = expect_from_proto(&condition.key, condition.expect)?;
-        Ok(Condition { key: user_key(&condition.key), expect })
-    };
     Ok(Operation::Batch {
-        conditions: batch.conditions.into_iter().map(condition).collect::<Result<_>>()?,
+        conditions: batch.conditions.into_iter().map(condition_from_proto).collect::<Result<_>>()?,
         then: batch.then.into_iter().map(step_from_proto).collect::<Result<_>>()?,
         otherwise: batch.otherwise.into_iter().map(step_from_proto).collect::<Result<_>>()?,
     })
+}
+
+fn condition_from_proto(condition: v1::Condition) -> Result<Condition> {
+    let expect = expect_from_proto(&condition.key, condition.expect)?;
+    Ok(Condition { key: user_key(&condition.key), expect })
+}
+
+fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
+    validate::key(&lock.key)?;
+    let owner = <[u8; 16]>::try_from(&lock.owner[..]).map_err(|_| {
+        Error::invalid(format!("the owner of the lock has {} bytes: use 16 random bytes", lock.owner.len()))
+    })?;
+    let request = Box::new(v1::LockRequest { key: user_key(&lock.key), ..lock });
+    Ok(ValidatedRequest::Lock { owner: u128::from_be_bytes(owner), request })
 }
 
 fn step_from_proto(step: v1::Step) -> Result<BatchStep> {
@@ -298,6 +314,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
             ranges.into_iter().map(|range| user_range(&KeyRange::new(range.start, range.end))).collect(),
         )
     });
+    let conditions = commit.conditions.into_iter().map(condition_from_proto).collect::<Result<_>>()?;
     let sagas = FeatureOperations {
         starts: commit.saga_starts,
         step: commit.saga_step,
@@ -306,7 +323,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     Ok(ValidatedRequest::Commit {
         id_unique: id.unique,
         start_ts,
-        part: TxnPart { reads, ranges, writes, deletions },
+        part: TxnPart { reads, ranges, writes, deletions, conditions },
         sagas,
     })
 }

@@ -141,6 +141,10 @@ const COUNTERS: &[(&str, &str)] = &[
         "Number of calls that were cancelled because their clients did not read.",
     ),
     ("kvorum_command_rows_read_total", "Number of stored rows that this node has read to evaluate commands."),
+    (
+        "kvorum_deadlocks_total",
+        "Number of transactions that were restarted to end a deadlock of locking reads.",
+    ),
     ("kvorum_command_panics_total", "Number of commands that failed because of a bug in their evaluation."),
     ("kvorum_audit_errors_total", "Number of failures to write to the audit log."),
     ("kvorum_reads_total", "Number of reads by consistency level and role of the replica."),

@@ -75,6 +75,8 @@ pub enum Bug {
     FollowerReadWithoutReadIndex,
     /// A page of changes covers timestamps at which a prepared transaction may still commit.
     ChangesPastLocks,
+    /// A commit doesn't check the value of a locking read, although the lock may have been lost.
+    LockingReadTrusted,
     /// An index reports a watermark that it has not reached yet.
     IndexWatermarkAhead,
     /// An index is updated without checking whether another projector has changed the checkpoint.
@@ -126,11 +128,12 @@ impl Bug {
 
     /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
     /// the decisions of the state machines.
-    pub const IN_DRIVERS: [Bug; 12] = [
+    pub const IN_DRIVERS: [Bug; 13] = [
         Self::AcknowledgeBeforeSync,
         Self::LeaseReadWithoutGuards,
         Self::FollowerReadWithoutReadIndex,
         Self::ChangesPastLocks,
+        Self::LockingReadTrusted,
         Self::IndexWatermarkAhead,
         Self::IndexIgnoresCheckpoint,
         Self::UniqueOwnerNotValidated,

@@ -136,7 +136,7 @@ async fn scans_merge_own_writes_in_both_directions() {
     }
     for seed in 0..40 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let txn = Txn::new(client.clone());
+        let txn = LockPlan::new(client.clone(), false).begin_attempt();
         let mut model = stored.clone();
         for _ in 0..random.random_range(0..15) {
             let key =
@@ -174,7 +174,7 @@ async fn scans_merge_own_writes_in_both_directions() {
 async fn scans_see_only_writes_made_before_they_began() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    let txn = Txn::new(client);
+    let txn = LockPlan::new(client, false).begin_attempt();
     txn.put("b", "1").expect("buffered");
     let scan = txn.scan(ScanOptions::all());
     txn.put("c", "2").expect("buffered");

@@ -41,7 +41,7 @@ pub(in crate::shard) fn commit(
         }
         return record_abort(exec, primary, AbortReason::Locked(blocking.lock));
     }
-    let staged = match validate::stage_writes(&*exec.overlay, context, &part.writes)? {
+    let staged = match validate::stage_writes(&*exec.overlay, context, part)? {
         Ok(staged) => staged,
         Err(reason) => return record_abort(exec, primary, reason),
     };

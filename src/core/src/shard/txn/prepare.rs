@@ -61,7 +61,7 @@ pub(in crate::shard) fn prepare(exec: &mut TxnExecution<'_, '_>, body: PrepareBo
         }
         return record_abort(exec, body, AbortReason::Locked(blocking.lock));
     }
-    let staged = match validate::stage_writes(&*exec.overlay, context, &part.writes)? {
+    let staged = match validate::stage_writes(&*exec.overlay, context, part)? {
         Ok(staged) => staged,
         Err(reason) => return record_abort(exec, body, reason),
     };

@@ -10,10 +10,11 @@ use crate::shard::budget::Interruption;
 use crate::shard::context::{CommandContext, CommandSupport};
 use crate::shard::counter::stored_sum;
 use crate::shard::search::{SearchStep, search_rows};
+use crate::shard::single;
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Lock, Result, TxnId, TxnPart, TxnWrite};
+use kvorum_types::{AbortReason, Condition, Lock, Result, TxnId, TxnPart, TxnWrite};
 
 /// Returns why the transaction must be aborted regardless of locks: it has exceeded its budget, or a key that it has
 /// read has changed since its start timestamp. Deletions are found as well. Their tombstones have not been
@@ -98,14 +99,22 @@ pub(in crate::shard) fn find_lock(
 pub(in crate::shard) type StagedWrites = Vec<(Bytes, Option<Bytes>, StagedMetadata)>;
 
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become
-/// outdated, because the same command also locks or writes the key. If an addition fails, returns the reason.
+/// outdated, because the same command also locks or writes the key. If an addition or a condition fails, returns
+/// the reason. The keys must not be locked, because a lock may hide a committed value (rule R9).
 pub(in crate::shard) fn stage_writes(
     view: &dyn View,
     context: CommandContext<'_>,
-    writes: &[TxnWrite],
+    part: &TxnPart,
 ) -> Result<Result<StagedWrites, AbortReason>> {
-    let mut staged = Vec::with_capacity(writes.len());
-    for write in writes {
+    for Condition { key, expect } in &part.conditions {
+        let row = mvcc::current(view, key, context.safe_point)?;
+        if !single::matches(view, key, row.as_ref(), expect)? && !bugs::on(Bug::LockingReadTrusted) {
+            let commit_ts = row.map_or(context.timestamp, |row| row.version.commit_ts);
+            return Ok(Err(AbortReason::Changed { key: key.clone(), commit_ts }));
+        }
+    }
+    let mut staged = Vec::with_capacity(part.writes.len());
+    for write in &part.writes {
         let value = match write {
             TxnWrite::Put { value, .. }
             | TxnWrite::LeasedPut { value, .. }

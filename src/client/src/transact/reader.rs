@@ -1,0 +1,253 @@
+//! The reads of one attempt from the store: chooses the start timestamp, and locks keys.
+//!
+//! While an attempt has made only locking reads, its timestamp *floats*: each new lock moves it forward, after a
+//! check that the earlier values are still current. Any other read fixes it.
+//!
+//! ```text
+//! get_for_update a    a provisional value, without a timestamp
+//! get_for_update b    confirms a, locks and reads b at 20, and checks a at 20
+//! get c               the start timestamp is 20
+//! get_for_update d    locks d. If d has changed since 20, the closure runs again, and keeps its locks
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::Client;
+use kvorum_routing::calls::locks::{HeldLocks, LockedRead};
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, Expect, Record, Result, Timestamp, limits};
+
+/// After this many locking reads, the timestamp is fixed, because moving it reads all of them again.
+const MAX_FLOATING_READS: usize = 16;
+
+#[derive(Default)]
+struct FloatingReads {
+    values: BTreeMap<Bytes, Option<Bytes>>,
+    /// A timestamp at which the keys had these values. `None` if there is no value, or only a provisional one.
+    at: Option<Timestamp>,
+}
+
+/// The information that an attempt leaves for the next one.
+#[derive(Default)]
+pub(super) struct AttemptNotes {
+    /// The keys of `get_for_update`.
+    pub(super) locked: BTreeSet<Bytes>,
+    /// The conflict because of which the closure must run again, whatever it returns.
+    pub(super) restart: Option<Error>,
+    /// The keys of a failed commit.
+    pub(super) reads: Vec<Bytes>,
+    pub(super) writes: Vec<Bytes>,
+}
+
+pub(super) struct TxnReader {
+    client: Client,
+    pub(super) locks: Arc<HeldLocks>,
+    /// The keys to lock before the first read, because of earlier attempts.
+    planned: BTreeSet<Bytes>,
+    /// Whether the first read also locks those of its keys that were recently contended.
+    locks_contended: bool,
+    pub(super) start: OnceLock<Timestamp>,
+    /// Held while the start timestamp is chosen, and while a lock is acquired.
+    floating: tokio::sync::Mutex<FloatingReads>,
+    pub(super) notes: Mutex<AttemptNotes>,
+}
+
+impl TxnReader {
+    pub(super) fn new(
+        client: Client,
+        locks: Arc<HeldLocks>,
+        planned: BTreeSet<Bytes>,
+        locks_contended: bool,
+    ) -> Self {
+        let (start, floating, notes) = Default::default();
+        Self { client, locks, planned, locks_contended, start, floating, notes }
+    }
+
+    pub(super) async fn start_ts(&self) -> Result<Timestamp> {
+        Ok(self.begin(&[], false).await?.0)
+    }
+
+    /// Reads keys at the start timestamp.
+    pub(super) async fn read(&self, keys: &[Bytes], may_write: bool) -> Result<Vec<Option<Record>>> {
+        match self.begin(keys, may_write).await? {
+            (_, Some(records)) => Ok(records),
+            (start, None) => Ok(self.client.get_many_at(keys, start).await?.records),
+        }
+    }
+
+    /// Fixes the start timestamp. The first read gets it together with the records of `keys`, which saves a request.
+    async fn begin(
+        &self,
+        keys: &[Bytes],
+        may_write: bool,
+    ) -> Result<(Timestamp, Option<Vec<Option<Record>>>)> {
+        let mut floating = match self.start.get() {
+            Some(start) => return Ok((*start, None)),
+            None => self.floating.lock().await,
+        };
+        if let Some(at) = self.confirm(&mut floating).await? {
+            return Ok((*self.start.get_or_init(|| at), None));
+        }
+        let mut planned = self.planned.clone();
+        if may_write && self.locks_contended {
+            planned.extend(
+                keys.iter().filter(|key| self.client.connection.shared.contended.contains(key)).cloned(),
+            );
+        }
+        let (at, records) = match self.try_lock_all(&planned).await {
+            Some(LockedRead { record, at: Some(at) }) if keys.len() == 1 && keys.last() == planned.last() => {
+                (at, vec![record])
+            }
+            _ if keys.is_empty() => (self.client.timestamp().await?, Vec::new()),
+            _ => self.client.get_many(keys).await.map(|values| (values.at_ts, values.records))?,
+        };
+        Ok((*self.start.get_or_init(|| at), Some(records)))
+    }
+
+    /// Locks keys that the closure has not asked for, and returns the read of the last one. If that fails, the attempt
+    /// continues optimistically. For example, the user may not have the permission to write a key.
+    async fn try_lock_all(&self, keys: &BTreeSet<Bytes>) -> Option<LockedRead> {
+        let mut last = None;
+        for key in keys {
+            if !self.planned.is_empty() {
+                self.locks.keep_alive();
+            }
+            last = match self.locks.acquire(key, false).await {
+                Ok(read) => Some(read),
+                Err(error) if error.kind == ErrorKind::Denied => None,
+                Err(error) => {
+                    tracing::debug!(%error, "the attempt continues without locks");
+                    self.locks.release();
+                    return None;
+                }
+            };
+        }
+        last
+    }
+
+    async fn lock(&self, key: &Bytes, allow_provisional: bool) -> Result<LockedRead> {
+        if let Some(error) = self.notes.lock().restart.clone() {
+            return Err(error);
+        }
+        self.locks.keep_alive();
+        self.locks.acquire(key, allow_provisional).await.inspect_err(|error| {
+            if error.kind == ErrorKind::Conflict {
+                self.notes.lock().restart = Some(error.clone());
+                self.locks.release();
+            }
+        })
+    }
+
+    /// Locks a key, and returns its value.
+    pub(super) async fn read_for_update(&self, key: &Bytes) -> Result<Option<Bytes>> {
+        let mut floating = self.floating.lock().await;
+        if let Some(value) = floating.values.get(key) {
+            return Ok(value.clone());
+        }
+        self.count_lock(key)?;
+        let is_first = self.confirm(&mut floating).await?.is_none();
+        if is_first && self.planned.iter().any(|planned| planned != key) {
+            self.try_lock_all(&self.planned).await;
+        }
+        let LockedRead { record, at } = self.lock(key, is_first && self.planned.is_empty()).await?;
+        if let Some(start) = self.start.get() {
+            let earlier =
+                self.client.get_many_at(std::slice::from_ref(key), *start).await?.records.pop().flatten();
+            return self.check(key, earlier == record).map(|()| value_of(record));
+        }
+        if let Some(at) = at.filter(|_| !is_first) {
+            let keys: Vec<Bytes> = floating.values.keys().cloned().collect();
+            let records = self.client.get_many_at(&keys[..], at).await?.records;
+            for ((key, value), record) in floating.values.iter().zip(records) {
+                self.check(key, value_of(record) == *value)?;
+            }
+            if keys.len() + 1 >= MAX_FLOATING_READS {
+                self.start.get_or_init(|| at);
+            }
+        }
+        floating.at = at;
+        Ok(floating.values.entry(key.clone()).or_insert(value_of(record)).clone())
+    }
+
+    fn count_lock(&self, key: &Bytes) -> Result<()> {
+        let locked = &mut self.notes.lock().locked;
+        if locked.len() >= limits::MAX_TXN_LOCKS && !locked.contains(key) {
+            return Err(Error::invalid(format!(
+                "the transaction can't lock key {}, because it has reached the limit of {} locking reads: use `get` for \
+                 keys that are not contended",
+                convert::printable(key),
+                limits::MAX_TXN_LOCKS
+            )));
+        }
+        locked.insert(key.clone());
+        Ok(())
+    }
+
+    /// Waits until a provisional value is committed. Returns the timestamp of all reads so far, if there were any.
+    async fn confirm(&self, floating: &mut FloatingReads) -> Result<Option<Timestamp>> {
+        if let (None, Some((key, value))) = (floating.at, floating.values.first_key_value()) {
+            let read = self.lock(key, false).await?;
+            self.check(key, value_of(read.record) == *value)?;
+            floating.at = read.at;
+        }
+        Ok(self.start.get().copied().or(floating.at))
+    }
+
+    fn check(&self, key: &Bytes, is_unchanged: bool) -> Result<()> {
+        if is_unchanged {
+            return Ok(());
+        }
+        let message = format!(
+            "key {} has changed since the transaction's first read: nothing was written; retry with a new transaction",
+            convert::printable(key)
+        );
+        let conflict =
+            Conflict { reason: ConflictReason::Changed, key: Some(key.clone()), ts: None, is_final: true };
+        Err(self.notes.lock().restart.insert(Error::conflict(message, conflict)).clone())
+    }
+
+    /// Returns the timestamp of the reads, if there is one. Fails if the closure may have seen a wrong value.
+    ///
+    /// If the only read was a locking read of a key in `writes`, it becomes a condition of `commit` instead. The leader
+    /// can then hand the lock on early.
+    pub(super) async fn end(
+        &self,
+        commit: Option<&mut v1::CommitRequest>,
+        writes: &[Bytes],
+    ) -> Result<Option<Timestamp>> {
+        if let Some(error) = self.notes.lock().restart.clone() {
+            return Err(error);
+        }
+        if self.start.get().is_some() || self.planned.is_empty() && self.notes.lock().locked.is_empty() {
+            return Ok(self.start.get().copied());
+        }
+        let floating =
+            tokio::time::timeout_at(self.client.connection.deadline.until()?, self.floating.lock()).await;
+        let mut floating = floating.map_err(|_| {
+            Error::unavailable("a read has outlived the transaction's closure; nothing was written")
+        })?;
+        match (commit, floating.values.first_key_value()) {
+            (Some(_), None) => Ok(self.try_lock_all(&self.planned).await.and_then(|read| read.at)),
+            (Some(commit), Some((key, value)))
+                if floating.values.len() == 1
+                    && commit.read_keys == [key.clone()]
+                    && writes.contains(key)
+                    && value.as_ref().is_none_or(|value| value.len() <= limits::MAX_INLINE_VALUE_BYTES) =>
+            {
+                let expect = convert::expect_to_proto(value.clone().map_or(Expect::Absent, Expect::Value));
+                commit.read_keys.clear();
+                commit.conditions.push(v1::Condition { key: key.clone(), expect: Some(expect) });
+                Ok(floating.at)
+            }
+            _ => self.confirm(&mut floating).await,
+        }
+    }
+}
+
+fn value_of(record: Option<Record>) -> Option<Bytes> {
+    record.map(|record| record.value)
+}

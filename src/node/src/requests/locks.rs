@@ -1,0 +1,89 @@
+//! Serves the locking reads of clients. Their locks are [claims](kvorum_replica::sequencer::KeyClaims) on single keys.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::reads::ReplicaReader;
+use crate::txn::is_deadlock;
+use kvorum_pacing::Backoff;
+use kvorum_replica::sequencer::ClaimResult;
+use kvorum_rpc::v1::lock_reply::State;
+use kvorum_rpc::v1::lock_request::Action;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, KeyRange, ReadAt, Result};
+
+/// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
+const MAX_WAIT: Duration = Duration::from_millis(500);
+/// The pauses between the searches for a deadlock.
+const DEADLOCK_SEARCHES: Backoff = Backoff::from_millis(2, 100);
+
+/// Handles a request whose key includes the keyspace byte.
+pub async fn handle(
+    reader: ReplicaReader<'_>,
+    owner: u128,
+    request: v1::LockRequest,
+) -> Result<v1::LockReply> {
+    let (replica, mut reply) = (reader.replica, v1::LockReply::default());
+    // If the leader failed while the shard was hibernating, this starts the election of a new leader.
+    replica.group().mark_used();
+    replica.check_leads()?;
+    match request.action() {
+        Action::Unspecified => {
+            return Err(Error::invalid(
+                "the lock request has no known action: set acquire, renew or release",
+            ));
+        }
+        Action::Renew => replica.claims.renew(owner),
+        Action::Release => replica.claims.release(owner),
+        Action::Acquire => {
+            let state = acquire(&reader, owner, &request, &mut reply).await?;
+            reply.set_state(state);
+        }
+    }
+    Ok(reply)
+}
+
+async fn acquire(
+    reader: &ReplicaReader<'_>,
+    owner: u128,
+    request: &v1::LockRequest,
+    reply: &mut v1::LockReply,
+) -> Result<State> {
+    let mut wake_at = Instant::now();
+    let until = wake_at + MAX_WAIT.min(reader.deadline.saturating_duration_since(wake_at) / 2);
+    let (mut reported, mut searches) = (None, 0);
+    loop {
+        let ranges = vec![KeyRange::single(request.key.clone())];
+        let holder =
+            match reader.replica.claims.claim(owner, ranges, request.allow_provisional, wake_at).await {
+                // Without room for its claim, the transaction continues optimistically.
+                ClaimResult::Granted | ClaimResult::NoRoom => break,
+                ClaimResult::Provisional(value) => {
+                    reply.record = value.map(|value| v1::Record { value, ..v1::Record::default() });
+                    return Ok(State::Provisional);
+                }
+                ClaimResult::BlockedBy(holder) => holder,
+            };
+        reply.has_waited = true;
+        if wake_at >= until {
+            return Ok(State::Waiting);
+        }
+        wake_at = until;
+        if request.holds_others {
+            if reported.replace(holder) != Some(holder) {
+                if timeout_at(until, is_deadlock(reader.router, owner, holder)).await == Ok(true) {
+                    metrics::counter!("kvorum_deadlocks_total").increment(1);
+                    return Ok(State::Deadlock);
+                }
+                searches = 0;
+            }
+            wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
+            searches += 1;
+        }
+    }
+    let mut response = reader.get_many(std::slice::from_ref(&request.key), ReadAt::Latest).await?;
+    (reply.record, reply.at_ts) =
+        (response.value.pop().flatten().map(convert::record_to_proto), response.at.0);
+    Ok(State::Granted)
+}

@@ -1,0 +1,66 @@
+//! Finds deadlocks between claims. All shards report their waits to one leader, so exactly one wait closes a cycle:
+//!
+//! ```text
+//! A waits for B    recorded
+//! B waits for C    recorded
+//! C waits for A    refused: C must give up
+//! ```
+//!
+//! Waits are reported again while they last, so a new leader needs no state from the old one.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A wait is forgotten after one or two such periods.
+const PERIOD: Duration = Duration::from_secs(2);
+/// A period also ends after this many waits.
+const MAX_WAITS: usize = 16 * 1024;
+
+/// For each waiting transaction, the transaction that it waits for.
+#[derive(Default)]
+pub struct WaitGraph {
+    current: HashMap<u128, u128>,
+    previous: HashMap<u128, u128>,
+    period_start: Option<Instant>,
+}
+
+impl WaitGraph {
+    /// Replaces the wait of `waiter`. Returns false, and only removes its old wait, if the new one closes a cycle.
+    pub fn try_wait(&mut self, waiter: u128, holder: u128, now: Instant) -> bool {
+        let age = now - *self.period_start.get_or_insert(now);
+        if age >= PERIOD || self.current.len() >= MAX_WAITS {
+            let previous = if age < 2 * PERIOD { std::mem::take(&mut self.current) } else { HashMap::new() };
+            *self = Self { current: HashMap::new(), previous, period_start: Some(now) };
+        }
+        self.current.remove(&waiter);
+        self.previous.remove(&waiter);
+        // The graph has no cycles, so this path ends.
+        let next = |txn: &u128| self.current.get(txn).or_else(|| self.previous.get(txn)).copied();
+        if std::iter::successors(Some(holder), next).any(|txn| txn == waiter) {
+            return false;
+        }
+        self.current.insert(waiter, holder);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_wait_that_closes_a_cycle_is_refused_and_old_waits_expire() {
+        let (mut graph, start) = (WaitGraph::default(), Instant::now());
+        for now in [start, start + PERIOD] {
+            let waits = [(1, 2), (2, 3), (4, 1), (3, 1)];
+            assert_eq!(
+                waits.map(|(waiter, holder)| graph.try_wait(waiter, holder, now)),
+                [true, true, true, false]
+            );
+        }
+        assert!(!graph.try_wait(3, 1, start + 2 * PERIOD));
+        assert!(graph.try_wait(3, 1, start + 3 * PERIOD));
+    }
+}

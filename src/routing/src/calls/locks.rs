@@ -1,0 +1,166 @@
+//! Acquires, renews and releases the locks of locking reads.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use crate::Connection;
+use crate::request::{SendMode, expect_reply, unexpected_reply};
+use crate::router::{Destination, RequestTarget};
+use kvorum_rpc::v1::lock_reply::State;
+use kvorum_rpc::v1::lock_request::Action;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Conflict, ConflictReason, Error, Record, Result, Timestamp, limits};
+
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3);
+/// How long a key counts as contended after a transaction had to wait in order to write it.
+const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
+const MAX_CONTENDED_KEYS: usize = 256;
+
+/// The keys that a client locks without waiting for conflicts first.
+#[derive(Default)]
+pub struct ContendedKeys(Mutex<HashMap<Bytes, Instant>>);
+
+impl ContendedKeys {
+    pub fn contains(&self, key: &Bytes) -> bool {
+        self.0.lock().get(key).is_some_and(|seen| seen.elapsed() < CONTENTION_MEMORY)
+    }
+
+    fn insert(&self, key: Bytes) {
+        let (mut keys, now) = (self.0.lock(), Instant::now());
+        keys.retain(|other, seen| now - *seen < CONTENTION_MEMORY && *other != key);
+        if keys.len() < MAX_CONTENDED_KEYS {
+            keys.insert(key, now);
+        }
+    }
+}
+
+pub struct LockedRead {
+    pub record: Option<Record>,
+    /// The timestamp of the read, or `None` if the value is provisional.
+    pub at: Option<Timestamp>,
+}
+
+#[derive(Default)]
+struct HeldLockState {
+    /// The keys that may be locked or queued for.
+    keys: BTreeSet<Bytes>,
+    waited_for: BTreeSet<Bytes>,
+    renewal: Option<AbortHandle>,
+}
+
+/// The locks of one attempt of a transaction.
+pub struct HeldLocks {
+    connection: Connection,
+    /// The unique part of the commit's id.
+    pub owner: u128,
+    state: Mutex<HeldLockState>,
+}
+
+impl HeldLocks {
+    pub fn new(connection: Connection) -> Arc<Self> {
+        Arc::new(Self { owner: connection.shared.observed.unique(), connection, state: Mutex::default() })
+    }
+
+    /// Waits for the lock of a key, and reads the key. The only `Conflict` is a deadlock. Calls must not overlap.
+    pub async fn acquire(&self, key: &Bytes, allow_provisional: bool) -> Result<LockedRead> {
+        self.state.lock().keys.insert(key.clone());
+        let holds_others = self.state.lock().keys.len() > 1;
+        let request =
+            v1::LockRequest { allow_provisional, holds_others, ..self.request(key, Action::Acquire) };
+        while self.state.lock().keys.contains(key) {
+            let reply = send(&self.connection, &request).await?;
+            if reply.has_waited {
+                self.state.lock().waited_for.insert(key.clone());
+            }
+            let at = match reply.state() {
+                State::Granted => Some(Timestamp(reply.at_ts)),
+                State::Provisional if allow_provisional => None,
+                State::Waiting => continue,
+                State::Deadlock => return Err(deadlock(key)),
+                State::Provisional | State::Unspecified => return Err(unexpected_reply()),
+            };
+            return Ok(LockedRead { record: reply.record.map(convert::record_from_proto), at });
+        }
+        Err(Error::invalid("the transaction has ended while it was waiting for a lock"))
+    }
+
+    /// Renews all locks from now on, until they are released or the deadline has passed.
+    pub fn keep_alive(self: &Arc<Self>) {
+        let locks = self.clone();
+        let renew = async move {
+            let mut ticks = tokio::time::interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
+            while locks.connection.deadline.until().is_ok() {
+                ticks.tick().await;
+                let keys = locks.state.lock().keys.clone();
+                locks.notify(&keys, Action::Renew).await;
+            }
+        };
+        self.state.lock().renewal.get_or_insert_with(|| tokio::spawn(renew).abort_handle());
+    }
+
+    /// Records that a commit has released the locks of its keys. Both lists are sorted.
+    pub fn committed(&self, reads: &[Bytes], writes: &[Bytes]) {
+        let mut state = self.state.lock();
+        state.keys.retain(|key| reads.binary_search(key).is_err() && writes.binary_search(key).is_err());
+        for key in state.waited_for.iter().filter(|key| writes.binary_search(key).is_ok()) {
+            self.connection.shared.contended.insert(key.clone());
+        }
+    }
+
+    /// Releases all locks in the background.
+    pub fn release(self: &Arc<Self>) {
+        let HeldLockState { keys, renewal, .. } = std::mem::take(&mut *self.state.lock());
+        renewal.iter().for_each(AbortHandle::abort);
+        if !keys.is_empty()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let locks = self.clone();
+            runtime.spawn(async move { locks.notify(&keys, Action::Release).await });
+        }
+    }
+
+    async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action) {
+        let (connection, mut calls) = (&self.connection.with_deadline(RENEWAL_INTERVAL), Vec::new());
+        for key in keys {
+            calls.push(async move {
+                if let Err(error) = send(connection, &self.request(key, action)).await {
+                    tracing::debug!(?action, %error, "a request for a lock has failed; the lock may expire");
+                }
+            });
+        }
+        futures::future::join_all(calls).await;
+    }
+
+    fn request(&self, key: &Bytes, action: Action) -> v1::LockRequest {
+        let owner = Bytes::copy_from_slice(&self.owner.to_be_bytes());
+        v1::LockRequest { key: key.clone(), owner, action: action.into(), ..v1::LockRequest::default() }
+    }
+}
+
+async fn send(connection: &Connection, request: &v1::LockRequest) -> Result<v1::LockReply> {
+    let build = |header, _: &RequestTarget| Ok(Request::Lock(v1::LockRequest { header, ..request.clone() }));
+    expect_reply!(
+        connection.send(SendMode::LeaderRead, Destination::Key(&request.key), &build).await?,
+        Reply::Lock
+    )
+}
+
+fn deadlock(key: &Bytes) -> Error {
+    let message = format!(
+        "deadlock: key {} is locked by a transaction that waits for this one. Nothing was written; retry, and lock \
+         keys in the same order everywhere",
+        convert::printable(key)
+    );
+    Error::conflict(
+        message,
+        Conflict { reason: ConflictReason::Deadlock, key: Some(key.clone()), ts: None, is_final: true },
+    )
+}
