@@ -51,6 +51,8 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
         .map_err(|_| format!("{}: an operation has not ended within {MAX_OVERRUN:?}", load.name()))?
     {
         let client = joined??;
+        let ops = client.latencies.len();
+        measured.fewest_client_ops = Some(measured.fewest_client_ops.map_or(ops, |fewest| fewest.min(ops)));
         measured.latencies.add(client.latencies)?;
         measured.attempts += client.attempts;
         measured.errors += client.errors;
@@ -154,6 +156,7 @@ async fn execute(
             let counter = format!("{}/counter", key(KEYS - 1));
             system.put_and_add(own, counter, value(random)).await?
         }
+        BenchOperation::Increment(locking) => system.increment("increment", locking).await?,
         BenchOperation::EmptyCall => system.list_alarms(client).await.map(|()| 1)?,
         BenchOperation::Ycsb(workload) => workload.execute(system, client, &shared.inserts, random).await?,
         BenchOperation::Mixed => match random.random_range(0..10) {

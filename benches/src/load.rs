@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::data::{key, value};
 use crate::loads::ycsb::YcsbWorkload;
-use crate::system::{ChangelogPosition, System};
+use crate::system::{ChangelogPosition, Locking, System};
 use crate::{KEYS, Result};
 
 /// The largest latency that a histogram can store. Longer latencies are recorded as this value. Histograms
@@ -68,6 +68,8 @@ pub enum BenchOperation {
     TxnTwoShards,
     /// Transactions that read a key and write it, and are retried after conflicts.
     ReadModifyWrite(Contention),
+    /// Transactions that all read the same counter, and write its next value.
+    Increment(Locking),
     /// Linearizable reads of random keys in one shard.
     GetOneShard,
     /// Bounded-staleness reads of random keys in one shard.
@@ -143,6 +145,9 @@ impl BenchOperation {
             Self::Indexes(IndexLoad::CatchUp) => "index catches up",
             Self::Sagas(1) => "saga of one step",
             Self::Sagas(_) => "saga of ten steps",
+            Self::Increment(Locking::Never) => "increment of 1 key, optimistic",
+            Self::Increment(Locking::Automatic) => "increment of 1 key, automatic locks",
+            Self::Increment(Locking::Explicit) => "increment of 1 key, locking read",
             Self::SharedCounter => "txn with a shared counter, 2 shards",
             Self::Import => "import",
             Self::Mixed => "gets, puts and txns",
@@ -181,6 +186,8 @@ pub struct Measurement {
     pub attempts: u64,
     /// The number of reads that each node served. Empty for etcd, which doesn't report this.
     pub served: BTreeMap<u64, u64>,
+    /// The successful operations of the slowest client, if the load counts them.
+    pub fewest_client_ops: Option<u64>,
     pub errors: u64,
     pub took: Duration,
 }
@@ -231,7 +238,7 @@ pub async fn write_round_robin(
 
 pub fn new_measurement() -> Result<Measurement> {
     let (served, took) = (BTreeMap::new(), Duration::ZERO);
-    Ok(Measurement { latencies: histogram()?, attempts: 0, served, errors: 0, took })
+    Ok(Measurement { latencies: histogram()?, attempts: 0, served, fewest_client_ops: None, errors: 0, took })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

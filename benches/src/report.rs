@@ -70,6 +70,8 @@ pub struct RoundStats {
     pub p99_us: f64,
     pub cpu_us_per_op: f64,
     pub attempts_per_op: f64,
+    /// The share of the slowest client in all operations. Not a number if it is unknown.
+    pub slowest_share: f64,
     pub errors: u64,
 }
 
@@ -182,6 +184,9 @@ impl RoundStats {
             p99_us: measured.latencies.value_at_quantile(0.99) as f64,
             cpu_us_per_op: cpu.as_secs_f64() * 1e6 / ops.max(1) as f64,
             attempts_per_op: measured.attempts as f64 / ops.max(1) as f64,
+            slowest_share: measured
+                .fewest_client_ops
+                .map_or(f64::NAN, |fewest| fewest as f64 / ops.max(1) as f64),
             errors: measured.errors,
         }
     }

@@ -61,6 +61,14 @@ pub enum Consistency {
     Bounded,
 }
 
+/// When a transaction locks the key that it reads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Locking {
+    Never,
+    Automatic,
+    Explicit,
+}
+
 impl System {
     pub async fn kvorum(endpoints: &[String], policy: ReadPolicy) -> Result<Self> {
         let reads = match policy {
@@ -253,6 +261,22 @@ impl System {
             std::future::ready(written)
         };
         Ok(clients[0].transact(write).await?.attempts)
+    }
+
+    /// Reads a counter, and writes its next value. Returns the number of attempts.
+    pub async fn increment(&self, key: &str, locking: Locking) -> Result<u32> {
+        let Self::Kvorum(clients, _) = self else { return Err("only kvorum has locking reads".into()) };
+        let options = clients[0].transaction();
+        let options = if locking == Locking::Never { options.optimistic() } else { options };
+        let change = |txn: kvorum::client::Txn| async move {
+            let record = if locking == Locking::Explicit {
+                txn.get_for_update(key).await?
+            } else {
+                txn.get(key).await?
+            };
+            txn.put(key, (record.map_or(Ok(0), |record| record.counter())? + 1).to_string())
+        };
+        Ok(options.run(change).await?.attempts)
     }
 
     /// Reads a key and writes it in a transaction, which is retried after conflicts. Returns the number of

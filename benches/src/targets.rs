@@ -19,12 +19,12 @@ use crate::figures::{
     SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT,
 };
 use crate::load::BenchOperation::{
-    Consume, EmptyCall, Get, Import, Indexes, Put, Sagas, SharedCounter, TxnTwoShards,
+    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, Sagas, SharedCounter, TxnTwoShards,
 };
 use crate::load::{IndexLoad, Load};
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
-use crate::system::ReadTarget;
+use crate::system::{Locking, ReadTarget};
 use Limit::{AtLeast, AtMost};
 
 /// The size of the Raft log that docs/architecture/storage.md promises for a node.
@@ -178,6 +178,7 @@ fn operation_targets() -> Vec<Target> {
     let json_puts = |indexes| Load::new(Indexes(IndexLoad::Puts(indexes)), 64);
     let with_indexes = |indexes| TargetSource::Ratio(RATE, json_puts(indexes), "kvorum", json_puts(0));
     let attempts: RoundFigure = |round| (round.attempts_per_op * TRANSACTIONS).round();
+    let [optimistic, locking] = [Locking::Never, Locking::Explicit].map(Increment);
     vec![
         etcd("puts", RATE, Put, 256, AtLeast(5.0)).was("2.0"),
         etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.17)).was("0.47"),
@@ -194,6 +195,25 @@ fn operation_targets() -> Vec<Target> {
             SharedCounter,
             1,
             AtMost(TRANSACTIONS),
+        ),
+        Target::new(
+            "locking reads of one key, 64 clients, ratio to optimistic transactions",
+            AtLeast(2.0),
+            TargetSource::Ratio(RATE, Load::new(locking, 64), "kvorum", Load::new(optimistic, 64)),
+        ),
+        own(
+            "locking reads of one key: ratio of p99 to p50",
+            |round: &RoundStats| round.p99_us / round.p50_us,
+            locking,
+            64,
+            AtMost(3.0),
+        ),
+        own(
+            "locking reads of one key: ratio of the slowest client to the average",
+            |round: &RoundStats| round.slowest_share * 64.0,
+            locking,
+            64,
+            AtLeast(0.8),
         ),
         own("p99 delay of changes to a consumer in ms", P99_MS, Consume(1), 64, AtMost(5.0)),
         own("imported records per second", RATE, Import, 1, AtLeast(60_000.0)),

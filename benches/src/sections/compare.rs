@@ -8,13 +8,13 @@ use kvorum::client::ReadPolicy;
 use crate::Result;
 use crate::clients::measure;
 use crate::figures::{FAR, FAR_SHARDED, NEAR};
-use crate::load::BenchOperation::{EmptyCall, Get, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb};
+use crate::load::BenchOperation::{EmptyCall, Get, Increment, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb};
 use crate::load::{self, Load};
 use crate::loads::ycsb::YcsbWorkload;
 use crate::options::{BenchOptions, BenchSection};
 use crate::report::{BenchRow, Results, with_cpu_time};
 use crate::servers::{ServerSetup, Servers};
-use crate::system::System;
+use crate::system::{Locking, System};
 
 const PLACEMENT_CHECKS: u32 = 10;
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(3);
@@ -59,6 +59,12 @@ async fn take_turns(
             for cluster in clusters {
                 // etcd replicates the request that serves as an empty call.
                 if load.operation == EmptyCall && cluster.name == "etcd" {
+                    continue;
+                }
+                // The baseline has no locking reads.
+                if cluster.name == "baseline"
+                    && matches!(load.operation, Increment(Locking::Automatic | Locking::Explicit))
+                {
                     continue;
                 }
                 let measurement = measure(&cluster.system, load, options.length());
@@ -176,4 +182,21 @@ pub async fn shared_counter(options: &BenchOptions, results: &mut Results) -> Re
     }
     let cluster = ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, 8)).await?;
     take_turns(options, &[cluster], &loads, results).await
+}
+
+/// Measures transactions that read and write one key, with and without locks.
+pub async fn contended_key(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    let loads =
+        [Locking::Never, Locking::Automatic, Locking::Explicit].map(|locking| (Increment(locking), 64));
+    let loads = options.select(BenchSection::Operations, "", loads);
+    if loads.is_empty() {
+        return Ok(());
+    }
+    let mut clusters =
+        vec![ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, options.shards)).await?];
+    if let Some(baseline) = &options.baseline {
+        clusters
+            .push(ComparedCluster::kvorum("baseline", baseline, ServerSetup::new(3, options.shards)).await?);
+    }
+    take_turns(options, &clusters, &loads, results).await
 }

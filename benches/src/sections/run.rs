@@ -58,6 +58,7 @@ struct Run<'a> {
 /// Measures the selected loads of the section.
 pub async fn all(options: &BenchOptions, results: &mut Results) -> Result<()> {
     on_shared_clusters(options, results).await?;
+    compare::contended_key(options, results).await?;
     compare::shared_counter(options, results).await
 }
 

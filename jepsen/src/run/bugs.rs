@@ -119,7 +119,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_HUNTS: [BugHunt; 16] = [
+pub const BUG_HUNTS: [BugHunt; 17] = [
     BugHunt {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -169,6 +169,17 @@ pub const BUG_HUNTS: [BugHunt; 16] = [
         deadline_ms: 20_000,
         environment: DELAYED_COORDINATORS,
         shown_by: &["out-of-bounds"],
+        ..DEFAULT
+    },
+    BugHunt {
+        bug: "LockingReadTrusted",
+        about: "a commit does not check a locking read, although its lock may have been lost",
+        workload: WorkloadKind::Locking,
+        nemeses: "kill,pause",
+        seconds: 30,
+        rate: 400,
+        clients: 30,
+        shown_by: TORN_LISTS,
         ..DEFAULT
     },
     BugHunt {

@@ -1,5 +1,8 @@
 //! The `append` workload: transactions that append to lists and read them. Each read shows the order of all
 //! earlier appends to the list, which the checker uses to find dependencies between transactions.
+//!
+//! The `locking` workload uses fewer lists, and locks them for most reads. Its transactions with one step hand on
+//! provisional values, and the longer ones cause deadlocks.
 
 use futures::future::BoxFuture;
 use kvorum::client::Txn;
@@ -13,16 +16,19 @@ use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadReque
 use crate::history::{Function, MicroOp, OpValue, ReadValue};
 
 const ACTIVE_LISTS: usize = 6;
+const LOCKED_LISTS: usize = 3;
 const APPENDS_PER_LIST: u32 = 32;
 const MAX_STEPS_PER_TXN: usize = 4;
 
 pub struct AppendWorkload {
     lists: Mutex<Rotation>,
+    is_locking: bool,
 }
 
-impl Default for AppendWorkload {
-    fn default() -> Self {
-        Self { lists: Mutex::new(Rotation::new(ACTIVE_LISTS, APPENDS_PER_LIST)) }
+impl AppendWorkload {
+    pub fn new(is_locking: bool) -> Self {
+        let active = if is_locking { LOCKED_LISTS } else { ACTIVE_LISTS };
+        Self { lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)), is_locking }
     }
 }
 
@@ -37,7 +43,8 @@ fn step(lists: &mut Rotation, rng: &mut SmallRng) -> MicroOp {
 
 impl Workload for AppendWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
-        let count = rng.random_range(1..=MAX_STEPS_PER_TXN);
+        let is_short = self.is_locking && rng.random_ratio(3, 4);
+        let count = if is_short { 1 } else { rng.random_range(1..=MAX_STEPS_PER_TXN) };
         let mut lists = self.lists.lock();
         WorkloadRequest::new(Function::Txn, OpValue::Txn((0..count).map(|_| step(&mut lists, rng)).collect()))
     }
@@ -48,7 +55,7 @@ impl Workload for AppendWorkload {
         request: &'a WorkloadRequest,
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
-        Box::pin(async move { RequestOutcome::of(request, perform(client, request).await) })
+        Box::pin(async move { RequestOutcome::of(request, perform(client, request, self.is_locking).await) })
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
@@ -69,7 +76,11 @@ fn stored(list: &str) -> String {
     bucket_key(&format!("l{list}"))
 }
 
-async fn perform(client: &Client, request: &WorkloadRequest) -> Result<(OpValue, Option<u64>), Error> {
+async fn perform(
+    client: &Client,
+    request: &WorkloadRequest,
+    mut is_locking: bool,
+) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
         return Err(Error::invalid(format!("{:?} is not a transaction", request.value)));
     };
@@ -78,11 +89,13 @@ async fn perform(client: &Client, request: &WorkloadRequest) -> Result<(OpValue,
     let mut transaction = client.transaction();
     if request.is_read_only() && rand::random() {
         transaction = transaction.read_only();
+        is_locking = false;
     }
     let done = transaction.run(|txn| async move {
         let mut seen = Vec::with_capacity(steps.len());
         for step in steps {
-            seen.push(take(&txn, step).await?);
+            let locks = is_locking && rand::random_ratio(4, 5);
+            seen.push(take(&txn, step, locks).await?);
         }
         Ok(seen)
     });
@@ -90,9 +103,9 @@ async fn perform(client: &Client, request: &WorkloadRequest) -> Result<(OpValue,
     Ok((OpValue::Txn(done.value), Some(done.commit_ts.0)))
 }
 
-async fn take(txn: &Txn, step: &MicroOp) -> Result<MicroOp, Error> {
+async fn take(txn: &Txn, step: &MicroOp, locks: bool) -> Result<MicroOp, Error> {
     let key = stored(step.key());
-    let current = txn.get(&key).await?;
+    let current = if locks { txn.get_for_update(&key).await? } else { txn.get(&key).await? };
     let current = current.as_ref().map_or(&b""[..], |record| &record.value[..]);
     let elements = current.split(|byte| *byte == b' ').filter(|element| !element.is_empty());
     let mut list: Vec<i64> = elements.map(number).collect::<Result<_, _>>()?;

@@ -171,6 +171,7 @@ pub enum WorkloadKind {
     Counter,
     Bank,
     Append,
+    Locking,
     LongFork,
     WriteSkew,
     Monotonic,
@@ -182,12 +183,13 @@ pub enum WorkloadKind {
 }
 
 impl WorkloadKind {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Register,
         Self::Set,
         Self::Counter,
         Self::Bank,
         Self::Append,
+        Self::Locking,
         Self::LongFork,
         Self::WriteSkew,
         Self::Monotonic,
@@ -217,6 +219,7 @@ impl WorkloadKind {
             Self::Counter => "counter",
             Self::Bank => "bank",
             Self::Append => "append",
+            Self::Locking => "locking",
             Self::LongFork => "long-fork",
             Self::WriteSkew => "write-skew",
             Self::Monotonic => "monotonic",
@@ -237,6 +240,9 @@ impl WorkloadKind {
             Self::Bank => "transfer between accounts and read all of them; the total never changes",
             Self::Append => {
                 "append to lists and read them in transactions; transactions are strictly serializable"
+            }
+            Self::Locking => {
+                "append to a few lists, mostly with locking reads; transactions are strictly serializable"
             }
             Self::LongFork => "write single keys and read several at once; all readers see the same order",
             Self::WriteSkew => "read two keys and write one of them; transactions are strictly serializable",
@@ -270,7 +276,8 @@ impl WorkloadKind {
             Self::Set => Box::new(set::SetWorkload::default()),
             Self::Counter => Box::new(counter::CounterWorkload::default()),
             Self::Bank => Box::new(bank::BankWorkload),
-            Self::Append => Box::new(append::AppendWorkload::default()),
+            Self::Append => Box::new(append::AppendWorkload::new(false)),
+            Self::Locking => Box::new(append::AppendWorkload::new(true)),
             Self::LongFork => Box::new(long_fork::LongForkWorkload::default()),
             Self::WriteSkew => Box::new(write_skew::WriteSkewWorkload::default()),
             Self::Monotonic => Box::new(monotonic::MonotonicWorkload),

@@ -5,6 +5,7 @@ mod bad_commits;
 mod bad_input;
 mod evaluation;
 mod library;
+mod locking_reads;
 mod reads;
 mod services;
 mod shared_keys;

@@ -272,6 +272,13 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
     let backup = backup_request::What::Read(message!(BackupRead, start: "\x01", end: "\x02"));
     vec![
         ("put", WRITE, Request::Put(message!(PutRequest, key: "order/1", value: "{}"))),
+        (
+            "lock",
+            WRITE,
+            Request::Lock(
+                message!(LockRequest, key: "order/1", owner: vec![7_u8; 16], action: lock_request::Action::Release),
+            ),
+        ),
         ("get", READ, Request::Get(message!(GetRequest, key: "order/1"))),
         ("get_many", READ, Request::GetMany(message!(GetManyRequest, keys: [Bytes::from("order/1")]))),
         ("delete", WRITE, Request::Delete(message!(DeleteRequest, key: "order/2"))),

@@ -1,0 +1,111 @@
+//! Tests locking reads: queues, deadlocks, expiry, and the switch from optimistic transactions.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use kvorum::client::Txn;
+use kvorum::{Client, Error};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_types::{ErrorKind, Expect};
+use tokio::sync::Barrier;
+
+use crate::support::Cluster;
+
+/// Keys in different shards.
+const KEYS: [&str; 3] = ["0/key", "f/key", "x/key"];
+
+async fn start(nodes: u64) -> (Cluster, Client) {
+    let cluster = Cluster::start(nodes, 8).await;
+    let client = cluster.client().await.with_deadline(Duration::from_secs(120));
+    (cluster, client)
+}
+
+async fn increment(txn: &Txn, key: &str) -> kvorum::Result<i64> {
+    let count = txn.get_for_update(key).await?.map_or(Ok(0), |record| record.counter())?;
+    txn.put(key, (count + 1).to_string())?;
+    Ok(count)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stock_is_sold_exactly_although_commits_fail_after_handing_on_their_values() {
+    const STOCK: i64 = 100;
+    let (_cluster, client) = start(3).await;
+    client.put("text", "not a counter").await.expect("written");
+    let buy = async |buyer: i64| {
+        let sale = client.transact(async |txn| match increment(&txn, "taken").await? {
+            STOCK.. => Err(Error::invalid("sold out")),
+            number if buyer % 10 == 0 => txn.add("text", 1).map(|()| number),
+            number => Ok(number),
+        });
+        match sale.await {
+            Ok(sale) => return Some(sale.value),
+            Err(error) if error.message == "sold out" => assert_eq!(client.counter("taken").await, Ok(STOCK)),
+            Err(error) => assert!(buyer % 10 == 0 && error.kind == ErrorKind::Invalid, "{error}"),
+        }
+        None
+    };
+    let mut sold: Vec<_> = join_all((0..STOCK + 30).map(&buy)).await.into_iter().flatten().collect();
+    sold.sort_unstable();
+    assert_eq!(sold, (0..STOCK).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deadlock_across_shards_aborts_exactly_one_transaction() {
+    let (_cluster, client) = start(1).await;
+    let all_locked = Barrier::new(KEYS.len());
+    let run = async |first: usize| {
+        let is_retry = AtomicBool::new(false);
+        let done = client.transact(async |txn| {
+            increment(&txn, KEYS[first]).await?;
+            if !is_retry.swap(true, Ordering::Relaxed) {
+                all_locked.wait().await;
+            }
+            // Even a closure that ignores the deadlock must run again.
+            Ok(increment(&txn, KEYS[(first + 1) % KEYS.len()]).await.is_ok())
+        });
+        let done = done.await.expect("committed");
+        assert!(done.value);
+        done.attempts
+    };
+    let attempts = join_all((0..KEYS.len()).map(&run)).await;
+    assert_eq!(attempts.iter().filter(|attempts| **attempts > 1).count(), 1, "{attempts:?}");
+    for key in KEYS {
+        assert_eq!(client.counter(key).await, Ok(2));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_switch_to_locks_after_repeated_conflicts() {
+    let (_cluster, client) = start(1).await;
+    let run = async |_: i64| {
+        // The attempts take much longer than the backoff, so optimistic ones would conflict dozens of times.
+        let options = client.transaction().priority(kvorum::client::Priority::High).max_attempts(6);
+        let done = options.run(async |txn| {
+            let count = txn.counter("hot").await?;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            txn.put("hot", (count + 1).to_string())
+        });
+        done.await.expect("committed");
+    };
+    join_all((0..64).map(&run)).await;
+    assert_eq!(client.counter("hot").await, Ok(64));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_changed_before_it_was_locked_restarts_the_closure() {
+    let (_cluster, client) = start(1).await;
+    let done = client.transact(async |txn| {
+        let before = txn.counter("a").await?;
+        if before == 0 {
+            client.transact(async |other| other.add("a", 1).and_then(|()| other.add("b", 1))).await?;
+        }
+        assert_eq!(increment(&txn, "b").await?, before, "the reads are consistent");
+        Ok(())
+    });
+    assert_eq!(done.await.expect("committed").attempts, 2);
+    let error = client.read_only(async |txn| txn.get_for_update("a").await).await.expect_err("read-only");
+    assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
+}
