@@ -369,8 +369,14 @@ mod tests {
         let mut cell = RowStats::empty().expect("valid bounds");
         let latencies = load::histogram().expect("valid bounds");
         let served = [(1, 75), (2, 25)].into();
-        let measured =
-            Measurement { latencies, attempts: 0, served, errors: 0, took: Duration::from_secs(1) };
+        let measured = Measurement {
+            latencies,
+            attempts: 0,
+            served,
+            fewest_client_ops: None,
+            errors: 0,
+            took: Duration::from_secs(1),
+        };
         let (cpu, client_cpu) = (Duration::ZERO, Duration::ZERO);
         let round = RoundResult { measured, cpu, client_cpu, leaders: vec![2, 2], slow: Some(3) };
         cell.add(round).expect("same bounds");

@@ -4,12 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kvorum::client::Txn;
+use kvorum::client::{ChangeEvent, Priority, Since, SubscribeOptions, Txn};
 use kvorum::{Client, Error};
-use kvorum_rpc::v1;
-use kvorum_rpc::v1::session_reply::Reply;
-use kvorum_rpc::v1::session_request::Request;
-use kvorum_types::{ErrorKind, Expect};
+use kvorum_routing::calls::locks::HeldLocks;
+use kvorum_types::ErrorKind;
 use tokio::sync::Barrier;
 
 use crate::support::Cluster;
@@ -17,7 +15,7 @@ use crate::support::Cluster;
 /// Keys in different shards.
 const KEYS: [&str; 3] = ["0/key", "f/key", "x/key"];
 
-async fn start(nodes: u64) -> (Cluster, Client) {
+async fn start(nodes: usize) -> (Cluster, Client) {
     let cluster = Cluster::start(nodes, 8).await;
     let client = cluster.client().await.with_deadline(Duration::from_secs(120));
     (cluster, client)
@@ -81,8 +79,8 @@ async fn a_deadlock_across_shards_aborts_exactly_one_transaction() {
 async fn transactions_switch_to_locks_after_repeated_conflicts() {
     let (_cluster, client) = start(1).await;
     let run = async |_: i64| {
-        // The attempts take much longer than the backoff, so optimistic ones would conflict dozens of times.
-        let options = client.transaction().priority(kvorum::client::Priority::High).max_attempts(6);
+        // With the short backoff of this priority, optimistic transactions would need more attempts.
+        let options = client.transaction().priority(Priority::High).max_attempts(6);
         let done = options.run(async |txn| {
             let count = txn.counter("hot").await?;
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -108,4 +106,34 @@ async fn a_key_that_changed_before_it_was_locked_restarts_the_closure() {
     assert_eq!(done.await.expect("committed").attempts, 2);
     let error = client.read_only(async |txn| txn.get_for_update("a").await).await.expect_err("read-only");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_renewals() {
+    let (_cluster, client) = start(1).await;
+    let since = Since::Timestamp(client.timestamp().await.expect("a timestamp"));
+    let dead = HeldLocks::new(client.connection().clone());
+    dead.acquire(&"key".into(), false).await.expect("locked");
+    let done = client.transact(async |txn| {
+        increment(&txn, "key").await?;
+        assert_eq!(client.counter("key").await?, 0);
+        client.put("key/other", "").await?;
+        let mut changes = client.subscribe(SubscribeOptions::all().since(since.clone()))?;
+        while !matches!(changes.recv().await?.event, ChangeEvent::Changes(_)) {}
+        Ok(())
+    });
+    assert_eq!(done.await.expect("committed").attempts, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "holds a lock for longer than its time to live"]
+async fn a_living_client_keeps_its_lock() {
+    let (_cluster, client) = start(1).await;
+    let done = client.transact(async |txn| {
+        increment(&txn, "key").await?;
+        let rival = client.transaction().deadline(Duration::from_secs(5));
+        rival.run(async |other| increment(&other, "key").await).await.expect_err("still locked");
+        Ok(())
+    });
+    assert_eq!(done.await.expect("committed").attempts, 1);
 }
