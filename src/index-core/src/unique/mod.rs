@@ -131,12 +131,12 @@ impl<'d> UniqueValue<'d> {
 }
 
 /// The [owner row](UniqueValue::owner_row) for the value of each key. `None` if the key has no unique value.
-pub type KeyValues = BTreeMap<Bytes, Option<Bytes>>;
+pub type ValuesByKey = BTreeMap<Bytes, Option<Bytes>>;
 
 /// Assigns values to the keys of one transaction. All input must be from the snapshot at its start.
 pub struct OwnerAssignment {
     /// The values of the written keys after the transaction.
-    pub written: KeyValues,
+    pub written: ValuesByKey,
     /// The content of those [`owner_rows`](Self::owner_rows) that exist.
     pub owners: BTreeMap<Bytes, Bytes>,
 }
@@ -156,7 +156,7 @@ impl OwnerAssignment {
 
     /// Returns the reads and writes that make each key the owner of its value, and the keys for which this is
     /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
-    pub fn assign(&self, others: &KeyValues) -> (TxnPart, Vec<DuplicateKeys>) {
+    pub fn assign(&self, others: &ValuesByKey) -> (TxnPart, Vec<DuplicateKeys>) {
         let has = |key: &Bytes, row: &Bytes| {
             self.written.get(key).or(others.get(key)).and_then(Option::as_ref) == Some(row)
         };

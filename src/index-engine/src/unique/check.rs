@@ -9,7 +9,7 @@ use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
 use kvorum_core::counter;
 use kvorum_core::txn::TxnCommit;
-use kvorum_index_core::{DuplicateKeys, KeyValues, UniqueState};
+use kvorum_index_core::{DuplicateKeys, ValuesByKey, UniqueState};
 use kvorum_node::access::other_key_note;
 use kvorum_node::txn::WriteCheck;
 use kvorum_rpc::convert::printable_internal;
@@ -42,7 +42,7 @@ impl WriteCheck for UniqueCheck {
 
 async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: bool) -> Result<TxnPart> {
     let prefix = keyspace::user_key(&snapshot.definition.spec().prefix);
-    let (mut values, mut written, mut reads) = (BTreeMap::new(), KeyValues::new(), Vec::new());
+    let (mut values, mut written, mut reads) = (BTreeMap::new(), ValuesByKey::new(), Vec::new());
     for write in &part.writes {
         let key = write.key();
         if !key.starts_with(&prefix) {

@@ -18,7 +18,7 @@ use crate::store::IndexStore;
 use kvorum_client::Client;
 use kvorum_core::shard::ScanPage;
 use kvorum_index_core::{
-    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, KeyValues, UniqueState, checkpoint_key,
+    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, ValuesByKey, UniqueState, checkpoint_key,
     unique_guard,
 };
 use kvorum_pacing::Backoff;
@@ -151,7 +151,7 @@ impl UniqueKeeper {
         mut found: FoundDuplicates,
     ) -> Result<()> {
         let page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
-        let mut values = KeyValues::new();
+        let mut values = ValuesByKey::new();
         for (key, record) in page.rows {
             values.insert(key.clone(), snapshot.owner_row(&key, Some(record.value)).await);
         }

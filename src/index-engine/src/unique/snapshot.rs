@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::extraction::parse;
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, KeyValues, OwnerAssignment, UniqueState, UniqueValue,
+    DuplicateKeys, IndexDefinition, ValuesByKey, OwnerAssignment, UniqueState, UniqueValue,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 
@@ -50,8 +50,8 @@ impl UniqueSnapshot<'_> {
     }
 
     /// Returns the stored values of user keys, with about 1 MiB of rows in memory at a time.
-    pub async fn values(&self, mut keys: &[Bytes]) -> Result<KeyValues> {
-        let mut values = KeyValues::new();
+    pub async fn values(&self, mut keys: &[Bytes]) -> Result<ValuesByKey> {
+        let mut values = ValuesByKey::new();
         while !keys.is_empty() {
             let (_, records) = self.store.read_first(keys, ReadAt::Snapshot(self.at), self.deadline).await?;
             let (read, rest) = keys.split_at(records.len().min(keys.len()));
@@ -66,7 +66,7 @@ impl UniqueSnapshot<'_> {
     /// Reads the input for [`OwnerAssignment::assign`], and returns its result.
     pub async fn assign(
         &self,
-        written: KeyValues,
+        written: ValuesByKey,
         deletions: &[KeyRange],
     ) -> Result<(TxnPart, Vec<DuplicateKeys>)> {
         const ROWS_PER_READ: usize = 500;
