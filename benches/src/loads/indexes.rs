@@ -44,7 +44,8 @@ fn specs() -> Vec<IndexSpec> {
         index("bench_count", IndexKind::Count),
         index("bench_sum", IndexKind::Sum).measure("$.score"),
         index("bench_min", IndexKind::Min).measure("$.score"),
-        index("bench_unique", IndexKind::Unique).on("$.number"),
+        // Not a unique index, which would also take part in each write.
+        index("bench_second_value", IndexKind::Value).on("$.number"),
     ]
 }
 

@@ -119,7 +119,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_HUNTS: [BugHunt; 17] = [
+pub const BUG_HUNTS: [BugHunt; 18] = [
     BugHunt {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -216,6 +216,14 @@ pub const BUG_HUNTS: [BugHunt; 17] = [
         nemeses: "target-coordinator,pause",
         seconds: 30,
         shown_by: &["index-differs", "wrong-answer", "missed-own-write"],
+        ..DEFAULT
+    },
+    BugHunt {
+        bug: "UniqueOwnerNotValidated",
+        about: "a transaction takes a unique value without checking whether a concurrent one has taken it",
+        workload: WorkloadKind::Unique,
+        nemeses: "pause",
+        shown_by: &["duplicate-value"],
         ..DEFAULT
     },
     // Saga workers fail and are killed in every run, in addition to the injected faults.

@@ -19,6 +19,7 @@ mod register;
 mod saga;
 mod set;
 mod temporal;
+mod unique;
 mod write_skew;
 
 use std::fmt;
@@ -177,13 +178,14 @@ pub enum WorkloadKind {
     Monotonic,
     Changelog,
     Index,
+    Unique,
     Saga,
     Etcd,
     Temporal,
 }
 
 impl WorkloadKind {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Register,
         Self::Set,
         Self::Counter,
@@ -195,6 +197,7 @@ impl WorkloadKind {
         Self::Monotonic,
         Self::Changelog,
         Self::Index,
+        Self::Unique,
         Self::Saga,
         Self::Etcd,
         Self::Temporal,
@@ -209,7 +212,10 @@ impl WorkloadKind {
     /// Returns whether the workload can continue in a restored cluster. The others depend on the changelog or on
     /// revisions, or have workers that would continue after the last backup.
     pub const fn survives_restore(self) -> bool {
-        !matches!(self, Self::Changelog | Self::Index | Self::Saga | Self::Etcd | Self::Temporal)
+        !matches!(
+            self,
+            Self::Changelog | Self::Index | Self::Unique | Self::Saga | Self::Etcd | Self::Temporal
+        )
     }
 
     pub const fn name(self) -> &'static str {
@@ -225,6 +231,7 @@ impl WorkloadKind {
             Self::Monotonic => "monotonic",
             Self::Changelog => "changelog",
             Self::Index => "index",
+            Self::Unique => "unique",
             Self::Saga => "saga",
             Self::Etcd => "etcd",
             Self::Temporal => "temporal",
@@ -257,6 +264,9 @@ impl WorkloadKind {
                 "move rows between groups and query their indexes; indexes match the rows and include own \
                  writes"
             }
+            Self::Unique => {
+                "write rows that compete for the values of a unique index; exactly the duplicates are rejected"
+            }
             Self::Saga => {
                 "start, cancel and signal sagas with failing workers; each saga completes or is compensated"
             }
@@ -283,6 +293,7 @@ impl WorkloadKind {
             Self::Monotonic => Box::new(monotonic::MonotonicWorkload),
             Self::Changelog => Box::new(changelog::ChangelogWorkload::default()),
             Self::Index => Box::new(index::IndexWorkload::default()),
+            Self::Unique => Box::new(unique::UniqueWorkload::default()),
             Self::Saga => Box::new(saga::SagaWorkload::default()),
             Self::Etcd => Box::new(etcd::EtcdWorkload::default()),
             Self::Temporal => Box::new(temporal::TemporalWorkload::default()),
@@ -339,7 +350,7 @@ mod tests {
     #[test]
     fn the_final_reads_include_every_requested_key() {
         // The final reads of these workloads return all keys, but do not name them in the request.
-        let whole = [WorkloadKind::Bank, WorkloadKind::Changelog, WorkloadKind::Index];
+        let whole = [WorkloadKind::Bank, WorkloadKind::Changelog, WorkloadKind::Index, WorkloadKind::Unique];
         for kind in WorkloadKind::ALL.into_iter().filter(|kind| !whole.contains(kind)) {
             let (workload, mut rng) = (kind.make(), SmallRng::seed_from_u64(3));
             let keys = |request: &WorkloadRequest| -> Vec<String> {

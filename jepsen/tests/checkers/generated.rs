@@ -9,9 +9,9 @@ use kvorum_jepsen::check::{self, CheckOptions, Validity, WORKLOADS};
 use kvorum_jepsen::history::{ClientCall, Function, History, MicroOp, Op, OpValue, ReadValue, edn, jsonl};
 
 /// Returns the workloads whose histories are generated here. Saga histories are generated in `saga.rs`. The
-/// checkers for etcd and Temporal are tested with the files in `histories/`.
+/// other checkers are tested with the files in `histories/`.
 fn generated() -> impl Iterator<Item = &'static str> {
-    WORKLOADS.into_iter().filter(|workload| !["saga", "etcd", "temporal"].contains(workload))
+    WORKLOADS.into_iter().filter(|workload| !["saga", "unique", "etcd", "temporal"].contains(workload))
 }
 
 fn checker(workload: &str) -> Box<dyn check::Checker> {

@@ -64,5 +64,5 @@ pub use query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
 pub use search::{SearchAction, SearchReader};
 pub use unique::{
-    DuplicateKeys, FoundDuplicates, ValuesByKey, OwnerAssignment, UniqueState, UniqueValue, unique_guard,
+    DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, ValuesByKey, unique_guard,
 };

@@ -138,7 +138,7 @@ pub struct IndexQuery {
     /// The aggregates to return, such as `count, sum`.
     #[prost(string, tag = "4")]
     pub aggregates: ::prost::alloc::string::String,
-    /// For a unique index: return only groups with more than one row.
+    /// For a value index: return only groups with more than one row.
     #[prost(bool, tag = "5")]
     pub duplicates: bool,
     /// The maximum number of results per page, from 1 to 10,000. 0 means 100. A page can have fewer results,

@@ -8,6 +8,7 @@ mod large;
 mod read_your_writes;
 mod search;
 mod splits;
+mod unique;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ fn one_of_each_kind() -> Vec<IndexSpec> {
     let index = |kind: IndexKind| IndexSpec::new(format!("{}_index", kind.name()), kind).on("$.team");
     vec![
         index(IndexKind::Value).on("$.score desc").on("$.name").covering("$.mail"),
-        index(IndexKind::Unique).on("$.name").missing(MissingFieldPolicy::Null),
+        index(IndexKind::Unique).on("$.name").on("key").missing(MissingFieldPolicy::Null),
         index(IndexKind::Count),
         index(IndexKind::Sum).on("$.name").measure("$.score"),
         index(IndexKind::Min).measure("$.score"),

@@ -150,3 +150,21 @@ async fn users_see_and_change_only_their_own_leases() {
     assert!(bob.leases().keep_alive(LeaseId(2)).await.expect("renewed").is_some());
     assert_denied(bob.leases().revoke(LeaseId(2)).await, "another user");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duplicate_names_only_keys_that_the_user_may_read() {
+    let (cluster, shop, bank) = two_teams().await;
+    let spec = IndexSpec::new("mail", IndexKind::Unique).on("$.mail");
+    cluster.create_user("analyst", "read keys bank/, admin index mail");
+    assert_denied(
+        cluster.client("analyst").await.indexes().create(spec.clone().prefix("bank/")).await,
+        "bank/",
+    );
+    cluster.client("root").await.indexes().ensure(spec).await.expect("allowed");
+    bank.put("bank/secret", r#"{"mail":"ada"}"#).await.expect("allowed");
+    for (client, key, may_read) in [(&bank, "bank/2", true), (&shop, "shop/2", false)] {
+        let error = client.put(key, r#"{"mail":"ada"}"#).await.expect_err("a duplicate");
+        assert!(error.is_duplicate() && error.message.contains(r#"mail = "ada""#), "{error}");
+        assert_eq!(format!("{error:#?}").contains("secret"), may_read, "{error:#?}");
+    }
+}

@@ -20,6 +20,7 @@ pub mod saga;
 mod set;
 mod show;
 mod temporal;
+pub mod unique;
 mod write_skew;
 
 pub use append::AppendChecker;
@@ -94,7 +95,7 @@ impl Default for CheckOptions {
     }
 }
 
-pub const WORKLOADS: [&str; 13] = [
+pub const WORKLOADS: [&str; 14] = [
     "register",
     "append",
     "set",
@@ -105,6 +106,7 @@ pub const WORKLOADS: [&str; 13] = [
     "monotonic",
     "changelog",
     "index",
+    "unique",
     "saga",
     "etcd",
     "temporal",
@@ -128,6 +130,7 @@ pub fn with_options(workload: &str, options: CheckOptions) -> Option<Box<dyn Che
         "monotonic" => Box::new(MonotonicChecker::new(options)),
         "changelog" => Box::new(ChangelogChecker::new(options)),
         "index" => Box::new(IndexChecker::new(options)),
+        "unique" => Box::new(unique::UniqueChecker(options)),
         "saga" => Box::new(SagaChecker::new(options)),
         "etcd" => Box::new(EtcdChecker::new(options)),
         "temporal" => Box::new(TemporalChecker::new(options)),

@@ -147,7 +147,7 @@ enum Command {
 enum KindArg {
     /// Finds rows by their fields.
     Value,
-    /// Works like `value`, and can also list duplicates. Does not reject writes that create duplicates.
+    /// Works like `value`, and also rejects writes that would create duplicates.
     Unique,
     /// Counts the rows of each group.
     Count,

@@ -20,7 +20,7 @@ Examples:
   kvorum query items --search 'red \"desk lamp\" dim*'         a word, a phrase and a prefix in a text index
   kvorum query per_team                                      all groups with their counts
   kvorum query spent --group-by '' --aggregates sum          the sum over all rows
-  kvorum query by_mail --duplicates                          duplicate values in a unique index
+  kvorum query by_mail --duplicates                          values that occur in several rows
   kvorum query by_team --where 'team = \"blue\"' --at-least $ts  include all changes up to $ts
   kvorum query by_team --where 'team = \"blue\"' --rows        also return the rows
   kvorum query by_team --where 'team = \"blue\"' --explain     also show how the query is executed
@@ -63,7 +63,7 @@ pub struct Args {
     /// several with commas.
     #[arg(long, value_name = "NAMES", default_value = "")]
     aggregates: String,
-    /// Return only values that occur in more than one row. Requires an index of the kind unique. Rows with a
+    /// Return only values that occur in more than one row. Requires an index of the kind value. Rows with a
     /// null field don't count as duplicates.
     #[arg(long)]
     duplicates: bool,

@@ -85,7 +85,9 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
         let first = progress.first_dead_letter.as_ref();
         line.push_str(&format!("\n  {}", dead_letters_text(name, progress.dead_letters, first)));
     }
-    if progress.state == "halted" {
+    if progress.state == "halted" && progress.halted_key.is_empty() {
+        line.push_str(&format!("\n  {}", progress.halted_reason));
+    } else if progress.state == "halted" {
         let skip_all = match progress.watermark {
             // A watermark of 0 means that the version is still being built. Until it is built, `index
             // rebuild` is rejected.

@@ -176,7 +176,7 @@ impl IndexQuery {
     }
 
     /// Returns only values that occur in several rows, and the number of rows for each of these values.
-    /// Requires an index of the kind `unique`, which finds duplicates but doesn't prevent them. Rows with a
+    /// Requires an index of the kind `value`. Rows with a
     /// null field don't count as duplicates.
     pub fn duplicates(mut self) -> Self {
         self.request.duplicates = true;

@@ -55,7 +55,7 @@ pub enum IndexPhase {
     Building,
     /// It is built, and follows the changes.
     Ready,
-    /// It has stopped at a row that can't be indexed.
+    /// It has stopped at a row that can't be indexed, or its build waits until duplicates are corrected.
     Halted,
 }
 
@@ -75,7 +75,7 @@ pub struct IndexProgress {
     pub changed_rows: u64,
     /// The number of rows that could not be indexed.
     pub dead_letters: u64,
-    /// The row at which the index has halted.
+    /// The row at which the index has halted. For duplicates, the key is empty, and the reason names them.
     pub halted_at: Option<UnindexedRow>,
     /// How far the watermark is behind the current time. `None` if unknown.
     pub lag_ms: Option<u64>,

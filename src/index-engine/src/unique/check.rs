@@ -9,7 +9,7 @@ use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
 use kvorum_core::counter;
 use kvorum_core::txn::TxnCommit;
-use kvorum_index_core::{DuplicateKeys, ValuesByKey, UniqueState};
+use kvorum_index_core::{DuplicateKeys, UniqueState, ValuesByKey};
 use kvorum_node::access::other_key_note;
 use kvorum_node::txn::WriteCheck;
 use kvorum_rpc::convert::printable_internal;

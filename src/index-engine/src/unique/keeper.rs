@@ -18,8 +18,8 @@ use crate::store::IndexStore;
 use kvorum_client::Client;
 use kvorum_core::shard::ScanPage;
 use kvorum_index_core::{
-    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, ValuesByKey, UniqueState, checkpoint_key,
-    unique_guard,
+    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, UniqueState, ValuesByKey,
+    checkpoint_key, unique_guard,
 };
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::printable_internal;
@@ -114,7 +114,11 @@ impl UniqueKeeper {
                 self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
             }
             Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
-                return Ok(BLOCKED_WAIT);
+                return Ok(if checkpoint.state == IndexState::Building {
+                    PROJECTOR_WAIT
+                } else {
+                    BLOCKED_WAIT
+                });
             }
             Some(UniqueState::Complete { .. }) if !self.is_reported => self.report_built().await?,
             Some(UniqueState::Complete { sweep_at_changes })

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::extraction::parse;
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, ValuesByKey, OwnerAssignment, UniqueState, UniqueValue,
+    DuplicateKeys, IndexDefinition, OwnerAssignment, UniqueState, UniqueValue, ValuesByKey,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 

@@ -184,8 +184,11 @@ impl Connection {
     }
 }
 
-/// Returns the error for a build that has halted at a row that can't be indexed.
+/// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.
 pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
+    if halted.halted_key.is_empty() {
+        return Error::invalid(format!("index {name} can't be built yet: {}", halted.halted_reason));
+    }
     Error::invalid(format!(
         "building version {} of index {name} has halted at the row \"{}\": {}; skip the row (`kvorum index \
          resume {name} --skip-row`), or correct it, cancel the build or drop the index, and build it again",

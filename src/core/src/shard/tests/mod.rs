@@ -4,6 +4,7 @@ mod budgets;
 mod changes;
 mod counts;
 mod formats;
+mod guards;
 mod history;
 mod model;
 mod script_txn;

@@ -1,0 +1,145 @@
+//! The `unique` workload: rows in all shards compete for a few addresses of a unique index, which is rebuilt regularly.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum::client::{Activation, Batch, Expect, IndexKind, IndexSpec, ScanOptions, Timestamp};
+use kvorum::{Client, Error};
+use kvorum_types::codec::keyspace;
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use serde_json::{Value as Json, json};
+
+use super::outcome::RequestResult;
+use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use crate::check::unique::{ADDRESSES, REJECTED, address};
+use crate::history::{Function, MicroOp, OpValue};
+
+const INDEX: &str = "by_address";
+const ROWS: u32 = 8;
+
+#[derive(Default)]
+pub struct UniqueWorkload {
+    writes: AtomicI64,
+}
+
+impl UniqueWorkload {
+    fn step(&self, rng: &mut SmallRng) -> MicroOp {
+        let key = bucket_key(&format!("r{}", rng.random_range(0..ROWS)));
+        if rng.random_ratio(1, 3) {
+            return MicroOp::delete(key);
+        }
+        MicroOp::write(
+            key,
+            self.writes.fetch_add(1, Ordering::Relaxed) * ADDRESSES + rng.random_range(0..ADDRESSES),
+        )
+    }
+}
+
+impl Workload for UniqueWorkload {
+    fn opening(&self) -> Vec<WorkloadRequest> {
+        vec![WorkloadRequest::with_key(INDEX, Function::Create, OpValue::Nil)]
+    }
+
+    fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
+        let rows = match rng.random_range(0..500) {
+            0 => return WorkloadRequest::with_key(INDEX, Function::Create, OpValue::Nil),
+            1..150 => return WorkloadRequest::new(Function::Read, OpValue::Nil),
+            150..400 => 1,
+            _ => 2,
+        };
+        let mut steps: Vec<_> = (0..rows).map(|_| self.step(rng)).collect();
+        steps.dedup_by(|a, b| a.key() == b.key());
+        WorkloadRequest::new(Function::Txn, OpValue::Txn(steps))
+    }
+
+    fn perform<'a>(
+        &'a self,
+        client: &'a Client,
+        request: &'a WorkloadRequest,
+        _: WorkloadReadLevel,
+    ) -> BoxFuture<'a, RequestOutcome> {
+        Box::pin(async move {
+            let done = match (request.f, &request.value) {
+                (Function::Create, _) => create_or_rebuild(client).await,
+                (_, OpValue::Txn(steps)) => {
+                    write(client, steps).await.map(|ts| (request.value.clone(), Some(ts.0)))
+                }
+                _ => read(client).await,
+            };
+            match done {
+                Err(error) if error.is_duplicate() => RequestOutcome::Fail(format!("{REJECTED}: {error}")),
+                done => RequestOutcome::of(request, done),
+            }
+        })
+    }
+
+    fn final_reads(&self) -> Vec<WorkloadRequest> {
+        vec![WorkloadRequest::new(Function::Read, OpValue::Nil)]
+    }
+
+    fn hot_key(&self) -> String {
+        bucket_key("r0")
+    }
+
+    fn fault_target(&self) -> Bytes {
+        if rand::random() {
+            keyspace::index_range().start
+        } else {
+            keyspace::user_key(self.hot_key().as_bytes())
+        }
+    }
+}
+
+async fn create_or_rebuild(client: &Client) -> RequestResult {
+    if client.connection().indexes().await?.is_empty() {
+        let spec = IndexSpec::new(INDEX, IndexKind::Unique).on("$.address");
+        client.with_deadline(std::time::Duration::from_secs(30)).indexes().ensure(spec).await?;
+    } else {
+        client.indexes().rebuild(INDEX, None, Activation::WhenBuilt).await?;
+    }
+    Ok((OpValue::Nil, None))
+}
+
+fn row(number: i64) -> String {
+    json!({ "address": address(number), "number": number }).to_string()
+}
+
+/// Writes with a single command, a batch or a transaction.
+async fn write(client: &Client, steps: &[MicroOp]) -> Result<Timestamp, Error> {
+    Ok(match (steps, rand::random_range(0..3)) {
+        ([MicroOp::Write { key, value }], 0) => client.put(key, row(*value)).await?.commit_ts,
+        ([MicroOp::Write { key, value }], 1) => {
+            let batch = Batch::new()
+                .when(key, Expect::Absent)
+                .then_put(key, row(*value))
+                .otherwise_put(key, row(*value));
+            client.batch(batch).await?.commit_ts
+        }
+        ([MicroOp::Delete { key }], 0 | 1) => client.delete(key).await?.commit_ts,
+        _ => {
+            let committed = client.transact(|txn| async move {
+                steps.iter().try_for_each(|step| match step {
+                    MicroOp::Write { key, value } => txn.put(key, row(*value)),
+                    other => txn.delete(other.key()),
+                })
+            });
+            committed.await?.commit_ts
+        }
+    })
+}
+
+async fn read(client: &Client) -> RequestResult {
+    let at = client.timestamp().await?;
+    let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
+    let numbers = rows.iter().map(|found| {
+        let value = &found.record.value;
+        let number = serde_json::from_slice::<Json>(value).ok().and_then(|json| json.get("number")?.as_i64());
+        let number = number.filter(|number| *value == row(*number));
+        let number =
+            number.ok_or_else(|| Error::corrupt(format!("a key holds {value:?}, which no client wrote")))?;
+        Ok((String::from_utf8_lossy(&found.key).into_owned(), number))
+    });
+    Ok((OpValue::Map(numbers.collect::<Result<_, Error>>()?), Some(at.0)))
+}

@@ -1,0 +1,170 @@
+//! Tests that unique indexes reject duplicates, for each way of writing.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use kvorum::Client;
+use kvorum::client::{Batch, Expect, IndexKind, IndexSpec, ScanOptions};
+use kvorum_rpc::v1::{self, session_request::Request};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{ErrorKind, RequestId, Result};
+
+use super::{check_equal, wait_ready};
+use crate::support::{Cluster, PATIENCE, eventually};
+
+fn spec() -> IndexSpec {
+    IndexSpec::new("numbers", IndexKind::Unique).on("number=$")
+}
+
+async fn start(nodes: usize) -> (Cluster, Client) {
+    let cluster = Cluster::start(nodes, 4).await;
+    let client = cluster.client().await.with_deadline(PATIENCE);
+    client.indexes().ensure(spec()).await.expect("built");
+    (cluster, client)
+}
+
+#[track_caller]
+fn assert_duplicate<T: std::fmt::Debug>(result: Result<T>, value: &str, other: &str) {
+    let error = result.expect_err("a duplicate");
+    assert!(error.is_duplicate() && error.kind == ErrorKind::Invalid, "{error:?}");
+    for part in ["index numbers".to_owned(), format!("number = {value}"), format!("{other:?}")] {
+        assert!(error.message.contains(&part), "{error}");
+    }
+    assert_eq!(error.conflict.and_then(|conflict| conflict.key).expect("a key"), other);
+}
+
+async fn put_all(client: &Client, rows: &[(&str, &'static str)]) -> Result<()> {
+    client.transact(async |txn| rows.iter().try_for_each(|(key, value)| txn.put(key, *value))).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_way_of_writing_rejects_a_duplicate_and_writes_nothing() -> Result<()> {
+    let (_cluster, client) = start(1).await;
+    assert_eq!([client.put("a", "7").await?.version, client.put("a", "7").await?.version], [1, 2]);
+    let lease = client.leases().grant(Duration::from_secs(600)).await?.id;
+    let restored =
+        [v1::BackupRow { key: keyspace::user_key(b"z"), value: Some("7".into()), ..Default::default() }];
+    for result in [
+        client.put("z", "7.0").await.map(drop),
+        client.compare_and_swap("z", Expect::Absent, Some("7".into())).await.map(drop),
+        client.add("z", 7).await.map(drop),
+        client.batch(Batch::new().then_put("zz", "1").then_put("z", "3").then_add("z", 4)).await.map(drop),
+        client.batch(Batch::new().when("z", Expect::Present).otherwise_put("z", "7")).await.map(drop),
+        client.batch(Batch::new().then_put("0", "1").then_put("z", "7")).await.map(drop),
+        put_all(&client, &[("0", "7"), ("a", "7")]).await,
+        client.transact(async |txn| txn.add("z", 7)).await.map(drop),
+        client.put_with_lease("z", "7", lease).await.map(drop),
+        client.connection().write_for_restore(&restored, client.timestamp().await?, None).await,
+    ] {
+        assert_duplicate(result, "7", "a");
+    }
+    assert_duplicate(put_all(&client, &[("b", "8"), ("z", "8")]).await, "8", "b");
+    assert_eq!(client.count(ScanOptions::all()).await?, 1);
+    put_all(&client, &[("b", "null"), ("c", "null"), ("d", "no JSON"), ("e", "no JSON")]).await?;
+    client.indexes().delete("numbers").await?;
+    eventually("duplicates are accepted", async || client.put("z", "7").await.map_err(|error| error.message))
+        .await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_way_of_deleting_frees_a_value_at_once() -> Result<()> {
+    let (cluster, client) = start(1).await;
+    put_all(&client, &[("a", "1"), ("z", "2")]).await?;
+    put_all(&client, &[("a", "2"), ("z", "1")]).await?;
+    assert_duplicate(client.put("b", "1").await, "1", "z");
+    // This client has not seen the timestamp of the deletion.
+    cluster.client().await.delete("z").await?;
+    put_all(&client, &[("b", "1")]).await?;
+    let commit = v1::CommitRequest {
+        start_ts: client.timestamp().await?.0,
+        writes: vec![v1::Write {
+            write: Some(v1::write::Write::Put(v1::PutStep { key: "y".into(), value: "1".into() })),
+        }],
+        delete_ranges: vec![v1::KeyRange { start: "a".into(), end: Some("c".into()) }],
+        ..Default::default()
+    };
+    client.connection().forward(Request::Commit(commit), None).await?;
+    let lease = client.leases().grant(Duration::from_secs(600)).await?.id;
+    client.put_with_lease("c", "2", lease).await?;
+    assert_duplicate(client.put("d", "2").await, "2", "c");
+    client.leases().revoke(lease).await?;
+    client.put("d", "2").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_and_repeated_writes_take_effect_once() -> Result<()> {
+    let (mut cluster, client) = start(3).await;
+    let results = join_all(('a'..='z').map(|key| client.put(key.to_string(), "-1"))).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(errors.len() == 25 && errors.iter().all(kvorum::Error::is_duplicate), "{errors:?}");
+    let seen_ts = client.timestamp().await?;
+    let add = |unique: u128| {
+        let request = Request::Add(v1::AddRequest { header: None, key: "sum".into(), delta: 1 });
+        client.connection().forward(request, Some(RequestId { seen_ts, unique }))
+    };
+    let first = join_all((1..=10).map(add)).await;
+    cluster.kill(cluster.leader_of(b"sum").await);
+    assert_eq!(join_all((1..=10).map(add)).await, first);
+    assert_eq!(client.counter("sum").await?, 10);
+    assert_duplicate(client.put("other", "10").await, "10", "sum");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_build_names_duplicates_and_continues_when_they_are_corrected() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(PATIENCE);
+    put_all(&client, &[("a", "1"), ("b", "2"), ("y", "2"), ("z", "1")]).await?;
+    let error = client.indexes().ensure(spec()).await.expect_err("there are duplicates");
+    for part in [r#""a" and "z" have number = 1"#, r#""b" and "y" have number = 2"#] {
+        assert!(error.kind == ErrorKind::Invalid && error.message.contains(part), "{error}");
+    }
+    client.put("z", "1").await?;
+    assert_duplicate(client.put("c", "1").await, "1", "a");
+    client.delete("a").await?;
+    client.put("y", "3").await?;
+    client.indexes().ensure(spec()).await?;
+    assert_duplicate(client.put("c", "1").await, "1", "z");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> {
+    let cluster = Cluster::start(3, 4).await;
+    let (client, is_done) = (&cluster.client().await, &AtomicBool::new(false));
+    let writers = ["0", "a", "m", "z"].map(|key| async move {
+        while !is_done.load(Ordering::Relaxed) {
+            let value = ["1", "2", "3", "4", "5", "6"][rand::random_range(0..6)];
+            let result = if rand::random() {
+                client.put(key, value).await.map(drop)
+            } else {
+                put_all(client, &[(key, value)]).await
+            };
+            assert!(
+                !result
+                    .as_ref()
+                    .is_err_and(|error| error.kind == ErrorKind::Invalid && !error.is_duplicate()),
+                "{result:?}"
+            );
+        }
+    });
+    let check = async {
+        client.indexes().create(spec()).await.expect("created");
+        wait_ready(client, "numbers").await;
+        for _ in 0..100 {
+            let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
+            assert_eq!(
+                rows.iter().map(|row| &row.record.value).collect::<HashSet<_>>().len(),
+                rows.len(),
+                "{rows:?}"
+            );
+        }
+        is_done.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(join_all(writers), check);
+    check_equal(client, "numbers").await;
+    Ok(())
+}
