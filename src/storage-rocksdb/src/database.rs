@@ -114,10 +114,33 @@ impl Database {
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let mut start = range.start.clone();
         for end in self.compaction_bounds(table, range)?.into_iter().map(Some).chain([range.end.clone()]) {
-            self.db.compact_range_cf_opt(self.table(table)?, Some(&start), end.as_ref(), &options);
+            self.compact_part(self.table(table)?, &KeyRange::new(start, end.clone()), &options)?;
             start = end.unwrap_or_default();
         }
         Ok(())
+    }
+
+    /// RocksDB's C interface discards the result of a compaction, so this compares its count of failures.
+    pub fn compact_part(
+        &self,
+        table: &ColumnFamily,
+        range: &KeyRange,
+        options: &CompactOptions,
+    ) -> Result<()> {
+        let failures = || {
+            self.db
+                .property_int_value("rocksdb.background-errors")
+                .map_err(|error| engine_error("compact", &error))
+        };
+        let before = failures()?;
+        self.db.compact_range_cf_opt(table, Some(&range.start), range.end.as_ref(), options);
+        if failures()? == before {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "a compaction has failed, and has changed no data: see {} for the cause, and run `kvorum doctor`",
+            self.db.path().join("LOG").display()
+        )))
     }
 
     /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction

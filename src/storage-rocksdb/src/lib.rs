@@ -230,7 +230,7 @@ impl Engine for RocksEngine {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         for table in self.database().all_tables()? {
-            self.database().db.compact_range_cf_opt(table, None::<&[u8]>, None::<&[u8]>, &options);
+            self.database().compact_part(table, &KeyRange::all(), &options)?;
         }
         Ok(())
     }

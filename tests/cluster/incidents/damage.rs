@@ -185,6 +185,15 @@ async fn with_table_file(nodes: usize) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_compaction_is_reported() {
+    let cluster = with_table_file(1).await;
+    cluster.nodes[0].flip_bit();
+    let store = RocksEngine::open(&cluster.nodes[0].data.join("store"), &RocksOptions::default());
+    let error = store.expect("the store opens").compact_all().expect_err("the file is damaged");
+    assert!(error.message.contains("a compaction has failed"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_flipped_bit_fails_no_scan_and_the_node_is_rebuilt() {
     let mut cluster = with_table_file(3).await;
     let file = cluster.nodes[0].flip_bit();
