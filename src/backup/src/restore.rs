@@ -18,12 +18,13 @@ use crate::target::{MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range
 use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
-use kvorum_definitions::index::CatalogueEntry;
+use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
+const UNIQUE_BUILD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
 const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -38,8 +39,10 @@ pub struct RestoreReport {
     pub writes: u64,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
-    /// The names of the indexes that were created. The cluster builds them in the background.
+    /// The names of the indexes that the cluster builds in the background.
     pub indexes: Vec<String>,
+    /// A message for each unique index that could not be built.
+    pub index_warnings: Vec<String>,
     /// The users and roles whose names the cluster already used.
     pub collisions: NameCollisions,
     /// How far the cluster's time was moved ahead, because it was behind the backups.
@@ -241,17 +244,34 @@ impl RunningRestore<'_> {
 
     async fn create_index(&mut self, record: &[u8]) -> Result<()> {
         let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
-        if let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) {
-            // Stop here if the restore was abandoned.
-            self.writer.store(&self.state).await?;
-            let created = self
-                .writer
-                .client
-                .connection()
-                .create_index(convert::index_spec_to_proto(&version.spec))
-                .await?;
-            self.report.indexes.push(created.name);
+        let was_active = index.active.is_some();
+        let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) else { return Ok(()) };
+        // Stop here if the restore was abandoned.
+        self.writer.store(&self.state).await?;
+        let mut spec = convert::index_spec_to_proto(&version.spec);
+        if version.spec.kind != IndexKind::Unique || !was_active {
+            self.report.indexes.push(self.writer.client.connection().create_index(spec).await?.name);
+            return Ok(());
         }
+        // Applications rely on a unique index as soon as the restore has ended.
+        let client = self.writer.client.with_deadline(UNIQUE_BUILD_TIMEOUT);
+        let error = match client.connection().ensure_index(spec.clone()).await {
+            Err(error) if error.kind == ErrorKind::Invalid => error,
+            built => return built.map(drop),
+        };
+        let mut warning = error.message.clone();
+        // In older backups, a unique index only lists duplicates. Its queries must continue to work.
+        if error.is_duplicate() {
+            self.writer.store(&self.state).await?;
+            client.connection().drop_index(&spec.name).await?;
+            spec.kind = IndexKind::Value.name().into();
+            warning = format!(
+                "index {0} was restored with the kind value, because its rows have duplicates: list them with `kvorum \
+                 query {0} --duplicates`, correct them, and rebuild it with the kind unique",
+                client.connection().ensure_index(spec).await?.name
+            );
+        }
+        self.report.index_warnings.push(warning);
         Ok(())
     }
 }

@@ -124,11 +124,16 @@ pub(super) fn contribution(
     row.assemble(&fields, &row.covering()?, sum)
 }
 
-/// Returns the fields in `on`, unless one of them is missing, null or can't be indexed.
-pub(super) fn unique_fields(definition: &IndexDefinition, key: &[u8], value: &[u8]) -> Option<Vec<Datum>> {
+/// Returns the fields in `on`, unless one of them is missing or null.
+pub(super) fn unique_fields(
+    definition: &IndexDefinition,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Option<Vec<Datum>>, RowError> {
     let spec = definition.spec();
-    let row = UserRow { definition, key, fields: RowFields::new(key.strip_prefix(&spec.prefix[..])?, value) };
-    spec.on.iter().map(|field| row.extract(field).ok()?.filter(|datum| *datum != Datum::Null)).collect()
+    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(None) };
+    let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
+    spec.on.iter().map(|field| Ok(row.extract(field)?.filter(|datum| *datum != Datum::Null))).collect()
 }
 
 impl UserRow<'_> {

@@ -62,6 +62,8 @@ pub enum Refusal {
         /// Whether the conditions of the command were met.
         succeeded: bool,
     },
+    /// The shard can't have another write guard until an ended one has expired.
+    TooManyGuards,
 }
 
 /// The reason why a shard can't absorb another one.

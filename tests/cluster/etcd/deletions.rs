@@ -188,3 +188,28 @@ async fn a_crash_deletes_all_keys_or_none() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_unique_value_is_rejected_until_its_range_is_deleted_or_its_lease_expires() {
+    let cluster = start(1, &[]).await;
+    let spec = IndexSpec::new("by_n", IndexKind::Unique).on("$.n");
+    cluster.client().await.with_deadline(PATIENCE).indexes().ensure(spec).await.expect("built");
+    let (mut client, value) = (connect(&cluster.nodes[0].etcd).await, r#"{"n":1}"#);
+    client.put("l/1", value, None).await.expect("written");
+    let txn = Txn::new().and_then([TxnOp::put("a", "", None), TxnOp::put("z", value, None)]);
+    for result in [client.put("z", value, None).await.map(drop), client.txn(txn).await.map(drop)] {
+        let error = result.expect_err("a duplicate").to_string();
+        assert!(error.contains("unique index by_n") && error.contains("l/1"), "{error}");
+    }
+    client.delete("l", Some(delete_all())).await.expect("deleted");
+    eventually("a short lease has the value", async || {
+        let options = PutOptions::new().with_lease(client.lease_grant(2, None).await.expect("granted").id());
+        client.put("y", value, Some(options)).await.map_err(|error| error.to_string())
+    })
+    .await;
+    eventually("the value is free", async || {
+        client.put("z", value, None).await.map_err(|error| error.to_string())
+    })
+    .await;
+    assert_eq!(client.get("", Some(GetOptions::new().with_all_keys())).await.expect("read").count(), 1);
+}

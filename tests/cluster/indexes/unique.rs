@@ -12,6 +12,7 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{ErrorKind, RequestId, Result};
 
 use super::{check_equal, wait_ready};
+use crate::incidents::metric;
 use crate::support::{Cluster, PATIENCE, eventually};
 
 fn spec() -> IndexSpec {
@@ -61,6 +62,8 @@ async fn each_way_of_writing_rejects_a_duplicate_and_writes_nothing() -> Result<
         assert_duplicate(result, "7", "a");
     }
     assert_duplicate(put_all(&client, &[("b", "8"), ("z", "8")]).await, "8", "b");
+    let error = client.put("z", r#"{"n": NaN}"#).await.expect_err("an object that can't be checked");
+    assert!(error.kind == ErrorKind::Invalid && error.message.contains("can't check"), "{error}");
     assert_eq!(client.count(ScanOptions::all()).await?, 1);
     put_all(&client, &[("b", "null"), ("c", "null"), ("d", "no JSON"), ("e", "no JSON")]).await?;
     client.indexes().delete("numbers").await?;
@@ -166,5 +169,27 @@ async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> 
     };
     tokio::join!(join_all(writers), check);
     check_equal(client, "numbers").await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a sweep: run scripts/test --full"]
+async fn only_the_owner_rows_of_unused_values_are_deleted() -> Result<()> {
+    let (cluster, client) = start(1).await;
+    for first in [0, 300] {
+        client
+            .batch(
+                (0..600)
+                    .fold(Batch::new(), |batch, n| batch.then_put(format!("k{n}"), (first + n).to_string())),
+            )
+            .await?;
+    }
+    eventually("300 owner rows are deleted", async || {
+        let swept = metric(&cluster.nodes[0], "kvorum_index_swept_values_total").await? as u64;
+        if swept == 300 { Ok(()) } else { Err(swept.to_string()) }
+    })
+    .await;
+    client.put("z", "299").await?;
+    assert_duplicate(client.put("z", "300").await, "300", "k0");
     Ok(())
 }

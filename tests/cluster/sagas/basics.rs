@@ -189,3 +189,25 @@ async fn waiting_for_a_saga_returns_its_state_at_the_deadline() {
     assert!(matches!(reply, saga_reply::What::View(saga) if saga.status == "running"));
     store.close().await.expect("closed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_step_with_a_duplicate_fails_without_retries() {
+    use kvorum::client::{IndexKind, IndexSpec};
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    client.indexes().ensure(IndexSpec::new("seats", IndexKind::Unique).on("$.seat")).await.expect("built");
+    let saga = Saga::define("book", 1).step(Step::txn("write"));
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    let worker = super::spawn(client.sagas().worker("book").txn("write", |task, txn| async move {
+        txn.put(task.saga_id(), r#"{"seat":1}"#)?;
+        Ok("".into())
+    }));
+    for (id, status) in [("1", SagaStatus::Completed), ("2", SagaStatus::Compensated)] {
+        client.sagas().start(SagaStart::new("book", id)).await.expect("started");
+        let ended = client.sagas().wait(id).await.expect("waited");
+        assert_eq!((ended.status, ended.steps[0].action.attempts), (status, 1), "{ended:?}");
+    }
+    assert_eq!(client.get("2").await, Ok(None));
+    worker.stop().await;
+    store.close().await.expect("closed");
+}

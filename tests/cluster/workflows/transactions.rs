@@ -144,4 +144,10 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
         }
     }
     assert_eq!(statuses.into_values().collect::<Vec<_>>(), [[r#""Running""#, r#""Completed""#, "null"]; 5]);
+
+    // Unique indexes also check these keys.
+    let spec = kvorum::client::IndexSpec::new("statuses", kvorum::client::IndexKind::Unique).on("$.status");
+    client.with_deadline(PATIENCE).indexes().ensure(spec).await.expect("built");
+    temporal.start("f").await;
+    assert!(client.put("other", r#"{"status":"Running"}"#).await.is_err_and(|error| error.is_duplicate()));
 }

@@ -76,6 +76,9 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     if !report.indexes.is_empty() {
         text += &format!("\nthese indexes are being built: {}", report.indexes.join(", "));
     }
+    for warning in &report.index_warnings {
+        text += &format!("\n{warning}");
+    }
     let RestoreReport { collisions, advanced_ms, has_new_versions, .. } = report;
     if !collisions.kept_users.is_empty() {
         text += &format!(
@@ -95,7 +98,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         text += "\nthis backup lacks the revisions of keys, so locks and elections have lost their order: restart \
                  their clients";
     }
-    let object = fields!(report => backups, writes, indexes, advanced_ms)
+    let object = fields!(report => backups, writes, indexes, index_warnings, advanced_ms)
         .and(fields!(collisions => kept_users, renamed_roles))
         .and(json!({ "ts": report.at.0, "resumed": report.was_resumed, "new_versions": has_new_versions }));
     context.print(text, object)

@@ -109,6 +109,9 @@ fn execute_on_shards(
         }
         Operation::SetGuard(guard) => {
             state.guards.expire(timestamp);
+            if !state.guards.has_room_for(guard) {
+                return Ok(Some(Outcome::Refused(Refusal::TooManyGuards)));
+            }
             let (since, range) = (state.guards.install(guard, timestamp), state.descriptor.range.clone());
             let oldest = lock::oldest_write_lock(&*overlay, state.counts, &range)?;
             Outcome::GuardSet { range, has_earlier_locks: oldest.is_some_and(|oldest| oldest < since) }

@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{GuardStage, Timestamp, TxnWrite, WriteGuard, limits};
 
+/// Leaves room for two versions of each index, and for some guards that have ended.
+const MAX_GUARDS: usize = 512;
+
 /// The guards for the keys of a shard and of all later shards. The shard of a transaction's first new value therefore
 /// knows all guards that affect the transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -65,6 +68,10 @@ impl WriteGuards {
         self.0.iter().any(|held| {
             held.guard.stage != GuardStage::Announced && start_ts < held.since && held.affects(writes)
         })
+    }
+
+    pub(super) fn has_room_for(&self, guard: &WriteGuard) -> bool {
+        self.0.len() < MAX_GUARDS || self.0.iter().any(|held| held.guard.rule == guard.rule)
     }
 
     /// Adds a guard, or advances its stage. Returns since when the guard has had its stage.

@@ -21,7 +21,7 @@ use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Datum, IndexDefinition, extract, layout};
+use super::{Datum, IndexDefinition, RowError, RowErrorPolicy, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::{GuardStage, KeyRange, TxnPart, TxnWrite, WriteGuard};
 
@@ -105,10 +105,22 @@ impl FoundDuplicates {
 pub struct UniqueValue<'d>(&'d IndexDefinition, Vec<Datum>);
 
 impl<'d> UniqueValue<'d> {
-    /// Returns `None` if the index doesn't cover the key, or if a field is missing, null or can't be indexed.
-    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Option<Self> {
-        extract::unique_fields(definition, key.strip_prefix(&[keyspace::USER])?, value)
-            .map(|fields| Self(definition, fields))
+    /// Returns `None` if the index doesn't cover the key, or if a field is missing or null.
+    ///
+    /// # Errors
+    ///
+    /// If the value looks like a JSON object, but a field can't be indexed, and the index doesn't skip such rows. A more
+    /// lenient parser might find a duplicate in it.
+    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Result<Option<Self>, RowError> {
+        let Some(key) = key.strip_prefix(&[keyspace::USER]) else { return Ok(None) };
+        let is_object = || {
+            value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start().starts_with(b"{")
+        };
+        match extract::unique_fields(definition, key, value) {
+            Ok(fields) => Ok(fields.map(|fields| Self(definition, fields))),
+            Err(error) if definition.spec().on_error != RowErrorPolicy::Skip && is_object() => Err(error),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Returns the key of the value's owner row. It contains a hash, so values of any length are checked, and

@@ -9,13 +9,13 @@ use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
 use kvorum_core::counter;
 use kvorum_core::txn::TxnCommit;
-use kvorum_index_core::{DuplicateKeys, UniqueState, ValuesByKey};
+use kvorum_index_core::{DuplicateKeys, RowError, UniqueState, ValuesByKey};
 use kvorum_node::access::other_key_note;
 use kvorum_node::txn::WriteCheck;
 use kvorum_rpc::convert::printable_internal;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Conflict, ConflictReason, Error, ReadAt, Result, TxnPart, TxnWrite};
+use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, ReadAt, Result, TxnPart, TxnWrite};
 
 pub struct UniqueCheck(pub IndexStore);
 
@@ -49,7 +49,8 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
             continue;
         }
         let value = new_value(snapshot, write).await?;
-        let row = snapshot.owner_row(key, value.clone()).await;
+        let row = snapshot.new_owner_row(key, value.clone()).await;
+        let row = row.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
         // If this sum has no unique value, no other sum has one. Concurrent additions then don't conflict.
         if matches!(write, TxnWrite::Add { .. }) && (row.is_some() || value.is_none()) {
             reads.push(key.clone());
@@ -82,6 +83,14 @@ async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Op
             counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text)
         }
     })
+}
+
+fn unreadable_error(index: &str, error: &RowError) -> Error {
+    let message = format!(
+        "the unique index {index} can't check a value: {error}. Nothing was written: correct the value"
+    );
+    let details = Conflict { reason: ConflictReason::Other, key: None, ts: None, is_final: true };
+    Error { kind: ErrorKind::Invalid, ..Error::conflict(message, details) }
 }
 
 fn duplicate_error(index: &str, value: &str, duplicate: &DuplicateKeys) -> Error {

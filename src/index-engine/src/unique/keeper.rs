@@ -160,6 +160,9 @@ impl UniqueKeeper {
             values.insert(key.clone(), snapshot.owner_row(&key, Some(record.value)).await);
         }
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
+        if let Some(write) = part.writes.first() {
+            self.store.check_space(write.key()).await?;
+        }
         found.record(duplicates);
         let state = match page.next {
             Some(next) => UniqueState::Scanning { next, found },
@@ -195,6 +198,7 @@ impl UniqueKeeper {
                 part.writes.push(TxnWrite::Delete { key: row });
             }
         }
+        let outdated = part.writes.len() as u64;
         let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
         match self
             .commit(snapshot, part, page.next.is_none().then_some(UniqueState::Complete { sweep_at_changes }))
@@ -202,7 +206,8 @@ impl UniqueKeeper {
         {
             // Leave the row to the next sweep, because its key changes constantly.
             Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
-            result => result?,
+            Err(error) => return Err(error),
+            Ok(()) => metrics::counter!("kvorum_index_swept_values_total").increment(outdated),
         }
         self.sweep = page.next.map(|next| (next, kept));
         Ok(())

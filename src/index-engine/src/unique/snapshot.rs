@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::extraction::parse;
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, OwnerAssignment, UniqueState, UniqueValue, ValuesByKey,
+    DuplicateKeys, IndexDefinition, OwnerAssignment, RowError, UniqueState, UniqueValue, ValuesByKey,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 
@@ -35,16 +35,24 @@ impl UniqueSnapshot<'_> {
         Ok(found.map(|record| record.value))
     }
 
+    /// For stored rows. One that can't be indexed has no unique value, and the projector reports it.
     pub async fn owner_row(&self, key: &Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        let value = value?;
+        self.new_owner_row(key, value).await.ok()?
+    }
+
+    pub async fn new_owner_row(&self, key: &Bytes, value: Option<Bytes>) -> Result<Option<Bytes>, RowError> {
+        let Some(value) = value else { return Ok(None) };
         // A transaction can have thousands of values.
         tokio::task::consume_budget().await;
-        parse(value.len(), || Some(UniqueValue::of(self.definition, key, &value)?.owner_row())).await
+        parse(value.len(), || {
+            Ok(UniqueValue::of(self.definition, key, &value)?.map(|found| found.owner_row()))
+        })
+        .await
     }
 
     pub async fn describe(&self, key: &Bytes, value: Option<Bytes>) -> String {
         let value = value.unwrap_or_default();
-        parse(value.len(), || Some(UniqueValue::of(self.definition, key, &value)?.describe()))
+        parse(value.len(), || Some(UniqueValue::of(self.definition, key, &value).ok()??.describe()))
             .await
             .unwrap_or_default()
     }

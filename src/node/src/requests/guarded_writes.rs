@@ -9,8 +9,8 @@
 //!
 //! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
@@ -28,24 +28,26 @@ use kvorum_types::{
     RequestId, Result, Timestamp, TxnPart, TxnWrite,
 };
 
-const QUEUES: u64 = 1024;
-
 pub struct GuardedWrites {
     rows: InternalRows,
     router: TxnRouter,
     /// Commands with the same first key wait for each other, because their transactions would conflict.
-    queues: Vec<Mutex<()>>,
-    hasher: RandomState,
+    queues: parking_lot::Mutex<HashMap<Vec<u8>, Weak<Mutex<()>>>>,
 }
 
 impl GuardedWrites {
     pub fn new(rows: InternalRows, router: TxnRouter) -> Self {
-        Self {
-            rows,
-            router,
-            queues: (0..QUEUES).map(|_| Mutex::new(())).collect(),
-            hasher: RandomState::new(),
+        Self { rows, router, queues: parking_lot::Mutex::default() }
+    }
+
+    fn queue(&self, key: &[u8]) -> Arc<Mutex<()>> {
+        let mut queues = self.queues.lock();
+        if queues.len() == queues.capacity() {
+            queues.retain(|_, queue| queue.strong_count() > 0);
         }
+        let queue = queues.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(key.to_vec(), Arc::downgrade(&queue));
+        queue
     }
 
     /// Returns whether a command may need [`execute`](Self::execute).
@@ -63,8 +65,8 @@ impl GuardedWrites {
         deadline: Instant,
     ) -> Result<Outcome> {
         let first = operation.keys().into_iter().find(|key| replica.group().state().guards.covers(key));
-        let _turn = match first.map(|key| &self.queues[(self.hasher.hash_one(key) % QUEUES) as usize]) {
-            Some(queue) => Some(timeout_at(deadline, queue.lock()).await.map_err(|_| contended())?),
+        let _turn = match first.map(|key| self.queue(key)) {
+            Some(queue) => Some(timeout_at(deadline, queue.lock_owned()).await.map_err(|_| contended())?),
             None => None,
         };
         let mut backoff = Backoff::from_millis(1, 25);

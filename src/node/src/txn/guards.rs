@@ -66,7 +66,7 @@ pub(super) async fn check(
 }
 
 /// Like [`check`], for a transaction whose start timestamp may be from before its request, because it reads nothing
-/// or was cached. If a duplicate no longer exists, the transaction only has a conflict.
+/// or was cached. If a rejection is outdated, the transaction only has a conflict.
 pub(super) async fn check_and_confirm(
     router: &TxnRouter,
     mut commit: TxnCommit,
@@ -74,7 +74,7 @@ pub(super) async fn check_and_confirm(
     deadline: Instant,
 ) -> Result<TxnCommit> {
     match check(router, commit.clone(), rules, deadline).await {
-        Err(error) if error.is_duplicate() => {
+        Err(error) if error.conflict.is_some() => {
             commit.id.seen_ts = router.member()?.timestamps().take(1).await?;
             check(router, commit, rules, deadline).await?;
             Err(convert::abort_to_error(&AbortReason::GuardChanged))

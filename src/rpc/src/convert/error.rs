@@ -97,6 +97,9 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
         Refusal::Guarded { .. } => {
             Error::unavailable("a unique index is being created for the key. Nothing was written: retry")
         }
+        Refusal::TooManyGuards => {
+            Error::unavailable("too many unique indexes were built recently: retry later")
+        }
         Refusal::CannotAbsorb(obstacle) => {
             let why = match obstacle {
                 MergeObstacle::NotAdjacent => "one of them was split or merged in the meantime",

@@ -152,6 +152,7 @@ const COUNTERS: &[(&str, &str)] = &[
         "kvorum_index_helper_rows_total",
         "Number of rows that this node has parsed for projectors on other nodes.",
     ),
+    ("kvorum_index_swept_values_total", "Number of unused values that were removed from unique indexes."),
     ("kvorum_internal_reads_total", "Number of reads by sagas and indexes."),
     ("kvorum_read_index_messages_total", "Number of messages that request read indexes."),
     (
