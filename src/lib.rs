@@ -68,6 +68,7 @@ mod transactions {}
 mod changelog {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/search.md")]
+#[doc = include_str!("../docs/guides/unique.md")]
 mod search {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/indexes.md")]

@@ -80,7 +80,9 @@ impl Checker for UniqueChecker {
                 }
             }
         }
-        rows.values_mut().for_each(|row| row.acknowledged.sort_by_key(|(write, _)| write.timestamp()));
+        for row in rows.values_mut() {
+            row.acknowledged.sort_by_key(|(write, _)| write.timestamp());
+        }
         let mut rejections = 0;
         for call in history.calls() {
             check_read(&call, &rows, &mut findings);
