@@ -131,7 +131,7 @@ impl Attempts {
         // earlier attempts without a reply: none of them has committed the transaction (rule R8).
         let is_final = error.conflict.as_ref().is_some_and(|conflict| conflict.is_final);
         match error.kind {
-            _ if self.commit && is_final => RetryDecision::Fail(error.clone()),
+            _ if is_final && (self.commit || error.is_duplicate()) => RetryDecision::Fail(error.clone()),
             _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
             // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
             // the commit may have succeeded. To find out, send the same commit again.
@@ -351,6 +351,16 @@ mod tests {
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
         // After a conflict, a single-key write is retried until its deadline.
         assert!(matches!(Attempts::new(true).on_failure(conflict(false), 0.5), RetryDecision::After(_)));
+    }
+
+    #[test]
+    fn a_duplicate_settles_the_outcome_of_a_put_without_a_reply() {
+        let conflict = Conflict { reason: ConflictReason::Duplicate, key: None, ts: None, is_final: true };
+        let error = Error::conflict("duplicate", conflict);
+        let mut attempts = Attempts::new(true);
+        attempts.on_failure(no_reply(), 0.5);
+        let decision = attempts.on_failure(AttemptFailure::ErrorReply { error, names_leader: false }, 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.is_duplicate()));
     }
 
     #[test]

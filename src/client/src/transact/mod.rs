@@ -331,7 +331,9 @@ impl TransactionBuilder {
 
     /// Returns whether another attempt may succeed. If so, the failed attempt has written nothing.
     fn can_retry(&self, error: &Error) -> bool {
-        if error.kind == ErrorKind::TooOld {
+        // A change of a unique index has neither a key nor a timestamp.
+        let is_unspecific = error.conflict.as_ref().is_some_and(|it| it.key.is_none() && it.ts.is_none());
+        if error.kind == ErrorKind::TooOld || is_unspecific {
             // The next attempt must not reuse an old timestamp as its start timestamp.
             self.client.connection.shared.observed.invalidate();
         }
