@@ -77,8 +77,11 @@ struct KeyClaim {
 }
 
 impl KeyClaim {
+    /// `others` must be sorted, and without overlaps.
     fn overlaps(&self, others: &[KeyRange]) -> bool {
-        others.iter().any(|other| !other.overlapping(&self.ranges).is_empty())
+        let own = &self.ranges[..];
+        let (few, many) = if own.len() < others.len() { (own, others) } else { (others, own) };
+        few.iter().any(|range| !range.overlapping(many).is_empty())
     }
 }
 
@@ -108,6 +111,16 @@ impl ClaimQueue {
         self.next_ticket += 1;
         self.claims.push(KeyClaim { owner, ticket, ranges, size_bytes, expires, state, changed });
         Some(ticket)
+    }
+
+    /// Returns the keys of those claims of the selected owners that overlap `ranges`.
+    fn claimed(&self, ranges: &[KeyRange], selects: impl Fn(u128) -> bool) -> Vec<KeyRange> {
+        let claims = self.claims.iter().filter(|claim| {
+            selects(claim.owner) && claim.state != ClaimState::Write && claim.overlaps(ranges)
+        });
+        let mut claimed: Vec<_> = claims.flat_map(|claim| &claim.ranges).collect();
+        claimed.dedup();
+        KeyRange::merge(claimed.into_iter().cloned().collect())
     }
 
     fn find(&mut self, owner: u128, ranges: &[KeyRange]) -> Option<&mut KeyClaim> {
@@ -205,16 +218,15 @@ impl KeyClaims {
         let (owner, mut ranges) = (id.unique, blocked_ranges(operation));
         let mut turn = ClaimTurn { claims: self, owner, place: None, handed_on: None };
         let (ticket, is_owner) = self.update(|queue| {
-            let (own, others): (Vec<_>, Vec<_>) = queue
-                .claims
-                .iter()
-                .filter(|claim| claim.state != ClaimState::Write)
-                .partition(|claim| claim.owner == owner);
-            let claimed = |claims: &[&KeyClaim], range: &KeyRange| {
-                claims.iter().any(|claim| claim.overlaps(std::slice::from_ref(range)))
-            };
-            ranges.retain(|range| !claimed(&own, range) && claimed(&others, range));
-            let found = (queue.next_ticket, !own.is_empty());
+            let (own, others) = (
+                queue.claimed(&ranges, |other| other == owner),
+                queue.claimed(&ranges, |other| other != owner),
+            );
+            ranges
+                .retain(|range| range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty());
+            let is_owner =
+                queue.claims.iter().any(|claim| claim.owner == owner && claim.state != ClaimState::Write);
+            let found = (queue.next_ticket, is_owner);
             // With places in several queues, a write could become part of a deadlock.
             if ranges.len() == 1 {
                 turn.place = queue.push(owner, ranges.clone(), ClaimState::Write);
