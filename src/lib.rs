@@ -37,8 +37,18 @@
 pub mod types {
     pub use kvorum_types::{
         BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason, Expect, KeyRange,
-        NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, ShardId, Timestamp,
-        key_after, limits, prefix_end, value,
+        LeaseId, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, ShardId,
+        Timestamp, key_after, limits, prefix_end, value,
+    };
+}
+
+/// Definitions of sagas. A saga is a list of steps, which workers execute. If a step fails, the steps that took effect are
+/// compensated. Start with [`Saga::define`](crate::saga::Saga::define).
+#[cfg(feature = "client")]
+pub mod saga {
+    pub use kvorum_definitions::saga::{
+        ChildSaga, CompensationOrder, Definition, Failure, Parallel, RetryPolicy, Saga, SagaSpec, SagaStatus,
+        StageSpec, Step, StepDefinition, StepKind, TaskDefinition, TaskKind, TaskSpec, Timeouts,
     };
 }
 
@@ -46,8 +56,6 @@ pub use kvorum_types::{Error, ErrorKind, Result, tuple};
 
 #[cfg(feature = "client")]
 pub use kvorum_client::{self as client, Client};
-#[cfg(feature = "client")]
-pub use kvorum_definitions::saga;
 #[cfg(feature = "server")]
 pub use kvorum_server::Embedded;
 #[cfg(feature = "testing")]

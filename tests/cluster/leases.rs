@@ -56,7 +56,11 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_cras
     });
     let written_at = write.await.expect("written").commit_ts;
     assert!(
-        next_transaction(&client, written_at.prev()).await.changes.iter().all(|change| change.lease == lease)
+        next_transaction(&client, written_at.prev())
+            .await
+            .changes
+            .iter()
+            .all(|change| change.lease_id() == Some(lease))
     );
     client.add("detached", 1).await.expect("written");
     let other = client.leases().grant(LONG).await.expect("granted").id;

@@ -1,26 +1,14 @@
 //! Leases: keys with a time to live.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::Client;
 use crate::decode::if_set;
 use crate::listing::Listing;
 use kvorum_rpc::v1;
-use kvorum_types::{Error, Result, Timestamp};
-
-/// The id of a lease.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct LeaseId(pub u64);
-
-impl fmt::Display for LeaseId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
+use kvorum_types::{Error, LeaseId, Result, Timestamp};
 
 /// A lease. When it ends, its keys are deleted.
 #[derive(Clone, PartialEq, Debug)]

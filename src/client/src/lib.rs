@@ -106,7 +106,7 @@ pub use kvorum_types::{
     BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
     Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
-pub use lease::{Lease, LeaseId, Leases};
+pub use lease::{Lease, Leases};
 pub use listing::Listing;
 pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};
 
@@ -126,7 +126,7 @@ pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStat
 pub use kvorum_routing::Credentials;
 pub use kvorum_rpc::trace::{TracePropagator, set_trace_propagator};
 pub use kvorum_tls::TlsFiles;
-pub use kvorum_types::{Error, ErrorKind, NodeId, Result};
+pub use kvorum_types::{Error, ErrorKind, LeaseId, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
 
 use kvorum_routing::Connection;

@@ -1,10 +1,20 @@
-//! Ids of clusters, stores, nodes, shards and requests.
+//! Ids of clusters, stores, nodes, shards, leases and requests.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
+
+/// The id of a lease.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct LeaseId(pub u64);
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
 
 macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident) => {

@@ -37,7 +37,7 @@ pub use escape::{escape, unescape};
 pub use guard::{GuardStage, WriteGuard};
 pub use id::RequestId;
 pub use id::TxnId;
-pub use id::{ClusterId, NodeId, ShardId, StoreId};
+pub use id::{ClusterId, LeaseId, NodeId, ShardId, StoreId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
 pub use printable::{printable, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::{Change, Error, Record, Result};
+use super::{Change, Error, LeaseId, Record, Result};
 
 const SHOWN_BYTES: usize = 64;
 
@@ -41,6 +41,11 @@ fn invalid_value(value: &[u8], expected: &str, reason: &str) -> Error {
 }
 
 impl Record {
+    /// Returns the lease with which the key expires.
+    pub fn lease_id(&self) -> Option<LeaseId> {
+        (self.lease != 0).then_some(LeaseId(self.lease))
+    }
+
     /// Returns the value as text.
     ///
     /// # Errors
@@ -67,6 +72,11 @@ impl Record {
 }
 
 impl Change {
+    /// Returns the lease with which the key expires.
+    pub fn lease_id(&self) -> Option<LeaseId> {
+        (self.lease != 0).then_some(LeaseId(self.lease))
+    }
+
     /// Returns the new value as text, or `None` if the key was deleted.
     ///
     /// # Errors

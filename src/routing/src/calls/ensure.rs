@@ -1,6 +1,6 @@
 //! `ensure_index`: creates an index with a given definition, or rebuilds an existing index with it.
 //!
-//! Each calling program repeatedly reads the index's record and performs the next action ([`next_action`]).
+//! Each calling program repeatedly reads the index's record and performs the next action (`next_action`).
 //! The actions are idempotent, so any number of programs can do this concurrently, and each of them can stop
 //! at any point.
 
