@@ -87,3 +87,6 @@ mod sagas {}
 #[cfg(all(doctest, feature = "testing", feature = "temporal"))]
 #[doc = include_str!("../docs/guides/temporal.md")]
 mod temporal {}
+#[cfg(all(doctest, feature = "testing"))]
+#[doc = include_str!("../docs/guides/tables.md")]
+mod tables {}

@@ -10,13 +10,14 @@ use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{kvorum, share_machine};
+use crate::support::{Cluster, kvorum, share_machine};
 
 const README: &str = include_str!("../../README.md");
 const GUIDE: &str = include_str!("../../docs/tutorials/getting-started.md");
 const SECURITY: &str = include_str!("../../docs/guides/access.md");
 const BACKUPS: &str = include_str!("../../docs/guides/backups.md");
 const LEASES: &str = include_str!("../../docs/guides/leases.md");
+const TABLES: &str = include_str!("../../docs/guides/tables.md");
 const ETCD: &str = include_str!("../../docs/guides/etcd.md");
 const OPERATIONS: &str = include_str!("../../docs/guides/operations.md");
 
@@ -179,6 +180,24 @@ async fn the_commands_for_leases_and_etcd_print_what_their_documents_show() {
     let tools = crate::etcd::programs();
     let _machine = share_machine().await;
     let check = move || [LEASES, ETCD].map(|document| check_with_tools(document, &tools));
+    tokio::task::spawn_blocking(check).await.expect("the documented output");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_for_tuples_print_what_their_document_shows() {
+    const OTHER_CASES: &str = r#"```console
+$ kvorum put '("orders", "ada\x00x")' other >/dev/null
+$ kvorum delete --prefix '("orders", "ada")' --yes 2>&1 | grep -o 'Nothing was deleted'
+Nothing was deleted
+$ kvorum --output json scan | grep -c key_tuple
+3
+$ kvorum put '("orders", ada)' other 2>&1 | grep -o malformed
+malformed
+```"#;
+    let cluster = Cluster::start_single().await;
+    let mut bash = shell(cluster.dir.path(), "");
+    bash.env("KVORUM_ENDPOINTS", cluster.endpoints().join(","));
+    let check = move || run(bash, &[TABLES, OTHER_CASES].concat());
     tokio::task::spawn_blocking(check).await.expect("the documented output");
 }
 

@@ -36,7 +36,7 @@ impl RowError {
 
 impl fmt::Display for RowError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the row \"{}\" can't be indexed: {}", self.key.escape_ascii(), self.reason())
+        write!(f, "the row {} can't be indexed: {}", kvorum_types::quoted_key(&self.key), self.reason())
     }
 }
 

@@ -70,9 +70,9 @@ pub(super) fn halted(name: &str, key: &[u8], commit_ts: Timestamp, reason: &str)
         at => format!("as written at {at}"),
     };
     format!(
-        "halted at the row \"{}\" {when}: {reason}. Continue without this row (`kvorum index resume \
+        "halted at the row {} {when}: {reason}. Continue without this row (`kvorum index resume \
          {name} --skip-row`), or without all such rows (`kvorum index rebuild {name} --on-error \
          dead-letter`)",
-        key.escape_ascii()
+        kvorum_types::quoted_key(key)
     )
 }

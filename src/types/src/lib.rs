@@ -39,7 +39,7 @@ pub use id::RequestId;
 pub use id::TxnId;
 pub use id::{ClusterId, LeaseId, NodeId, ShardId, StoreId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
-pub use printable::{printable, tuple_or_text};
+pub use printable::{printable, quoted_key, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
 pub use record::{Condition, Expect, Record, VersionOrigin};
 pub use refusal::Lock;

@@ -29,6 +29,11 @@ pub fn printable(key: &[u8]) -> String {
     text
 }
 
+/// Formats a whole key for a message: as a tuple, or quoted and escaped.
+pub fn quoted_key(key: &[u8]) -> String {
+    tuple::display(key).unwrap_or_else(|| format!("\"{}\"", key.escape_ascii()))
+}
+
 /// Formats a whole key: as a tuple, or with `escape`. If the escaped text looks like a tuple, its first byte is escaped, too.
 pub fn tuple_or_text(key: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
     match key {

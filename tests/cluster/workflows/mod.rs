@@ -5,6 +5,7 @@ mod coverage;
 mod elasticity;
 mod schedules;
 mod security;
+mod shop;
 mod transactions;
 
 use std::time::Duration;

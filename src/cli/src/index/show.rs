@@ -51,7 +51,7 @@ pub(crate) fn dead_letters_text(name: &str, count: u64, first: Option<&DeadLette
     let rows = if count == 1 { "1 row is".to_owned() } else { format!("{count} rows are") };
     let first = first.map_or(String::new(), |first| {
         let which = if count == 1 { "" } else { "the first is " };
-        format!(": {which}\"{}\": {}", first.key.escape_ascii(), first.reason)
+        format!(": {which}{}: {}", kvorum_types::quoted_key(&first.key), first.reason)
     });
     format!(
         "{rows} missing from index {name}{first}. To list and correct them, run `kvorum index dead-letters \
@@ -98,9 +98,9 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
             _ => format!("run `kvorum index rebuild {name} --on-error dead-letter`"),
         };
         line.push_str(&format!(
-            "\n  halted at the row \"{}\": {}\n  To skip this row, run `kvorum index resume {name} \
+            "\n  halted at the row {}: {}\n  To skip this row, run `kvorum index resume {name} \
              --skip-row`. To skip all such rows, {skip_all}",
-            progress.halted_key.escape_ascii(),
+            kvorum_types::quoted_key(&progress.halted_key),
             progress.halted_reason
         ));
     }
@@ -135,7 +135,7 @@ pub(super) fn status(status: &IndexStatus) -> String {
 fn definition(spec: &IndexSpec) -> String {
     let mut text = format!("{} on {}", spec.kind, spec.on.join(", "));
     if !spec.prefix.is_empty() {
-        text.push_str(&format!(", prefix \"{}\"", spec.prefix.escape_ascii()));
+        text.push_str(&format!(", prefix {}", kvorum_types::quoted_key(&spec.prefix)));
     }
     if !spec.measure.is_empty() {
         text.push_str(&format!(", measure {}", spec.measure));

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
-use crate::{CasResult, Client, DeleteResult, Expect, PutResult, ScanOptions};
+use crate::{CasResult, Client, DeleteResult, Expect, LeaseId, PutResult, ScanOptions};
 use kvorum_types::tuple::{AsKey, TupleKey};
 use kvorum_types::{Record, Result, Timestamp};
 
@@ -87,6 +87,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     pub async fn put(&self, key: impl AsKey<K>, value: &V) -> Result<PutResult> {
         let key = self.table.key(key);
         self.client.put(&key, encode(&key, value)?).await
+    }
+
+    /// Writes a row that is deleted when the lease ends, like [`Client::put_with_lease`].
+    pub async fn put_with_lease(&self, key: impl AsKey<K>, value: &V, lease: LeaseId) -> Result<Timestamp> {
+        let key = self.table.key(key);
+        self.client.put_with_lease(&key, encode(&key, value)?, lease).await
     }
 
     /// Writes a row unless it exists. Returns whether it was written.

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::client::TypedRecord;
 use super::scan::TableScan;
 use super::schema::{Table, decode_found, encode};
-use crate::{ScanOptions, Txn};
+use crate::{LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
 
@@ -45,6 +45,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         self.txn.get(&key).await?.map(|record| TypedRecord::decode(&key, &record)).transpose()
     }
 
+    /// Locks a row and reads its value, like [`Txn::get_for_update`].
+    pub async fn get_for_update(&self, key: impl AsKey<K>) -> Result<Option<V>> {
+        let key = self.table.key(key);
+        decode_found(&key, self.txn.get_for_update(&key).await?)
+    }
+
     /// Reads several values, and returns them in the order of the keys.
     pub async fn get_many(&self, keys: impl IntoIterator<Item: AsKey<K>>) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
@@ -66,6 +72,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     pub fn put(&self, key: impl AsKey<K>, value: &V) -> Result<()> {
         let key = self.table.key(key);
         self.txn.put(&key, encode(&key, value)?)
+    }
+
+    /// Writes a row that is deleted when the lease ends, like [`Txn::put_with_lease`].
+    pub fn put_with_lease(&self, key: impl AsKey<K>, value: &V, lease: LeaseId) -> Result<()> {
+        let key = self.table.key(key);
+        self.txn.put_with_lease(&key, encode(&key, value)?, lease)
     }
 
     /// Writes a row unless it exists. Returns whether it was written.

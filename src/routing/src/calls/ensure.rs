@@ -194,10 +194,10 @@ pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
         );
     }
     Error::invalid(format!(
-        "building version {} of index {name} has halted at the row \"{}\": {}; skip the row (`kvorum index \
+        "building version {} of index {name} has halted at the row {}: {}; skip the row (`kvorum index \
          resume {name} --skip-row`), or correct it, cancel the build or drop the index, and build it again",
         halted.version,
-        halted.halted_key.escape_ascii(),
+        kvorum_types::quoted_key(&halted.halted_key),
         halted.halted_reason
     ))
 }
