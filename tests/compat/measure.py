@@ -126,7 +126,7 @@ def fill(store, keys, row=lambda number: (f"b/{number:08}", b"x" * 64)):
         in_parallel(write, range(0, keys, batch))
 
 
-def counts(store, keys):
+def counts(store, keys, pause_s):
     def count(expected, **options):
         elapsed_s, response = timed(lambda: call(store, "range", RANGE | options))
         assert int(response["count"]) == expected, response
@@ -137,7 +137,8 @@ def counts(store, keys):
         return count(keys + added, count_only=True)
 
     fill(store, keys)
-    yield f"First count of {keys:,} keys, ms", count(keys, count_only=True)
+    time.sleep(pause_s)
+    yield f"First count of {keys:,} keys, {pause_s} s after they were written, ms", count(keys, count_only=True)
     yield "Range with limit 1, median of 9, ms", statistics.median(count(keys, limit=1) for _ in range(9))
     yield "Count after a write, median of 9, ms", statistics.median(map(count_after_write, range(1, 10)))
 
@@ -219,7 +220,9 @@ def main():
     parser = argparse.ArgumentParser(prog="scripts/compat measure")
     modes = parser.add_subparsers(dest="mode", required=True)
     modes.add_parser("kubernetes").add_argument("--objects", type=int, default=5000)
-    modes.add_parser("count").add_argument("--keys", type=int, default=1_000_000)
+    options = modes.add_parser("count")
+    options.add_argument("--keys", type=int, default=1_000_000)
+    options.add_argument("--pause-s", type=int, default=0)
     modes.add_parser("delete").add_argument("--keys", type=int, default=200_000)
     options = modes.add_parser("large")
     options.add_argument("--gib", type=float, default=10)
@@ -229,7 +232,7 @@ def main():
     if args.mode == "kubernetes":
         side_by_side(lambda store: kubernetes(store, args.objects))
     elif args.mode == "count":
-        side_by_side(lambda store: counts(store, args.keys))
+        side_by_side(lambda store: counts(store, args.keys, args.pause_s))
     elif args.mode == "delete":
         alone(lambda store: deletion(store, args.keys), memory_mib=512)
     else:
