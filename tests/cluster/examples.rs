@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, Process, share_machine};
+use crate::support::{Cluster, share_machine};
 
 pub fn build_dir() -> PathBuf {
     let own = std::env::current_exe().expect("this program's path");
@@ -12,7 +12,7 @@ pub fn build_dir() -> PathBuf {
     deps.parent().expect("target/debug").to_owned()
 }
 
-fn output(command: &mut Command) -> String {
+pub fn output(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?} can't be started: {error}"));
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{command:?}: {}\n{out}{err}", output.status);
@@ -86,34 +86,6 @@ fn the_embedded_example_finds_earlier_rows() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_python_example_puts_gets_scans_and_commits() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/python");
-    let python = tokio::task::spawn_blocking({
-        let source = source.clone();
-        move || python(&source.join("requirements.txt"))
-    });
-    let python = python.await.expect("Python with grpcio");
-    let cluster = Cluster::start(3, 8).await;
-    for endpoint in cluster.endpoints() {
-        let text = output(Command::new(&python).arg(source.join("kvorum_example.py")).arg(endpoint));
-        assert_eq!(
-            text,
-            "put, got and scanned 100 rows\nmoved a value between two shards in one transaction\n"
-        );
-    }
-    // This node doesn't belong to a cluster, so the example fails. It must print the kind of the error.
-    let mut alone = Process::new(cluster.dir.path(), "alone");
-    alone.join = vec![alone.grpc.clone()];
-    alone.start();
-    alone.wait_state("waiting").await;
-    let mut example = Command::new(&python);
-    let failed = example.arg(source.join("kvorum_example.py")).arg(&alone.grpc).output().expect("run");
-    let errors = String::from_utf8_lossy(&failed.stderr);
-    assert!(!failed.status.success(), "it succeeded without a cluster");
-    assert!(errors.contains("UNAVAILABLE (unavailable): ") && errors.contains("cluster init"), "{errors}");
-}
-
 fn trips(sagas: u32) -> Command {
     let mut trip = rust_example("trip");
     trip.args(["--sagas", &sagas.to_string(), "--fail-percent", "20"]).env_remove("TRIP_BREAK");
@@ -135,9 +107,7 @@ async fn trips_are_consistent_while_processes_are_killed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
-    let requirements = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/python/requirements.txt");
-    let python =
-        tokio::task::spawn_blocking(move || python(&requirements)).await.expect("Python with grpcio");
+    let python = crate::python::interpreter();
     let cluster = Cluster::start(3, 8).await;
     let endpoints = cluster.endpoints().join(",");
     let text = output(trips(60).args(["--endpoints", &endpoints, "--python"]).arg(python));

@@ -20,6 +20,7 @@ mod leases;
 mod ledger;
 mod observability;
 mod old_store;
+mod python;
 mod raw;
 mod requests;
 mod restart;

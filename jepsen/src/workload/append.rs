@@ -72,7 +72,7 @@ impl Workload for AppendWorkload {
     }
 }
 
-fn stored(list: &str) -> String {
+pub(super) fn stored(list: &str) -> String {
     bucket_key(&format!("l{list}"))
 }
 

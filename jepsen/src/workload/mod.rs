@@ -14,9 +14,11 @@ mod keys;
 mod long_fork;
 mod monotonic;
 mod outcome;
+mod python;
 mod read_level;
 mod register;
 mod saga;
+mod sdk;
 mod set;
 mod temporal;
 mod unique;
@@ -182,10 +184,11 @@ pub enum WorkloadKind {
     Saga,
     Etcd,
     Temporal,
+    Python,
 }
 
 impl WorkloadKind {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Register,
         Self::Set,
         Self::Counter,
@@ -201,6 +204,7 @@ impl WorkloadKind {
         Self::Saga,
         Self::Etcd,
         Self::Temporal,
+        Self::Python,
     ];
 
     /// Returns whether the workload supports all read levels. The levels `snapshot` and `bounded` apply only
@@ -210,11 +214,17 @@ impl WorkloadKind {
     }
 
     /// Returns whether the workload can continue in a restored cluster. The others depend on the changelog or on
-    /// revisions, or have workers that would continue after the last backup.
+    /// revisions, or have workers or connections that would continue after the last backup.
     pub const fn survives_restore(self) -> bool {
         !matches!(
             self,
-            Self::Changelog | Self::Index | Self::Unique | Self::Saga | Self::Etcd | Self::Temporal
+            Self::Changelog
+                | Self::Index
+                | Self::Unique
+                | Self::Saga
+                | Self::Etcd
+                | Self::Temporal
+                | Self::Python
         )
     }
 
@@ -235,6 +245,7 @@ impl WorkloadKind {
             Self::Saga => "saga",
             Self::Etcd => "etcd",
             Self::Temporal => "temporal",
+            Self::Python => "python",
         }
     }
 
@@ -273,6 +284,9 @@ impl WorkloadKind {
             Self::Etcd => {
                 "use registers, ranges, watches, leases and a lock through etcd's API; no event is lost, and no lock is shared"
             }
+            Self::Python => {
+                "run the transactions of append with the Python package; they are strictly serializable"
+            }
             Self::Temporal => {
                 "start and signal workflows with Temporal's SDK while workers are killed; each workflow completes once"
             }
@@ -297,6 +311,7 @@ impl WorkloadKind {
             Self::Saga => Box::new(saga::SagaWorkload::default()),
             Self::Etcd => Box::new(etcd::EtcdWorkload::default()),
             Self::Temporal => Box::new(temporal::TemporalWorkload::default()),
+            Self::Python => Box::new(python::PythonWorkload::default()),
         }
     }
 }

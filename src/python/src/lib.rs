@@ -1,1 +1,44 @@
-//! The native module of kvorum's Python package.
+//! The native module of kvorum's Python package. `kvorum/_native.pyi` describes its interface.
+//!
+//! Each operation starts a task, and returns a call that Python waits for. The threads of the runtime never run Python
+//! code: even the bodies of transactions are items of a stream, which Python reads and answers.
+//!
+//! ```text
+//! Python                                  Tokio
+//! client.transact(body)  --- spawn --->   try_run
+//! attempts.next()        <-- (txn, responder)  |  once for each attempt
+//! body(txn)                                    |
+//! responder.succeed()    ------------->   commit, or retry
+//! ```
+
+mod call;
+mod changes;
+mod client;
+mod convert;
+mod indexes;
+mod runtime;
+mod sagas;
+mod stream;
+mod testing;
+mod tuples;
+mod txn;
+
+use pyo3::prelude::*;
+
+#[pymodule]
+fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<call::CallNotifier>()?;
+    module.add_class::<call::NativeCall>()?;
+    module.add_class::<changes::NativeConsumer>()?;
+    module.add_class::<client::NativeClient>()?;
+    module.add_class::<indexes::NativeQuery>()?;
+    module.add_class::<sagas::NativeWorker>()?;
+    module.add_class::<stream::NativeResponder>()?;
+    module.add_class::<stream::NativeStream>()?;
+    module.add_class::<testing::NativeTestStore>()?;
+    module.add_class::<txn::NativeTxn>()?;
+    module.add_function(wrap_pyfunction!(client::connect, module)?)?;
+    module.add_function(wrap_pyfunction!(testing::open_test_store, module)?)?;
+    module.add_function(wrap_pyfunction!(tuples::pack, module)?)?;
+    module.add_function(wrap_pyfunction!(tuples::unpack, module)?)
+}

@@ -121,7 +121,7 @@ pub fn by_name(workload: &str) -> Option<Box<dyn Checker>> {
 pub fn with_options(workload: &str, options: CheckOptions) -> Option<Box<dyn Checker>> {
     Some(match workload {
         "register" => Box::new(RegisterChecker::new(options)),
-        "append" | "locking" => Box::new(AppendChecker::new(options)),
+        "append" | "locking" | "python" => Box::new(AppendChecker::new(options)),
         "set" => Box::new(SetChecker::new(options)),
         "counter" => Box::new(CounterChecker::new(options)),
         "bank" => Box::new(BankChecker::new(options)),

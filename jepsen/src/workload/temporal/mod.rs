@@ -2,8 +2,7 @@
 //!
 //! `program.py` contains the workflows and the client. It also runs the workers, and kills one every few seconds.
 
-mod program;
-
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -14,11 +13,12 @@ use kvorum::Client;
 use kvorum_types::codec::keyspace;
 use rand::RngExt;
 use rand::rngs::SmallRng;
+use serde::Deserialize;
 
+use super::sdk::SdkProgram;
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{Function, OpValue};
 use crate::hosts::{Result, TestCluster};
-use program::SdkProgram;
 
 /// Requests that need an existing workflow choose among this many of the newest workflows.
 const RECENT: i64 = 12;
@@ -28,6 +28,22 @@ pub struct TemporalWorkload {
     program: OnceLock<SdkProgram>,
     started: AtomicI64,
     signals: AtomicI64,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum SdkValue {
+    Int(i64),
+    Map(BTreeMap<String, i64>),
+}
+
+async fn execute(program: &SdkProgram, request: &WorkloadRequest) -> RequestOutcome {
+    let value = if let OpValue::Int(number) = request.value { Some(number) } else { None };
+    match program.execute(request, value.into()).await {
+        Ok(SdkValue::Int(number)) => RequestOutcome::Ok(OpValue::Int(number), None),
+        Ok(SdkValue::Map(fields)) => RequestOutcome::Ok(OpValue::Map(fields), None),
+        Err(outcome) => outcome,
+    }
 }
 
 fn request(workflow: i64, f: Function, value: OpValue) -> WorkloadRequest {
@@ -47,7 +63,9 @@ impl TemporalWorkload {
 
 impl Workload for TemporalWorkload {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<()> {
-        let program = SdkProgram::start(cluster, deadline, seed)?;
+        let arguments = [vec![seed.to_string()], cluster.temporal_addresses()].concat();
+        let program =
+            SdkProgram::start("temporal", include_str!("program.py"), &arguments, cluster, deadline)?;
         self.program.get_or_init(|| program);
         Ok(())
     }
@@ -72,7 +90,7 @@ impl Workload for TemporalWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async {
             match self.program.get() {
-                Some(program) => program.execute(request).await,
+                Some(program) => execute(program, request).await,
                 None => RequestOutcome::Fail("the workload is not connected".into()),
             }
         })

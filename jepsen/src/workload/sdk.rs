@@ -1,6 +1,6 @@
-//! Installs and runs `program.py`, and exchanges requests and responses with it.
+//! Runs the Python program of a workload, and exchanges requests and responses with it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::json;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::history::OpValue;
 use crate::hosts::{HarnessError, IoContext, Result, TestCluster, run_program};
 use crate::workload::{RequestOutcome, WorkloadRequest};
 
-const SOURCE: &str = include_str!("program.py");
 const SDK: &str = "temporalio==1.38.0";
 
 /// The requests that wait for a response, by their IDs.
@@ -33,16 +32,11 @@ struct SdkResponse {
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum SdkOutcome {
-    Ok(SdkValue),
+    Ok(Value),
     Fail(String),
     Info(String),
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum SdkValue {
-    Int(i64),
-    Map(BTreeMap<String, i64>),
+    /// An exception that no fault explains.
+    Unexpected(String),
 }
 
 /// The running program. It is killed when this value is dropped, and its workers then exit.
@@ -55,16 +49,23 @@ pub struct SdkProgram {
 }
 
 impl SdkProgram {
-    /// Starts the program, and blocks until its first workflow has completed.
-    pub fn start(cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<Self> {
-        let [script, log] = ["temporal.py", "temporal.log"].map(|name| cluster.directory().join(name));
-        fs::write(&script, SOURCE).context(|| format!("write {}", script.display()))?;
+    /// Starts the program, and blocks until it prints its first line.
+    pub fn start(
+        name: &str,
+        source: &str,
+        arguments: &[String],
+        cluster: &TestCluster,
+        deadline: Duration,
+    ) -> Result<Self> {
+        let [script, log] =
+            ["py", "log"].map(|extension| cluster.directory().join(name).with_extension(extension));
+        fs::write(&script, source).context(|| format!("write {}", script.display()))?;
         let errors = File::create(&log).context(|| format!("create {}", log.display()))?;
         let mut command = Command::new(install()?);
-        command.arg(&script).arg(seed.to_string()).args(cluster.temporal_addresses());
+        command.arg(&script).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
         let mut child = command.spawn().context(|| format!("start {}", script.display()))?;
-        let not_ready = || HarnessError::Other(format!("the first workflow failed: see {}", log.display()));
+        let not_ready = || HarnessError::Other(format!("the Python program failed: see {}", log.display()));
         let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or_else(not_ready)?;
         let program = Self {
             child,
@@ -80,23 +81,29 @@ impl SdkProgram {
         Ok(program)
     }
 
-    pub async fn execute(&self, request: &WorkloadRequest) -> RequestOutcome {
+    /// Returns the result of the request, or its outcome if it has not succeeded. `value` is its value as JSON.
+    pub async fn execute<T: DeserializeOwned>(
+        &self,
+        request: &WorkloadRequest,
+        value: Value,
+    ) -> std::result::Result<T, RequestOutcome> {
         let (id, (sender, response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
         self.pending.lock().insert(id, sender);
-        let value = if let OpValue::Int(number) = request.value { Some(number) } else { None };
         let deadline_ms = self.deadline.as_millis();
         let line =
             json!({"id": id, "f": request.f, "key": request.key, "value": value, "deadline_ms": deadline_ms});
         let sent = self.input.lock().write_all(format!("{line}\n").as_bytes());
         if let Err(error) = sent {
-            return RequestOutcome::Fail(format!("the Python program has exited: {error}"));
+            return Err(RequestOutcome::Fail(format!("the Python program has exited: {error}")));
         }
+        let corrupt = |why| RequestOutcome::Corrupt { why, may_have_effect: !request.is_read_only() };
         match response.await {
-            Ok(SdkOutcome::Ok(SdkValue::Int(number))) => RequestOutcome::Ok(OpValue::Int(number), None),
-            Ok(SdkOutcome::Ok(SdkValue::Map(fields))) => RequestOutcome::Ok(OpValue::Map(fields), None),
-            Ok(SdkOutcome::Fail(why)) => RequestOutcome::Fail(why),
-            Ok(SdkOutcome::Info(why)) => RequestOutcome::abandoned(request, &why),
-            Err(_) => RequestOutcome::abandoned(request, "the Python program has exited"),
+            Ok(SdkOutcome::Ok(value)) => T::deserialize(&value)
+                .map_err(|error| corrupt(format!("the result {value} is invalid: {error}"))),
+            Ok(SdkOutcome::Fail(why)) => Err(RequestOutcome::Fail(why)),
+            Ok(SdkOutcome::Info(why)) => Err(RequestOutcome::abandoned(request, &why)),
+            Ok(SdkOutcome::Unexpected(why)) => Err(corrupt(why)),
+            Err(_) => Err(RequestOutcome::abandoned(request, "the Python program has exited")),
         }
     }
 }
@@ -114,16 +121,21 @@ fn deliver(lines: Lines<BufReader<ChildStdout>>, pending: &PendingRequests) {
         match serde_json::from_str::<SdkResponse>(&line) {
             // The client may have abandoned the request.
             Ok(response) => drop(pending.lock().remove(&response.id).map(|to| to.send(response.outcome))),
-            Err(error) => eprintln!("temporal: the response {line:?} is invalid: {error}"),
+            Err(error) => eprintln!("the Python program's response {line:?} is invalid: {error}"),
         }
     }
     pending.lock().clear();
 }
 
-/// Returns a Python interpreter that has the SDK. The first call installs the SDK next to this program.
-fn install() -> Result<PathBuf> {
+/// Returns the directory of this program.
+pub fn build_directory() -> Result<PathBuf> {
     let own = std::env::current_exe().context(|| "find this program".into())?;
-    let directory = own.parent().unwrap_or(Path::new(".")).join("python/jepsen");
+    Ok(own.parent().unwrap_or(Path::new(".")).to_owned())
+}
+
+/// Returns a Python interpreter that has Temporal's SDK. The first call installs the SDK next to this program.
+pub fn install() -> Result<PathBuf> {
+    let directory = build_directory()?.join("python/jepsen");
     fs::create_dir_all(&directory).context(|| format!("create {}", directory.display()))?;
     let lock = File::create(directory.join("lock")).and_then(|file| file.lock().map(|()| file));
     let _lock = lock.context(|| format!("lock {}", directory.display()))?;

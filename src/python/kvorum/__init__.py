@@ -1,0 +1,83 @@
+"""The client of kvorum, a distributed, strictly serializable key-value store.
+
+    client = kvorum.connect("127.0.0.1:7400")
+    client.put(("user", 1), "Ada")
+    client.transact(lambda txn: txn.add("visits", 1))
+
+`kvorum.aio` has the same interface for asyncio, `kvorum.testing` an in-memory store, and `kvorum.temporal` a decorator
+for activities.
+"""
+
+from . import aio, testing, tuples
+from ._blocking._calls import Stream
+from ._blocking._client import Client, Consumer, connect
+from ._blocking._indexes import Indexes, Query
+from ._blocking._leases import Leases
+from ._blocking._sagas import Sagas, SagaWorker
+from ._blocking._txn import Txn
+from ._types import (
+    Change,
+    Committed,
+    Event,
+    Key,
+    Lease,
+    Payload,
+    QueryItem,
+    QueryPage,
+    Record,
+    Saga,
+    Since,
+    Task,
+    Value,
+)
+from .errors import (
+    ConflictError,
+    CorruptError,
+    DeniedError,
+    DuplicateError,
+    Error,
+    InvalidError,
+    StepFailure,
+    TooOldError,
+    UnavailableError,
+    UndeterminedError,
+)
+
+__all__ = [
+    "Change",
+    "Client",
+    "Committed",
+    "ConflictError",
+    "Consumer",
+    "CorruptError",
+    "DeniedError",
+    "DuplicateError",
+    "Error",
+    "Event",
+    "Indexes",
+    "InvalidError",
+    "Key",
+    "Lease",
+    "Leases",
+    "Payload",
+    "Query",
+    "QueryItem",
+    "QueryPage",
+    "Record",
+    "Saga",
+    "SagaWorker",
+    "Sagas",
+    "Since",
+    "StepFailure",
+    "Stream",
+    "Task",
+    "TooOldError",
+    "Txn",
+    "UnavailableError",
+    "UndeterminedError",
+    "Value",
+    "aio",
+    "connect",
+    "testing",
+    "tuples",
+]

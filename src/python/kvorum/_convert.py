@@ -1,0 +1,92 @@
+"""Conversions between the public types and those of the native module."""
+
+import dataclasses
+import json
+import math
+from collections.abc import Iterable
+from typing import Any
+
+from . import _native
+from ._types import Change, Event, Key, Payload, QueryItem, Record, Value
+
+
+def wrong_type(name: str, expected: str, actual: object) -> TypeError:
+    return TypeError(f"{name} must be {expected}, not {type(actual).__name__}")
+
+
+def value(data: Value, name: str = "a value", expected: str = "str or bytes") -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, (bytes, bytearray, memoryview)):
+        return bytes(data)
+    raise wrong_type(name, expected, data)
+
+
+def key(data: Key) -> bytes:
+    return _native.pack(data) if isinstance(data, tuple) else value(data, "a key", "str, bytes or a tuple")
+
+
+def keys(data: Iterable[Key]) -> list[bytes]:
+    # A single key is iterable, too.
+    if isinstance(data, (str, bytes, tuple)):
+        raise wrong_type("keys", "a list of keys", data)
+    return [key(one) for one in data]
+
+
+def key_range(prefix: Key, start: Key | None = None, end: Key | None = None) -> tuple[bytes, bytes, bytes | None]:
+    packed = key(prefix)
+    low, high = b"" if start is None else key(start), None if end is None else key(end)
+    if isinstance(prefix, tuple):
+        # As a byte prefix, ("a",) would also match ("a\0b",).
+        first, last = packed + b"\x00", packed + b"\xff"
+        low, high = (min(max(bound, first), last) for bound in (low, last if high is None else high))
+    return packed, low, high
+
+
+def strings(data: str | Iterable[str]) -> list[str]:
+    return [data] if isinstance(data, str) else list(data)
+
+
+def milliseconds(name: str, seconds: float) -> int:
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
+        raise wrong_type(name, "a number of seconds", seconds)
+    if not 0 <= seconds <= 1e9:
+        raise ValueError(f"{name} is {seconds}, but must be from 0 to 1e9 seconds")
+    return math.ceil(seconds * 1000)
+
+
+def _fields(data: object) -> dict[str, Any]:
+    if dataclasses.is_dataclass(data) and not isinstance(data, type):
+        return dataclasses.asdict(data)
+    raise wrong_type("a JSON value", "a dict, list, str, number, bool, dataclass or None", data)
+
+
+def to_json(data: object) -> str:
+    return json.dumps(data, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_fields)
+
+
+def saga_payload(data: object) -> bytes:
+    if data is None:
+        return b""
+    return data if isinstance(data, bytes) else to_json(data).encode()
+
+
+def workflow_payload(data: object) -> tuple[str, bytes]:
+    if isinstance(data, Payload):
+        return data.encoding, value(data.data)
+    if data is None:
+        return "binary/null", b""
+    return ("binary/plain", data) if isinstance(data, bytes) else ("json/plain", to_json(data).encode())
+
+
+def record(native: Any) -> Record | None:
+    return None if native is None else Record(*native)
+
+
+def event(kind: Any, ts: int, changes: list[tuple[bytes, bytes | None]], cursor: bytes) -> Event:
+    return Event(kind, ts, [Change(*change) for change in changes], cursor)
+
+
+def query_item(key: bytes | None, value: bytes | None, text: str) -> QueryItem:
+    parts = json.loads(text)
+    return QueryItem(key, value, parts.pop("covering", {}) | parts.pop("fields", {}), parts)

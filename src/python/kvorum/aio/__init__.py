@@ -1,0 +1,10 @@
+"""The asyncio interface. It has the same methods, results and exceptions as the blocking one in `kvorum`."""
+
+from ._calls import Stream
+from ._client import Client, Consumer, connect
+from ._indexes import Indexes, Query
+from ._leases import Leases
+from ._sagas import Sagas, SagaWorker
+from ._txn import Txn
+
+__all__ = ["Client", "Consumer", "Indexes", "Leases", "Query", "SagaWorker", "Sagas", "Stream", "Txn", "connect"]

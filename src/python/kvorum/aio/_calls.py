@@ -1,0 +1,63 @@
+"""Calls and streams of the native module."""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from .. import _native
+from ..errors import Error
+from ._driver import wait
+
+T = TypeVar("T")
+
+BATCH_ITEMS = 256
+
+
+async def finish(call: _native.Call[T]) -> T:
+    """Returns the result of the call. Ctrl-C or a cancellation cancels the call."""
+    try:
+        return await wait(call)
+    finally:
+        call.cancel()
+
+
+class Stream(Generic[T]):
+    """An iterator that fetches its items as they are needed. An interrupted wait loses no items."""
+
+    def __init__(self, native: _native.Stream, convert: Callable[..., T]) -> None:
+        self._native, self._convert = native, convert
+        self._items: deque[Any] = deque()
+        self._fetch: _native.Call[list[Any]] | None = None
+        self._fetching = threading.Lock()
+        self._error: Error | None = None
+
+    def __aiter__(self) -> "Stream[T]":
+        return self
+
+    async def __anext__(self) -> T:
+        if self._error is not None:
+            raise self._error
+        if not self._fetching.acquire(blocking=False):
+            raise RuntimeError("another task or thread is already reading from this stream")
+        try:
+            if not self._items:
+                self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
+                self._items.extend(await wait(self._fetch))
+                self._fetch = None
+            if not self._items:
+                raise StopAsyncIteration
+            return self._convert(*self._items.popleft())
+        except Error as error:
+            self._error = error
+            raise
+        finally:
+            self._fetching.release()
+
+    async def all(self) -> list[T]:
+        """Returns all remaining items."""
+        return [item async for item in self]
+
+    def close(self) -> None:
+        """Ends the stream after the items that have already been fetched. Any thread may call this."""
+        self._native.close()

@@ -1,0 +1,61 @@
+"""Waits for native calls in an event loop.
+
+Rust's threads never run Python code. They report a finished call through a socket that the loop watches.
+"""
+
+import asyncio
+import inspect
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
+
+from .._native import Call, Notifier
+
+T = TypeVar("T")
+
+
+class Waiters:
+    """The futures of one event loop that wait for native calls."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.notifier = Notifier()
+        self.futures: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.notifier.fileno(), self.wake)
+
+    def wake(self) -> None:
+        for token in self.notifier.take_ready():
+            future = self.futures.get(token)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+_waiters: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Waiters] = weakref.WeakKeyDictionary()
+
+
+async def wait(call: Call[T]) -> T:
+    """Returns the result of the call. After a cancellation, the call continues."""
+    loop = asyncio.get_running_loop()
+    waiters = _waiters.get(loop) or _waiters.setdefault(loop, Waiters(loop))
+    # Let other tasks run even if all calls of this task finish at once.
+    await asyncio.sleep(0)
+    token = id(call)
+    while (ready := call.poll(waiters.notifier, token)) is None:
+        waiters.futures[token] = loop.create_future()
+        try:
+            await waiters.futures[token]
+        finally:
+            del waiters.futures[token]
+    return ready[0]
+
+
+async def invoke(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    """Calls a function of the application."""
+    result = function(*arguments)
+    if not inspect.isawaitable(result):
+        raise TypeError(f"{function!r} must be defined with `async def`; for blocking code, use kvorum.Client")
+    return await result
+
+
+def spawn(function: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], object]:
+    """Runs the function in the background. Returns a function that cancels it."""
+    return asyncio.create_task(function()).cancel

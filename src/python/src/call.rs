@@ -1,0 +1,137 @@
+//! A running operation, and the two ways to wait for it.
+
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use kvorum::{Error, Result};
+use parking_lot::Mutex;
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use pyo3::types::PyType;
+use tokio::runtime::Runtime;
+use tokio::task::JoinError;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::convert::{DeferredObject, ToPython, exception};
+
+/// `None` while the call is running. The result is in a tuple, because it may be Python's `None`.
+type PolledCall = PyResult<Option<(DeferredObject,)>>;
+
+#[pyclass(frozen, name = "Call", module = "kvorum._native")]
+pub struct NativeCall(Mutex<Option<AbortOnDropHandle<Result<DeferredObject>>>>);
+
+pub fn panicked(error: JoinError) -> Error {
+    Error::undetermined(format!(
+        "the call failed because of a bug in kvorum, and may have taken effect: {error}"
+    ))
+}
+
+impl NativeCall {
+    pub fn spawn<T: ToPython>(
+        runtime: &Runtime,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Self {
+        // With a box, Tokio's task is compiled only once.
+        let work: BoxFuture<'static, Result<DeferredObject>> = work.map_ok(DeferredObject::new).boxed();
+        Self(Mutex::new(Some(AbortOnDropHandle::new(runtime.spawn(work)))))
+    }
+
+    fn take_result(&self, waker: &Waker) -> PolledCall {
+        let mut slot = self.0.lock();
+        let task = slot.as_mut().ok_or_else(|| PyRuntimeError::new_err("the operation has already ended"))?;
+        let Poll::Ready(result) = task.poll_unpin(&mut Context::from_waker(waker)) else { return Ok(None) };
+        *slot = None;
+        // Creating an exception runs Python code, which may switch to another thread.
+        drop(slot);
+        Ok(Some((result.unwrap_or_else(|error| Err(panicked(error))).map_err(exception)?,)))
+    }
+}
+
+#[pymethods]
+impl NativeCall {
+    /// Returns the result if the call has ended. Otherwise, blocks until it is worth asking again.
+    fn wait(&self, py: Python<'_>, timeout_ms: u64) -> PolledCall {
+        let result = self.take_result(&Waker::from(Arc::new(ThreadWaker(thread::current()))))?;
+        if result.is_none() {
+            py.detach(|| thread::park_timeout(Duration::from_millis(timeout_ms)));
+        }
+        Ok(result)
+    }
+
+    /// Returns the result if the call has ended. Otherwise, the notifier receives `token` when the call ends.
+    fn poll(&self, notifier: &CallNotifier, token: u64) -> PolledCall {
+        self.take_result(&Waker::from(Arc::new(LoopWaker { queue: Arc::clone(&notifier.0), token })))
+    }
+
+    fn cancel(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Allows annotations such as `Call[int]`.
+    #[classmethod]
+    fn __class_getitem__<'py>(class: &Bound<'py, PyType>, _item: &Bound<'py, PyAny>) -> Bound<'py, PyType> {
+        class.clone()
+    }
+}
+
+struct ThreadWaker(Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// The tokens of ended calls. The socket contains one byte while there are any.
+struct EndedCalls {
+    tokens: Mutex<Vec<u64>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+struct LoopWaker {
+    queue: Arc<EndedCalls>,
+    token: u64,
+}
+
+impl Wake for LoopWaker {
+    fn wake(self: Arc<Self>) {
+        let mut tokens = self.queue.tokens.lock();
+        if tokens.is_empty() {
+            (&self.queue.writer).write_all(&[0]).expect("the socket is open and empty");
+        }
+        tokens.push(self.token);
+    }
+}
+
+/// Tells an event loop which calls have ended.
+#[pyclass(frozen, name = "Notifier", module = "kvorum._native")]
+pub struct CallNotifier(Arc<EndedCalls>);
+
+#[pymethods]
+impl CallNotifier {
+    #[new]
+    fn new() -> io::Result<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        Ok(Self(Arc::new(EndedCalls { tokens: Mutex::default(), reader, writer })))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.reader.as_raw_fd()
+    }
+
+    fn take_ready(&self) -> io::Result<Vec<u64>> {
+        let mut tokens = self.0.tokens.lock();
+        if !tokens.is_empty() {
+            (&self.0.reader).read_exact(&mut [0])?;
+        }
+        Ok(std::mem::take(&mut *tokens))
+    }
+}

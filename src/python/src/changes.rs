@@ -1,0 +1,75 @@
+//! Subscriptions and named consumers.
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use kvorum::client::{
+    ChangeEvent, ChangeStream, Consumer, Cursor, Delivery, Since, SubscribeOptions, Timestamp,
+};
+use kvorum::types::KeyRange;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+use crate::call::NativeCall;
+use crate::convert::{RangeTuple, exception};
+use crate::runtime::InRuntime;
+use crate::stream::NativeStream;
+
+/// The fields of Python's `Event`.
+type EventTuple = (&'static str, u64, Vec<(Bytes, Option<Bytes>)>, Bytes);
+
+fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
+    if let Ok(cursor) = since.extract::<&[u8]>() {
+        return Cursor::decode(cursor).map(Since::Cursor).map_err(exception);
+    }
+    match since.extract::<&str>() {
+        Ok("now") => Ok(Since::Now),
+        Ok("scan") => Ok(Since::Scan),
+        Ok("oldest") => Ok(Since::Oldest),
+        Ok(other) => Err(PyValueError::new_err(format!(
+            "since is {other:?}; expected now, scan, oldest, a timestamp or a cursor"
+        ))),
+        Err(_) => Ok(Since::Timestamp(Timestamp(since.extract()?))),
+    }
+}
+
+/// Each range is given by its bounds if it has an end, and by its prefix otherwise.
+pub fn options(ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<SubscribeOptions> {
+    let options = SubscribeOptions::all().since(start(since)?);
+    Ok(ranges.into_iter().fold(options, |options, (prefix, start, end)| match end {
+        Some(end) => options.and_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end)))),
+        None => options.and_prefix(prefix),
+    }))
+}
+
+fn event(delivery: Delivery) -> EventTuple {
+    let cursor = delivery.cursor().encode();
+    match delivery.event {
+        ChangeEvent::Row(row) => {
+            ("row", row.record.commit_ts.0, vec![(row.key, Some(row.record.value))], cursor)
+        }
+        ChangeEvent::Changes(committed) => {
+            let changes = committed.changes.into_iter().map(|change| (change.key, change.value));
+            ("transaction", committed.commit_ts.0, changes.collect(), cursor)
+        }
+        ChangeEvent::Progress(ts) => ("progress", ts.0, Vec::new(), cursor),
+    }
+}
+
+pub fn events(changes: ChangeStream) -> NativeStream {
+    NativeStream::new(changes.map_ok(event))
+}
+
+#[pyclass(frozen, name = "Consumer", module = "kvorum._native")]
+pub struct NativeConsumer(pub InRuntime<Consumer>);
+
+#[pymethods]
+impl NativeConsumer {
+    fn subscribe(&self) -> PyResult<NativeStream> {
+        self.0.with(|consumer| consumer.subscribe().map(events))
+    }
+
+    fn acknowledge(&self, cursor: &[u8]) -> PyResult<NativeCall> {
+        let cursor = Cursor::decode(cursor).map_err(exception)?;
+        self.0.spawn(|consumer| async move { consumer.acknowledge(&cursor).await })
+    }
+}

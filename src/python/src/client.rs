@@ -1,0 +1,257 @@
+//! The client.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use kvorum::client::{
+    CancellationToken, ClientBuilder, Credentials, Expect, Lease, LeaseId, Timestamp, TlsFiles,
+};
+use kvorum::{Client, Result};
+use pyo3::prelude::*;
+
+use crate::call::NativeCall;
+use crate::changes::{self, NativeConsumer};
+use crate::convert::{self, RangeTuple, SagaStartTuple, exception};
+use crate::indexes::{IndexKeywords, NativeQuery, QueryKeywords};
+use crate::runtime::{InRuntime, runtime};
+use crate::sagas::{self, NativeWorker};
+use crate::stream::{NativeStream, PythonCallback};
+use crate::txn;
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct ConnectKeywords {
+    endpoints: Option<Vec<String>>,
+    deadline_ms: Option<u64>,
+    zone: Option<String>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    user: Option<String>,
+    password: Option<String>,
+    token: Option<String>,
+}
+
+fn builder(options: ConnectKeywords) -> Result<ClientBuilder> {
+    let mut builder = match options.endpoints {
+        Some(endpoints) => Client::builder().endpoints(endpoints),
+        None => ClientBuilder::from_env()?,
+    };
+    if let Some(deadline_ms) = options.deadline_ms {
+        builder = builder.deadline(Duration::from_millis(deadline_ms));
+    }
+    if let Some(zone) = options.zone {
+        builder = builder.zone(zone);
+    }
+    if let Some(files) = TlsFiles::from_options(options.tls_ca, options.tls_cert, options.tls_key)? {
+        builder = builder.tls(files);
+    }
+    let password =
+        options.user.zip(options.password).map(|(user, password)| Credentials::Password { user, password });
+    if let Some(credentials) = password.or(options.token.map(Credentials::Token)) {
+        builder = builder.credentials(credentials);
+    }
+    Ok(builder)
+}
+
+#[pyfunction]
+pub fn connect(options: ConnectKeywords) -> PyResult<NativeCall> {
+    let builder = builder(options).map_err(exception)?;
+    Ok(NativeCall::spawn(
+        runtime()?,
+        async move { Ok(NativeClient(InRuntime::new(builder.connect().await?))) },
+    ))
+}
+
+/// Returns the fields of Python's `Lease`.
+fn lease_fields(lease: Lease) -> (u64, f64, f64) {
+    (lease.id.0, lease.ttl.as_secs_f64(), lease.remaining.as_secs_f64())
+}
+
+#[pyclass(frozen, name = "Client", module = "kvorum._native")]
+pub struct NativeClient(pub InRuntime<Client>);
+
+#[pymethods]
+impl NativeClient {
+    fn with_deadline(&self, deadline_ms: u64) -> PyResult<Self> {
+        self.0
+            .with(|client| Ok(Self(InRuntime::new(client.with_deadline(Duration::from_millis(deadline_ms))))))
+    }
+
+    fn timestamp(&self) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.timestamp().await?.0) })
+    }
+
+    fn get(&self, key: Vec<u8>, at: Option<u64>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            let record = match at {
+                Some(at) => client.snapshot(Timestamp(at)).get(&key).await?,
+                None => client.get(&key).await?,
+            };
+            Ok(record.map(|record| convert::record(key, record)))
+        })
+    }
+
+    fn get_many(&self, keys: Vec<Vec<u8>>, at: Option<u64>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            let records = match at {
+                Some(at) => client.snapshot(Timestamp(at)).get_many(keys.clone()).await?,
+                None => client.get_many(keys.clone()).await?.records,
+            };
+            Ok(convert::records(keys, records))
+        })
+    }
+
+    fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.counter(key).await })
+    }
+
+    fn scan(
+        &self,
+        range: RangeTuple,
+        reverse: bool,
+        limit: Option<u64>,
+        at: Option<u64>,
+    ) -> PyResult<NativeStream> {
+        let mut options = convert::scan_options(range, reverse, limit);
+        options.at = at.map(Timestamp);
+        self.0.with(|client| Ok(NativeStream::new(client.scan(options).map_ok(convert::row))))
+    }
+
+    fn count(&self, range: RangeTuple) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.count(convert::scan_options(range, false, None)).await })
+    }
+
+    fn put(&self, key: Vec<u8>, value: Vec<u8>, lease: Option<u64>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            Ok(match lease {
+                Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?.0,
+                None => client.put(key, value).await?.commit_ts.0,
+            })
+        })
+    }
+
+    fn delete(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.delete(key).await?.existed) })
+    }
+
+    fn add(&self, key: Vec<u8>, delta: i64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.add(key, delta).await?.value) })
+    }
+
+    fn compare_and_swap(
+        &self,
+        key: Vec<u8>,
+        expected: Option<Vec<u8>>,
+        value: Option<Vec<u8>>,
+    ) -> PyResult<NativeCall> {
+        let expected = expected.map_or(Expect::Absent, |value| Expect::Value(value.into()));
+        self.0.spawn(|client| async move {
+            Ok(client.compare_and_swap(key, expected, value.map(Bytes::from)).await?.swapped())
+        })
+    }
+
+    fn transact(&self, read_only: bool, max_attempts: Option<u32>) -> PyResult<(NativeStream, NativeCall)> {
+        let (body, attempts) = self.0.with(|_| Ok(PythonCallback::channel()))?;
+        let commit = self.0.spawn(|client| {
+            let transaction = client.transaction().max_attempts(max_attempts.unwrap_or(u32::MAX));
+            txn::run(if read_only { transaction.read_only() } else { transaction }, body)
+        })?;
+        Ok((attempts, commit))
+    }
+
+    fn subscribe(&self, ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<NativeStream> {
+        let options = changes::options(ranges, since)?;
+        self.0.with(|client| client.subscribe(options).map(changes::events))
+    }
+
+    fn consumer(
+        &self,
+        name: String,
+        ranges: Vec<RangeTuple>,
+        since: &Bound<'_, PyAny>,
+        reset: bool,
+    ) -> PyResult<NativeCall> {
+        let options = changes::options(ranges, since)?;
+        self.0.spawn(|client| async move {
+            let consumer = if reset {
+                client.consumers().reset(&name, options).await?
+            } else {
+                client.consumers().open(&name, options).await?
+            };
+            Ok(NativeConsumer(InRuntime::new(consumer)))
+        })
+    }
+
+    fn ensure_index(&self, spec: IndexKeywords) -> PyResult<NativeCall> {
+        let spec = spec.into_spec()?;
+        self.0.spawn(|client| async move { client.indexes().ensure(spec).await.map(drop) })
+    }
+
+    fn delete_index(&self, name: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.indexes().delete(&name).await })
+    }
+
+    fn query(&self, index: String, options: QueryKeywords) -> PyResult<NativeQuery> {
+        self.0.with(|client| Ok(options.apply(client.query(index)).map(InRuntime::new)))?.map(NativeQuery)
+    }
+
+    fn grant_lease(&self, ttl_ms: u64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            client.leases().grant(Duration::from_millis(ttl_ms)).await.map(lease_fields)
+        })
+    }
+
+    fn get_lease(&self, id: u64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.leases().get(LeaseId(id)).await?.map(lease_fields)) })
+    }
+
+    fn keep_lease_alive(&self, id: u64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.leases().keep_alive(LeaseId(id)).await?.is_some()) })
+    }
+
+    fn hold_lease(&self, id: u64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Err::<(), _>(client.leases().hold(LeaseId(id)).await) })
+    }
+
+    fn revoke_lease(&self, id: u64) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { Ok(client.leases().revoke(LeaseId(id)).await?.is_some()) })
+    }
+
+    fn define_saga(&self, json: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().define_json(&json).await })
+    }
+
+    fn start_saga(&self, start: SagaStartTuple) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().start(convert::saga_start(start)).await.map(drop) })
+    }
+
+    fn get_saga(&self, id: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().get(&id).await.map(sagas::view) })
+    }
+
+    fn wait_for_saga(&self, id: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().wait(&id).await.map(sagas::view) })
+    }
+
+    fn signal_saga(&self, id: String, name: String, payload: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().signal(&id, &name, payload).await })
+    }
+
+    fn cancel_saga(&self, id: String, reason: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.sagas().cancel(&id, &reason).await })
+    }
+
+    fn saga_worker(&self, queue: String, concurrency: usize, grace_ms: u64) -> PyResult<NativeWorker> {
+        let client = self.0.with(|client| Ok(InRuntime::new(client.clone())))?;
+        Ok(NativeWorker {
+            client,
+            queue,
+            concurrency,
+            grace: Duration::from_millis(grace_ms),
+            stop: CancellationToken::new(),
+        })
+    }
+}

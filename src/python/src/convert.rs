@@ -1,0 +1,95 @@
+//! Conversions between the types of the client library and plain Python values.
+
+use bytes::Bytes;
+use kvorum::Error;
+use kvorum::client::{Record, Row, SagaStart, ScanOptions};
+use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+
+/// A result that a task can hand over to Python.
+pub trait ToPython: for<'py> IntoPyObject<'py> + Send + 'static {}
+
+impl<T: for<'py> IntoPyObject<'py> + Send + 'static> ToPython for T {}
+
+type PythonConversion = dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send;
+
+/// A value of any type, which becomes a Python object when a Python thread takes it.
+pub struct DeferredObject(Box<PythonConversion>);
+
+impl DeferredObject {
+    pub fn new(value: impl ToPython) -> Self {
+        Self(Box::new(move |py: Python<'_>| value.into_py_any(py)))
+    }
+}
+
+impl<'py> IntoPyObject<'py> for DeferredObject {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        Ok((self.0)(py)?.into_bound(py))
+    }
+}
+
+/// Returns the exception for an error. Only Python's threads may call this.
+pub fn exception(error: Error) -> PyErr {
+    let created = Python::attach(|py| -> PyResult<PyErr> {
+        let attributes = PyDict::new(py);
+        if let Some(oldest) = error.oldest {
+            attributes.set_item("oldest", oldest.0)?;
+        }
+        if error.is_duplicate() {
+            attributes
+                .set_item("other_key", error.conflict.as_ref().and_then(|conflict| conflict.key.clone()))?;
+        }
+        let arguments = (error.kind.name(), error.message.as_str(), attributes);
+        Ok(PyErr::from_value(py.import("kvorum.errors")?.call_method1("_from_native", arguments)?))
+    });
+    created.unwrap_or_else(|failure| failure)
+}
+
+/// Returns the variant of an enum that has the name `wanted`.
+pub fn variant<T: Copy>(wanted: &str, all: &[T], name: fn(T) -> &'static str) -> PyResult<T> {
+    all.iter().copied().find(|variant| name(*variant) == wanted).ok_or_else(|| {
+        let names: Vec<&str> = all.iter().copied().map(name).collect();
+        PyValueError::new_err(format!("unknown option {wanted:?}; expected one of: {}", names.join(", ")))
+    })
+}
+
+/// The fields of Python's `Record`.
+pub type RecordTuple = (Bytes, Bytes, u64, u64, u64, Option<u64>);
+
+pub fn record(key: impl Into<Bytes>, record: Record) -> RecordTuple {
+    let lease = (record.lease != 0).then_some(record.lease);
+    (key.into(), record.value, record.commit_ts.0, record.create_ts.0, record.version, lease)
+}
+
+pub fn records(keys: Vec<Vec<u8>>, records: Vec<Option<Record>>) -> Vec<Option<RecordTuple>> {
+    keys.into_iter().zip(records).map(|(key, found)| found.map(|found| record(key, found))).collect()
+}
+
+pub fn row(row: Row) -> RecordTuple {
+    record(row.key, row.record)
+}
+
+/// A prefix, a start and an end.
+pub type RangeTuple = (Vec<u8>, Vec<u8>, Option<Vec<u8>>);
+
+pub fn scan_options((prefix, start, end): RangeTuple, reverse: bool, limit: Option<u64>) -> ScanOptions {
+    let mut options = ScanOptions::prefix(prefix);
+    (options.start, options.end) = (start.into(), end.map(Bytes::from));
+    (options.reverse, options.limit_rows) = (reverse, limit);
+    options
+}
+
+/// The name of a definition, and the id, input and attributes of a saga.
+pub type SagaStartTuple = (String, String, Vec<u8>, std::collections::BTreeMap<String, String>);
+
+pub fn saga_start((name, id, input, attributes): SagaStartTuple) -> SagaStart {
+    let mut start = SagaStart::new(name, id).input(input);
+    start.attributes = attributes;
+    start
+}

@@ -1,0 +1,119 @@
+//! Transactions.
+
+use futures::{TryFutureExt, TryStreamExt};
+use kvorum::client::{LeaseId, TransactionBuilder, Txn, WorkflowAction};
+use kvorum::{Error, Result};
+use pyo3::prelude::*;
+
+use crate::call::{NativeCall, panicked};
+use crate::convert::{self, DeferredObject, RangeTuple, SagaStartTuple};
+use crate::runtime::InRuntime;
+use crate::stream::{NativeStream, PythonCallback};
+
+/// The encodings and the data of arguments for Temporal.
+type PayloadTuples = Vec<(String, Vec<u8>)>;
+
+/// Returns the commit timestamp and the number of attempts, or `None` if the body has raised an exception.
+pub async fn run(transaction: TransactionBuilder, body: PythonCallback) -> Result<Option<(u64, u32)>> {
+    let attempt = move |txn: Txn| {
+        body.clone().call(DeferredObject::new(NativeTxn::new(txn)), None).map_err(|_| None::<Error>)
+    };
+    // In its own task, the transaction releases its locks even if the call is cancelled.
+    match tokio::spawn(transaction.try_run(attempt)).await.map_err(panicked)? {
+        Ok(committed) => Ok(Some((committed.commit_ts.0, committed.attempts))),
+        Err(None) => Ok(None),
+        Err(Some(error)) => Err(error),
+    }
+}
+
+#[pyclass(frozen, name = "Txn", module = "kvorum._native")]
+pub struct NativeTxn(InRuntime<Txn>);
+
+impl NativeTxn {
+    pub fn new(txn: Txn) -> Self {
+        Self(InRuntime::new(txn))
+    }
+
+    fn workflow(&self, action: WorkflowAction, namespace: &str, payloads: PayloadTuples) -> PyResult<()> {
+        let action =
+            payloads.into_iter().fold(action, |action, (encoding, data)| action.payload(encoding, data));
+        self.0.with(|txn| txn.workflow(action.namespace(namespace)))
+    }
+}
+
+#[pymethods]
+impl NativeTxn {
+    fn get_many(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
+        self.0.spawn(|txn| async move {
+            let records = txn.get_many(keys.clone()).await?;
+            Ok(convert::records(keys, records))
+        })
+    }
+
+    fn get_for_update(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|txn| async move {
+            let record = txn.get_for_update(&key).await?;
+            Ok(record.map(|record| convert::record(key, record)))
+        })
+    }
+
+    fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|txn| async move { txn.counter(key).await })
+    }
+
+    fn scan(&self, range: RangeTuple, reverse: bool, limit: Option<u64>) -> PyResult<NativeStream> {
+        let options = convert::scan_options(range, reverse, limit);
+        self.0.with(|txn| Ok(NativeStream::new(txn.scan(options).map_ok(convert::row))))
+    }
+
+    fn put(&self, key: &[u8], value: Vec<u8>, lease: Option<u64>) -> PyResult<()> {
+        self.0.with(|txn| match lease {
+            Some(lease) => txn.put_with_lease(key, value, LeaseId(lease)),
+            None => txn.put(key, value),
+        })
+    }
+
+    fn delete(&self, key: &[u8]) -> PyResult<()> {
+        self.0.with(|txn| txn.delete(key))
+    }
+
+    fn add(&self, key: &[u8], delta: i64) -> PyResult<()> {
+        self.0.with(|txn| txn.add(key, delta))
+    }
+
+    fn start_saga(&self, start: SagaStartTuple) -> PyResult<()> {
+        self.0.with(|txn| txn.start_saga(convert::saga_start(start)))
+    }
+
+    fn start_workflow(
+        &self,
+        namespace: &str,
+        id: &str,
+        workflow: &str,
+        task_queue: &str,
+        options: Vec<u8>,
+        payloads: PayloadTuples,
+    ) -> PyResult<()> {
+        self.workflow(WorkflowAction::start_with(id, workflow, task_queue, options), namespace, payloads)
+    }
+
+    fn signal_workflow(
+        &self,
+        namespace: &str,
+        id: &str,
+        signal: &str,
+        payloads: PayloadTuples,
+    ) -> PyResult<()> {
+        self.workflow(WorkflowAction::signal(id, signal), namespace, payloads)
+    }
+
+    fn complete_activity(
+        &self,
+        namespace: &str,
+        id: &str,
+        task_token: Vec<u8>,
+        payloads: PayloadTuples,
+    ) -> PyResult<()> {
+        self.workflow(WorkflowAction::complete_activity(id, task_token), namespace, payloads)
+    }
+}

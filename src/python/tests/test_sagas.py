@@ -1,0 +1,70 @@
+"""Saga workers."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvorum
+
+ORDER = {
+    "name": "order",
+    "version": 1,
+    "steps": [
+        {"name": "reserve", "txn": "reserve", "compensation": {"txn": "release"}},
+        {"name": "pay", "activity": "pay", "pivot": True},
+    ],
+}
+
+
+def test_steps_are_retried_or_compensated(client):
+    client.sagas.define(ORDER)
+    worker = client.sagas.worker("order")
+    worker.txn("release")(lambda task, txn: txn.add("reserved", -task.input_json()))
+
+    @worker.txn("reserve")
+    def reserve(task, txn):
+        txn.add("reserved", task.input_json())
+        if task.attempt == 1:
+            raise OSError("a temporary failure")
+        return {"pieces": task.input_json()}
+
+    @worker.activity("pay")
+    def pay(task):
+        if task.outputs["reserve"] != b'{"pieces":2}':
+            raise kvorum.StepFailure("too expensive", final=True, did_nothing=True)
+
+    client.sagas.start("order", "small", 2)
+    client.transact(lambda txn: txn.start_saga("order", "large", 100))
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(worker.run)
+        try:
+            small, large = client.sagas.wait("small"), client.sagas.wait("large")
+        finally:
+            worker.stop()
+        running.result()
+    assert (small.status, large.status, client.counter("reserved")) == ("completed", "compensated", 2)
+    assert "too expensive" in large.reason
+
+
+def test_a_cancelled_worker_finishes_its_tasks(client, aio_client):
+    client.sagas.define(ORDER)
+    client.sagas.start("order", "one")
+
+    async def main():
+        worker = aio_client.sagas.worker("order", grace_s=60)
+
+        @worker.txn("reserve")
+        async def reserve(task, txn):
+            running.cancel()
+            await asyncio.sleep(0.1)
+            txn.put_json("cancelled", task.cancelled)
+
+        running = asyncio.create_task(worker.run())
+        with pytest.raises(asyncio.CancelledError):
+            await running
+
+    asyncio.run(main())
+    assert client.get_json("cancelled") is False
+    assert client.sagas.get("one").active_steps == ["pay"]
+    assert client.sagas.cancel("one")

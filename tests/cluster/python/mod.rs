@@ -1,0 +1,86 @@
+//! Tests of the Python package and its examples, with the native module that cargo has built.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::examples::{self, build_dir, output};
+use crate::support::{Cluster, WITH_TEMPORAL, eventually};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Returns a Python interpreter that has the package `kvorum`, and the tools for its tests.
+pub fn interpreter() -> PathBuf {
+    let package = Path::new(ROOT).join("src/python");
+    let python = examples::python(&package.join("tests/requirements.txt"));
+    output(Command::new(&python).arg(package.join("tools/link.py")).arg(build_dir()));
+    python
+}
+
+/// Returns the command for a script that uses the cluster.
+fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
+    let mut command = Command::new(python);
+    command.current_dir(ROOT).arg(path).env("PYTHONPATH", "examples/python");
+    command.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).env("KVORUM_DEADLINE", "60s");
+    command.env("TEMPORAL_ADDRESS", &cluster.nodes[0].temporal);
+    command
+}
+
+#[test]
+fn the_package_passes_its_tests() {
+    output(Command::new(interpreter()).current_dir(ROOT).args([
+        "-m",
+        "pytest",
+        "--quiet",
+        "src/python/tests",
+    ]));
+}
+
+#[test]
+fn mypy_accepts_the_package_and_the_examples() {
+    let mut mypy = Command::new(interpreter());
+    mypy.current_dir(ROOT).args(["-m", "mypy", "--strict", "src/python/kvorum", "examples/python"]);
+    output(mypy.arg("--cache-dir").arg(build_dir().join("python/mypy")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_print_what_their_readme_shows() {
+    let python = interpreter();
+    let readme = fs::read_to_string(Path::new(ROOT).join("examples/python/README.md")).expect("the README");
+    let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
+    for path in ["examples/python/quickstart.py", "examples/python/shop.py"] {
+        let printed = output(&mut script(&python, path, &cluster));
+        assert!(readme.contains(&format!("$ python {path}\n{printed}```")), "{path} printed:\n{printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn the_shop_stays_correct_while_nodes_are_killed() {
+    let python = interpreter();
+    let mut cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
+    let log = cluster.dir.path().join("shop.out");
+    let mut command =
+        tokio::process::Command::from(script(&python, "tests/cluster/python/shop_load.py", &cluster));
+    command.stdin(Stdio::piped()).stdout(File::create(&log).expect("a file")).kill_on_drop(true);
+    let mut shop = command.spawn().expect("the shop starts");
+    let printed = || fs::read_to_string(&log).expect("the output");
+    let rounds = || printed().lines().filter(|line| *line == "round").count();
+    let two_more_rounds = async || {
+        let wanted = rounds() + 2;
+        eventually("the shop serves more customers", async || {
+            (rounds() >= wanted).then_some(()).ok_or_else(printed)
+        })
+        .await;
+    };
+    for node in 0..3 {
+        two_more_rounds().await;
+        cluster.kill(node);
+        two_more_rounds().await;
+        cluster.restart(node);
+        cluster.wait_serving().await;
+    }
+    drop(shop.stdin.take());
+    let status = shop.wait().await.expect("the shop ends");
+    assert!(status.success() && printed().contains("the audit passed\n"), "{status}: {}", printed());
+}
