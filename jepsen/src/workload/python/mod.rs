@@ -16,10 +16,15 @@ use crate::hosts::{Result, TestCluster, run_program};
 
 const LINK_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/python/tools/link.py");
 
-#[derive(Default)]
 pub struct PythonWorkload {
     lists: AppendWorkload,
     program: OnceLock<SdkProgram>,
+}
+
+impl Default for PythonWorkload {
+    fn default() -> Self {
+        Self { lists: AppendWorkload::new(false), program: OnceLock::new() }
+    }
 }
 
 impl Workload for PythonWorkload {
