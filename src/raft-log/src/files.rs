@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,12 @@ pub trait SegmentFile: Send + Sync {
 
     fn append(&self, bytes: &[u8]) -> Result<()>;
 
-    /// Removes the old bytes at the end of a [recycled](SegmentDirectory::recycle) file.
+    /// Writes up to `size_bytes` zeros after the appended bytes. Later appends overwrite them.
+    fn pad(&self, _size_bytes: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// Removes the padding, or the old bytes at the end of a [recycled](SegmentDirectory::recycle) file.
     fn trim(&self) -> Result<()> {
         Ok(())
     }
@@ -209,6 +215,14 @@ impl SegmentFile for DiskSegment {
     fn append(&self, bytes: &[u8]) -> Result<()> {
         let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.file.write_all_at(bytes, offset).map_err(|error| io_error("write", &self.path, &error))
+    }
+
+    fn pad(&self, size_bytes: u64) -> Result<()> {
+        match self.file.write_all_at(&vec![0; size_bytes as usize], self.end.load(Ordering::Relaxed)) {
+            // The remaining space may still be enough for the records.
+            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
+            written => written.map_err(|error| io_error("write", &self.path, &error)),
+        }
     }
 
     fn trim(&self) -> Result<()> {

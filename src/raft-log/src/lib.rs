@@ -13,7 +13,8 @@
 //! entries are copied to the end of the log.
 //!
 //! A busy log doesn't delete its oldest file, but *recycles* it for the next segment. Overwriting a file allocates no
-//! blocks and doesn't change its size, so a sync writes no metadata.
+//! blocks and doesn't change its size, so a sync writes no metadata. For the same reason, a new file is *padded* with zeros
+//! ahead of small records.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -43,6 +44,7 @@ use kvorum_types::{Error, Result, ShardId};
 
 /// When a segment has reached this size, a new segment is started.
 const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_PADDING_BYTES: u64 = 256 * 1024;
 /// If the oldest segment still has needed entries, cleaning can copy them to the end of the log, and then
 /// delete the segment. It does this only if most of the log is unused: the log must be larger than this
 /// number of full segments plus twice the size of all needed entries.
@@ -66,7 +68,7 @@ struct Tail {
     file: Arc<dyn SegmentFile>,
     salt: u64,
     length: u64,
-    /// The size of the file. It is larger than `length` if the file was recycled.
+    /// The size of the file. It is larger than `length` if the file was recycled or padded.
     file_bytes: u64,
     /// The number of bytes of the segment that are on disk.
     synced: u64,
@@ -270,7 +272,9 @@ impl SegmentLog {
             tail.file.append(&tail.buffer)?;
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
-            self.set_file_bytes(tail, tail.file_bytes.max(tail.length));
+            if tail.length > tail.file_bytes {
+                self.grow(tail, bytes)?;
+            }
         }
         if sync {
             tail.file.sync()?;
@@ -282,6 +286,19 @@ impl SegmentLog {
             index.apply(change);
         }
         Ok(bytes)
+    }
+
+    /// Accounts for a record that has extended the file, and pads the file if several such records fit into the padding.
+    fn grow(&self, tail: &mut Tail, record_bytes: u64) -> Result<()> {
+        let padding_bytes =
+            MAX_PADDING_BYTES.min(tail.length / 4).min(self.segment_bytes.saturating_sub(tail.length));
+        let mut file_bytes = tail.length;
+        if padding_bytes >= 4 * record_bytes {
+            tail.file.pad(padding_bytes)?;
+            file_bytes = tail.file.length()?;
+        }
+        self.set_file_bytes(tail, file_bytes);
+        Ok(())
     }
 
     fn set_file_bytes(&self, tail: &mut Tail, file_bytes: u64) {

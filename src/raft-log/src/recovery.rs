@@ -19,7 +19,7 @@ pub(super) struct Recovered {
     pub salt: u64,
 }
 
-/// Reads all segments. After a crash, the last segment may end with an incomplete record, or with the
+/// Reads all segments. After a crash, the last segment may end with an incomplete record, with padding, or with the
 /// old bytes of a recycled file. These are removed.
 ///
 /// # Errors

@@ -401,6 +401,26 @@ fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
 }
 
 #[test]
+fn small_records_rarely_change_the_size_of_the_file_and_recovery_ignores_the_padding() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let directory = Arc::new(DiskSegments::open(dir.path()).expect("opens"));
+    SegmentLog::create(&*directory).expect("creates");
+    let log = SegmentLog::open(directory.clone()).expect("opens");
+    let mut sizes = std::collections::BTreeSet::new();
+    for index in 0..1000 {
+        let change =
+            LogChange::Append { group: ShardId(1), entry: entry(1, index, 100), end_position: index };
+        log.write(&[change], false).expect("writes");
+        assert_eq!(log.size_bytes(), directory.open(1).and_then(|file| file.length()).expect("reads"));
+        sizes.insert(log.size_bytes());
+    }
+    assert!(sizes.len() < 50, "{sizes:?}");
+    let recovered = SegmentLog::open(directory).expect("recovers");
+    assert_eq!(contents(&recovered), contents(&log));
+    assert!(recovered.size_bytes() < log.size_bytes());
+}
+
+#[test]
 fn a_record_is_valid_only_with_the_salt_of_its_segment() {
     let (mut bytes, position) = (Vec::new(), RecordPosition { segment: 1, offset: 0 });
     record::encode(&[LogChange::Forget { group: ShardId(1) }], position, 7, 0, &mut bytes).expect("encodes");
