@@ -24,7 +24,7 @@ const BLOCK_BYTES: usize = 16 * 1024;
 /// For fewer rows, finding the end of their stream costs more than packing saves.
 const MIN_PACKED_ROWS: usize = 16;
 
-fn stream_of(key: &[u8]) -> Option<u64> {
+pub(super) fn stream_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().copied().map(u64::from_be_bytes)
 }
 

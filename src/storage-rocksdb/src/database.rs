@@ -10,6 +10,7 @@ use rocksdb::{
     Options, ReadOptions, ReadTier, SnapshotWithThreadMode, WriteOptions,
 };
 
+use super::empty_ranges::EmptyRanges;
 use super::options::{self, RocksOptions};
 use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, RowIter, ViewReach, not_cached};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
@@ -20,6 +21,7 @@ const DEFAULT_FAMILY: &str = "default";
 pub(super) struct Database {
     pub db: DB,
     pub gc: GcState,
+    pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.
@@ -48,7 +50,14 @@ impl Database {
     }
 
     fn new(db: DB, gc: GcState, failed: OnceLock<Error>) -> Self {
-        Self { db, gc, failed, on_corruption: OnceLock::new(), flushing: Mutex::new(()) }
+        Self {
+            db,
+            gc,
+            failed,
+            empty_ranges: EmptyRanges::default(),
+            on_corruption: OnceLock::new(),
+            flushing: Mutex::new(()),
+        }
     }
 
     pub fn table(&self, name: &str) -> Result<&ColumnFamily> {
@@ -91,7 +100,7 @@ impl Database {
         disable_perf_counters();
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.change("write", || self.db.write_opt(batch, &options))
+        self.change("write", || self.empty_ranges.while_adding(|| self.db.write_opt(batch, &options)))
     }
 
     pub fn flush(&self) -> Result<()> {

@@ -11,6 +11,7 @@
 // In order of dependency: a module may only import modules above it.
 
 mod compaction;
+mod empty_ranges;
 
 mod options;
 
@@ -170,9 +171,10 @@ impl Engine for RocksEngine {
         options.set_move_files(false);
         options.set_snapshot_consistency(true);
         for (family, paths) in files {
-            self.database()
-                .db
-                .ingest_external_file_cf_opts(self.database().table(family.name())?, &options, paths)
+            let (database, table) = (self.database(), self.database().table(family.name())?);
+            database
+                .empty_ranges
+                .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, paths))
                 .map_err(|error| engine_error("ingest staged rows into", &error))?;
         }
         Ok(())

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::blocks::{self, FamilyWrites};
 use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
+use super::empty_ranges::QuietPeriod;
 use super::options;
 use kvorum_storage::engine::{
     BatchEntry, Family, KeyValue, RowIter, RowSegment, View, ViewReach, WriteBatch, merge_rows, rows,
@@ -147,11 +148,13 @@ impl BufferedDatabase {
     pub fn view(&self, reach: ViewReach) -> BufferedView<'_> {
         // Without the lock, RocksDB's snapshot could contain later batches of the active buffer.
         let recent = self.recent.lock();
+        let period = self.database.empty_ranges.period();
         let reader = self.database.snapshot(reach);
         BufferedView {
             database: &self.database,
             recent: recent.clone(),
             reader,
+            period,
             last_block: RefCell::default(),
         }
     }
@@ -180,6 +183,7 @@ pub(super) struct BufferedView<'a> {
     database: &'a Database,
     recent: RecentWrites,
     reader: TableReader<'a>,
+    period: Option<QuietPeriod>,
     /// Readers of the changelog get many rows from the same block.
     last_block: RefCell<Option<(Family, KeyValue)>>,
 }
@@ -197,6 +201,22 @@ impl BufferedView<'_> {
     }
 
     fn scan_stored(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        let (Family::Changelog, Some(period), Some(stream)) =
+            (family, self.period, blocks::stream_of(&range.start))
+        else {
+            return self.scan_tables(family, range, direction);
+        };
+        if !self.database.empty_ranges.contains(period, stream, range) {
+            let mut rows = self.scan_tables(family, range, direction).peekable();
+            if rows.peek().is_some() {
+                return Box::new(rows);
+            }
+            self.database.empty_ranges.insert(period, stream, range);
+        }
+        Box::new(std::iter::empty())
+    }
+
+    fn scan_tables(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         match self.database.tables(family) {
             Ok((loose, None)) => self.reader.scan(loose, range, direction),
             Ok((loose, Some(blocks))) => {

@@ -1,0 +1,77 @@
+//! Remembers where RocksDB has no rows of the changelog.
+//!
+//! Subscribers usually read changes that are still in the write buffer. Finding out that RocksDB has none of them takes
+//! three iterators, which cost more than the rest of the read.
+
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
+
+use kvorum_types::KeyRange;
+
+const MAX_RANGES: usize = 4096;
+
+/// Identifies a period in which RocksDB has gained no rows.
+pub(super) type QuietPeriod = u64;
+
+#[derive(Default)]
+pub(super) struct EmptyRanges(Mutex<KnownRanges>);
+
+#[derive(Default)]
+struct KnownRanges {
+    period: QuietPeriod,
+    running_writes: usize,
+    by_stream: HashMap<u64, KeyRange>,
+}
+
+impl EmptyRanges {
+    /// Runs an operation that can add rows to RocksDB.
+    pub fn while_adding<T>(&self, add: impl FnOnce() -> T) -> T {
+        {
+            let mut known = self.0.lock();
+            known.period += 1;
+            known.running_writes += 1;
+            known.by_stream.clear();
+        }
+        let result = add();
+        self.0.lock().running_writes -= 1;
+        result
+    }
+
+    /// Returns the current period, or `None` during a write. Call this before creating the snapshot that will be read.
+    pub fn period(&self) -> Option<QuietPeriod> {
+        let known = self.0.lock();
+        (known.running_writes == 0).then_some(known.period)
+    }
+
+    pub fn contains(&self, period: QuietPeriod, stream: u64, range: &KeyRange) -> bool {
+        let known = self.0.lock();
+        known.period == period && known.by_stream.get(&stream).is_some_and(|empty| empty.covers(range))
+    }
+
+    pub fn insert(&self, period: QuietPeriod, stream: u64, range: &KeyRange) {
+        let mut known = self.0.lock();
+        if known.period == period && known.by_stream.len() < MAX_RANGES {
+            known.by_stream.insert(stream, range.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_known_only_between_two_writes() {
+        let (ranges, wide, narrow) = (EmptyRanges::default(), KeyRange::prefix("a"), KeyRange::prefix("ab"));
+        let before = ranges.period().expect("no write runs");
+        ranges.insert(before, 1, &wide);
+        assert!(ranges.contains(before, 1, &narrow) && !ranges.contains(before, 1, &KeyRange::all()));
+        assert_eq!(ranges.while_adding(|| ranges.period()), None);
+        let after = ranges.period().expect("the write has ended");
+        ranges.insert(before, 1, &wide);
+        assert!(!ranges.contains(after, 1, &narrow), "an old snapshot lacks the new rows");
+        ranges.insert(after, 1, &wide);
+        assert!(!ranges.contains(before, 1, &narrow), "an old snapshot still has deleted rows");
+    }
+}
