@@ -10,11 +10,14 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use kvorum_client::Record;
+use kvorum_client::{ReadPolicy, Record};
 use kvorum_gateway::GatewayNode;
 use kvorum_types::Timestamp;
 
 const MAX_KEYS: usize = 256;
+/// Up to this many keys are read at the leader, in one round trip. A follower needs two, and must wait for the last commit,
+/// but it saves the transfer of the values.
+const MAX_LEADER_KEYS: usize = 4;
 /// The values of a batch count for the node until its callers have received them, so only few batches run at once.
 const CONCURRENT_BATCHES: usize = 2;
 /// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
@@ -66,7 +69,13 @@ impl GetBatcher {
 
     async fn read(&self, batch: Vec<QueuedGet>) {
         let (keys, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let read = async { self.node.client().await?.get_many(keys).await };
+        let read = async {
+            let mut client = self.node.client().await?;
+            if keys.len() <= MAX_LEADER_KEYS {
+                client = client.with_read_policy(ReadPolicy::Leader);
+            }
+            client.get_many(keys).await
+        };
         if let Ok(found) = read.await {
             for (sender, record) in senders.into_iter().zip(found.records) {
                 // The caller may have given up.
