@@ -126,6 +126,21 @@ async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_ren
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lease_ends_although_its_key_is_locked() {
+    let (_cluster, client) = start(1).await;
+    let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
+    client.put_with_lease("leader", "a", lease).await.expect("written");
+    let done = client.transact(async |txn| {
+        let leads = txn.get_for_update("leader").await?.is_some();
+        if leads {
+            client.leases().revoke(lease).await?;
+        }
+        txn.put("work", "").map(|()| leads)
+    });
+    assert!(!done.await.expect("committed").value);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "holds a lock for longer than its time to live"]
 async fn a_living_client_keeps_its_lock() {
     let (_cluster, client) = start(1).await;

@@ -11,7 +11,9 @@ use super::buffer::{self, BufferedWrite, TxnBuffer};
 use super::reader::TxnReader;
 use crate::Client;
 use kvorum_rpc::{v1, validate};
-use kvorum_types::{Error, KeyRange, Record, RequestId, Result, Timestamp};
+use kvorum_types::{
+    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, RequestId, Result, Timestamp,
+};
 
 /// A transaction in progress, as the closure of [`Client::transact`](super::super::Client::transact) receives
 /// it.
@@ -244,6 +246,7 @@ impl Txn {
         };
         commit.start_ts = seen_ts.0;
         validate::commit(&commit)?;
+        let is_provisional = started.is_none() && !commit.conditions.is_empty();
         let result = shared.commit(commit, RequestId { seen_ts, unique: reader.locks.owner }, until).await;
         if result.is_ok() {
             reader.locks.committed(&reads, &writes);
@@ -251,8 +254,21 @@ impl Txn {
             let notes = &mut *reader.notes.lock();
             (notes.reads, notes.writes) = (reads, writes);
         }
-        result
+        result.map_err(|error| if is_provisional { after_provisional_read(error) } else { error })
     }
+}
+
+/// Turns a rejection into a conflict, because the coordinator rejects a commit before the shard has confirmed its
+/// provisional value. The next attempt reads a committed value.
+fn after_provisional_read(error: Error) -> Error {
+    if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) {
+        return error;
+    }
+    let conflict = Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true };
+    Error::conflict(
+        format!("a locked key may have changed, which could explain this error: {error}"),
+        conflict,
+    )
 }
 
 impl fmt::Debug for Txn {

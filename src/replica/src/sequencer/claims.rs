@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use kvorum_core::counter;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{
     Condition, Decision, Expect, KeyRange, Operation, Outcome, RequestId, TxnCommand, TxnOutcome, TxnWrite,
     limits,
@@ -339,6 +340,14 @@ impl Drop for ClaimTurn<'_> {
 fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
     let single = |key: &Bytes| KeyRange::single(key.clone());
     KeyRange::merge(match operation {
+        // The end of a lease deletes its keys on time. It has no claims, so it would never get a turn at a busy key.
+        Operation::Txn(TxnCommand::Prepare { primary, part, .. })
+            if primary.first() == Some(&keyspace::SYSTEM)
+                && !part.writes.is_empty()
+                && part.writes.iter().all(TxnWrite::is_delete) =>
+        {
+            Vec::new()
+        }
         // A prepare also locks what it has read.
         Operation::Txn(TxnCommand::Prepare { part, .. }) => {
             part.named_keys().map(single).chain(part.all_ranges().cloned()).collect()
