@@ -151,7 +151,12 @@ impl TxnReader {
         self.count_lock(key)?;
         let is_first = self.confirm(&mut floating).await?.is_none();
         if is_first && self.planned.iter().any(|planned| planned != key) {
-            self.try_lock_all(&self.planned).await;
+            for planned in &self.planned {
+                match self.lock(planned, false).await {
+                    Err(error) if error.kind != ErrorKind::Denied => return Err(error),
+                    Ok(_) | Err(_) => {}
+                }
+            }
         }
         let LockedRead { record, at } = self.lock(key, is_first && self.planned.is_empty()).await?;
         if let Some(start) = self.start.get() {

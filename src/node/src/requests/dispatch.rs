@@ -94,7 +94,10 @@ impl Dispatcher {
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
             ValidatedRequest::Lock { owner, request } => Box::pin(async move {
-                let (replica, _guard) = (self.containing(&request.key)?, self.node.in_flight.begin_wait()?);
+                // Waiters must not keep a holder from releasing its lock.
+                let waits = request.action() == v1::lock_request::Action::Acquire;
+                let _guard = waits.then(|| self.node.in_flight.begin_wait()).transpose()?;
+                let replica = self.containing(&request.key)?;
                 locks::handle(self.node.rows.reads(&replica, deadline), owner, *request)
                     .await
                     .map(Reply::Lock)

@@ -46,13 +46,11 @@ impl TxnClaims {
                 shard.overlapping(&self.ranges).iter().filter_map(|range| range.intersect(&shard)).collect();
             let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
             self.claimed.insert(to.clone());
-            // After a failure, continue without this claim: the transaction may not even need the shard.
-            while let AttemptResult::Answered(TxnReply::ClaimedByOther(holder)) =
+            // After a failure, or if the shard has no room, continue without this claim.
+            while let AttemptResult::Answered(TxnReply::ClaimedByOther(Some(holder))) =
                 self.router.attempt(self.owner, &to, TxnRequest::Claim(here.clone())).await
             {
-                if let Some(holder) = holder
-                    && is_deadlock(&self.router, self.owner.unique, holder).await
-                {
+                if is_deadlock(&self.router, self.owner.unique, holder).await {
                     break;
                 }
                 tokio::time::sleep(Backoff::URGENT.steady_delay()).await;
