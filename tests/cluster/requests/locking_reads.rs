@@ -127,17 +127,20 @@ async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_ren
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_ends_although_its_key_is_locked() {
-    let (_cluster, client) = start(1).await;
-    let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
-    client.put_with_lease("leader", "a", lease).await.expect("written");
-    let done = client.transact(async |txn| {
-        let leads = txn.get_for_update("leader").await?.is_some();
-        if leads {
-            client.leases().revoke(lease).await?;
-        }
-        txn.put("work", "").map(|()| leads)
-    });
-    assert!(!done.await.expect("committed").value);
+    for shards in [1, 8] {
+        let cluster = Cluster::start(1, shards).await;
+        let client = cluster.client().await.with_deadline(Duration::from_secs(120));
+        let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
+        client.put_with_lease("leader", "a", lease).await.expect("written");
+        let done = client.transact(async |txn| {
+            let leads = txn.get_for_update("leader").await?.is_some();
+            if leads {
+                client.leases().revoke(lease).await?;
+            }
+            txn.put("work", "").map(|()| leads)
+        });
+        assert!(!done.await.expect("committed").value);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -341,13 +341,11 @@ fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
     let single = |key: &Bytes| KeyRange::single(key.clone());
     KeyRange::merge(match operation {
         // The end of a lease deletes its keys on time. It has no claims, so it would never get a turn at a busy key.
-        Operation::Txn(TxnCommand::Prepare { primary, part, .. })
-            if primary.first() == Some(&keyspace::SYSTEM)
-                && !part.writes.is_empty()
-                && part.writes.iter().all(TxnWrite::is_delete) =>
-        {
-            Vec::new()
-        }
+        Operation::Txn(
+            TxnCommand::Commit { primary, part }
+            | TxnCommand::Prepare { primary, part, .. }
+            | TxnCommand::CommitPrimary { primary, part, .. },
+        ) if ends_lease(primary, &part.writes) => Vec::new(),
         // A prepare also locks what it has read.
         Operation::Txn(TxnCommand::Prepare { part, .. }) => {
             part.named_keys().map(single).chain(part.all_ranges().cloned()).collect()
@@ -355,6 +353,14 @@ fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
         Operation::Batch { .. } => operation.keys().into_iter().map(single).collect(),
         _ => operation.written_keys().into_iter().map(single).collect(),
     })
+}
+
+/// Returns whether a transaction changes system rows, and otherwise only deletes keys in this shard.
+fn ends_lease(primary: &[u8], writes: &[TxnWrite]) -> bool {
+    let is_system = |key: &[u8]| key.first() == Some(&keyspace::SYSTEM);
+    is_system(primary)
+        && !writes.is_empty()
+        && writes.iter().all(|write| write.is_delete() || is_system(&write.key()[..]))
 }
 
 /// If a commit depends only on the value of one key, returns this key and its new value, unless that is large.
