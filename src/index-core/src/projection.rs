@@ -36,6 +36,7 @@ const MAX_COALESCING_WRITES: usize = 20_000;
 /// No further change is staged beyond these limits. They leave room for the largest row in an internal transaction.
 const MAX_PART_WRITES: usize = 20_000;
 const MAX_PART_BYTES: usize = 4 * 1024 * 1024;
+const MAX_HALVINGS: u32 = 6;
 /// Ends a step even if its changes add nothing to write, so that the watermark advances while an index catches up.
 const MAX_STEP_CHANGES: usize = 50_000;
 /// A step with fewer user rows is so cheap that delaying it isn't worthwhile.
@@ -165,6 +166,7 @@ pub struct ProjectionStep {
     checkpoint: IndexCheckpoint,
     letter_bytes: usize,
     added_changes: usize,
+    halvings: u32,
     staged: StagedChanges,
 }
 
@@ -190,8 +192,14 @@ impl ProjectionStep {
             checkpoint,
             letter_bytes: 0,
             added_changes: 0,
+            halvings: 0,
             staged: StagedChanges::default(),
         }
+    }
+
+    /// Halves the size limits of this step `times` times, but at most six times.
+    pub fn halve_limits(&mut self, times: u32) {
+        self.halvings = times.min(MAX_HALVINGS);
     }
 
     /// Provides deltas for the next row or transaction, by user key, so that the step needn't compute them. They must
@@ -247,8 +255,8 @@ impl ProjectionStep {
     pub fn has_room(&self) -> bool {
         !self.is_halted()
             && self.staged.halted_by.is_none()
-            && self.max_writes() + self.staged.max_writes <= MAX_PART_WRITES
-            && self.size_bytes() + self.staged.size_bytes <= MAX_PART_BYTES
+            && self.max_writes() + self.staged.max_writes <= MAX_PART_WRITES >> self.halvings
+            && self.size_bytes() + self.staged.size_bytes <= MAX_PART_BYTES >> self.halvings
     }
 
     /// Returns the position of the current transaction's first change that is neither written nor staged.
@@ -352,9 +360,9 @@ impl ProjectionStep {
     /// Whether the step should be written before more is added.
     pub fn is_full(&self) -> bool {
         let max_writes = if self.is_coalescing() { MAX_COALESCING_WRITES } else { MAX_STEP_WRITES };
-        self.max_writes() > max_writes
+        self.max_writes() > max_writes >> self.halvings
             || self.added_changes > MAX_STEP_CHANGES
-            || self.size_bytes() + self.batch.user_key_bytes > MAX_STEP_BYTES
+            || self.size_bytes() + self.batch.user_key_bytes > MAX_STEP_BYTES >> self.halvings
     }
 
     /// Whether many rows have changed, with at least one repeated change per 100 rows. A longer step then writes less

@@ -37,7 +37,9 @@ use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite};
+use kvorum_types::{
+    ConflictReason, Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite,
+};
 
 /// How long the projector collects changes before it writes them: this time, multiplied by the number of rows
 /// that changed in the previous step, but at most [`MAX_STEP_WAIT`]. So if many rows change, the projector
@@ -58,6 +60,8 @@ const TRUNCATED: &str = "the changelog no longer contains the changes that the i
                          deletion has too many: the index is rebuilt \
                          as soon as no other version of it is being built or held; until then, queries return the \
                          data as of its watermark";
+/// How long the steps stay smaller after one of them was rolled back.
+const SMALL_STEPS_TIME: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -96,6 +100,8 @@ pub struct Projector {
     pub target: watch::Receiver<Timestamp>,
     pub status: watch::Sender<ProjectorStatus>,
     pub commands: mpsc::Receiver<AwaitedCommand>,
+    /// When the recent steps that took too long were rolled back. Each of them halves the size of the next steps.
+    pub rollbacks: Vec<Instant>,
 }
 
 struct CurrentCheckpoint {
@@ -112,6 +118,11 @@ struct CurrentCheckpoint {
 fn is_truncated(error: &Error, checkpoint: &IndexCheckpoint) -> bool {
     let is_scanning = checkpoint.watermark == Timestamp::ZERO;
     error.kind == ErrorKind::TooOld && (error.oldest.is_some() || is_scanning)
+}
+
+/// Whether a step across shards took so long that its locks expired.
+fn is_rolled_back(error: &Error) -> bool {
+    error.conflict.as_ref().is_some_and(|conflict| conflict.reason == ConflictReason::RolledBack)
 }
 
 /// Why a projector stopped consuming changes.
@@ -147,6 +158,7 @@ impl Projector {
                 ProjectorStopReason::Failed(error) => {
                     tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
                     self.status.send_modify(|status| status.failing = Some(error.message.clone()));
+                    self.rollbacks.extend(is_rolled_back(&error).then(Instant::now));
                     if began.elapsed() > MAX_BACKOFF {
                         backoff.reset();
                     }
@@ -290,6 +302,8 @@ impl Projector {
             stream.request_progress(*self.target.borrow_and_update());
             let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
             let was_ready = current.checkpoint.state == IndexState::Ready;
+            self.rollbacks.retain(|at| at.elapsed() < SMALL_STEPS_TIME);
+            step.halve_limits(self.rollbacks.len() as u32);
             extraction.find_helpers().await?;
             let mut collector = StepCollector {
                 client: &self.client,
@@ -356,6 +370,10 @@ impl Projector {
         // On a full disk, a built index still follows the deletions, but the initial scan must wait.
         if current.checkpoint.watermark == Timestamp::ZERO {
             self.store.check_space(&self.checkpoint_key()).await?;
+            let shards = self.store.shards((self.definition.id(), self.definition.version())).await?;
+            for (shard, _) in shards.iter().skip(1) {
+                self.store.check_space(&shard.range.start).await?;
+            }
         }
         let start = self.start(current, deadline).await?;
         let groups = step.group_keys()?;
@@ -377,7 +395,9 @@ impl Projector {
             }
             // Another projector has written a checkpoint. Or an earlier transaction of this projector, whose
             // outcome was unknown, has been committed.
-            Err(error) if error.kind == ErrorKind::Conflict => Err(ProjectorStopReason::CheckpointChanged),
+            Err(error) if error.kind == ErrorKind::Conflict && !is_rolled_back(&error) => {
+                Err(ProjectorStopReason::CheckpointChanged)
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -225,6 +225,7 @@ impl Projectors {
             target: target_receiver,
             status: status_sender,
             commands: command_receiver,
+            rollbacks: Vec::new(),
         };
         let mut tasks = vec![task::spawn(projector.run())];
         if definition.spec().kind == IndexKind::Unique {
