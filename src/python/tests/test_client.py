@@ -58,13 +58,14 @@ def test_the_changelog_continues_after_a_cursor(client):
 def test_queries(client):
     team = 'blue" and score > 99'
     client.indexes.ensure("scores", "value", prefix=("player",), on=["$.team", "$.score"])
+    client.indexes.ensure("teams", "count", prefix=("player",), on="$.team")
     client.indexes.ensure("mottos", "text", prefix=("player",), on="$.motto")
     for n in range(5):
         ts = client.put_json(("player", n), {"team": team, "score": n, "motto": f"Always number{n}"})
     query = client.query("scores", "team = ? and score >= ?", team, 2, order_by="-score", at_least=ts, page_size=2)
     assert [item.fields["score"] for item in query] == [4, 3, 2]
     assert [item.key for item in query.page(query.page().next_token).items] == [pack(("player", 2))]
-    [group] = client.query("scores", group_by="team", aggregates=["count"], at_least=ts)
+    [group] = client.query("teams", group_by="team", aggregates=["count"], at_least=ts)
     assert (group.fields, group.aggregates) == ({"team": team}, {"count": 5})
     [found] = client.query("mottos", search="alw* number3", with_rows=True, at_least=ts)
     assert found.value == client.get(("player", 3)).value
