@@ -125,18 +125,28 @@ async fn index_shards(cluster: &Cluster, min: usize) -> Vec<PlacedShard> {
     .await
 }
 
-/// Moves the last shard away from the projector's node, and waits until another node has helped the projector.
-async fn spread(cluster: &Cluster) {
-    eventually("the projector has a helper, and no replica of the last shard", async || {
-        let shards = index_shards(cluster, 3).await;
-        let (from, last) = (shards[0].leader, &shards[2]);
-        if last.voters.contains(&from) {
-            let to = (1..=4).find(|node| !last.voters.contains(node)).ok_or("the replica is moving")?;
-            let moved =
-                cluster.change(What::MoveReplica(MoveReplica { shard: last.id, from, to }), false).await;
-            return Err(format!("{last:?}: {moved:?}"));
-        }
-        for node in &cluster.nodes {
+/// Moves replicas of the last two shards from two different nodes to node 4. Returns the position of the only node that
+/// still has all shards.
+async fn spread(cluster: &Cluster) -> usize {
+    eventually("only one node has all shards", async || {
+        let shards = index_shards(cluster, 4).await;
+        let has_all = |node: &u64| shards.iter().all(|shard| shard.voters.contains(node));
+        let complete: Vec<u64> = (1..=3).filter(has_all).collect();
+        let next = match complete[..] {
+            [node] => return Ok(node as usize - 1),
+            [_, _] => &shards[2],
+            _ => &shards[3],
+        };
+        let from = *complete.iter().find(|node| **node != next.leader).expect("a follower");
+        let request = What::MoveReplica(MoveReplica { shard: next.id, from, to: 4 });
+        Err(format!("{next:?}: {:?}", cluster.change(request, false).await))
+    })
+    .await
+}
+
+async fn wait_for_helper(cluster: &Cluster) {
+    eventually("another node helps the projector", async || {
+        for node in cluster.nodes.iter().filter(|node| node.is_running()) {
             if metric(node, "kvorum_index_helper_rows_total").await.is_ok_and(|rows| rows > 0.0) {
                 return Ok(());
             }
@@ -151,18 +161,20 @@ async fn split_move_kill_and_merge(kind: &str) {
     cluster.add_node_with(&[]).await;
     let first = index_shards(&cluster, 1).await[0].id;
     let changes = async {
-        cluster.split(&client, first, None).await;
-        cluster.split(&client, first, None).await;
-        spread(&cluster).await;
+        for _ in 0..3 {
+            cluster.split(&client, first, None).await;
+        }
+        let complete = spread(&cluster).await;
         for node in 1..=3 {
             let builder = Client::builder().endpoints(cluster.endpoints()).prefer_node(NodeId(node));
             compare_both_directions(&builder.connect().await.expect("connected")).await;
         }
-        let projector = cluster.leader_of_internal(&keyspace::index_range().start).await;
-        cluster.kill(projector);
+        // Without this node, the projector and all queries need a shard on another node.
+        cluster.kill(complete);
         compare_both_directions(&client).await;
-        cluster.restart(projector);
-        cluster.nodes[projector].wait_state("serving").await;
+        wait_for_helper(&cluster).await;
+        cluster.restart(complete);
+        cluster.nodes[complete].wait_state("serving").await;
         cluster.merge(&client, first).await;
     };
     Box::pin(under_load(&client, Box::pin(changes))).await;
