@@ -13,6 +13,7 @@
 //! types are only known at run time. [`display`] and [`parse`] convert keys to and from the text on the left.
 
 mod element;
+pub(crate) mod escape;
 mod text;
 mod typed;
 

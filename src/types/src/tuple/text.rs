@@ -5,8 +5,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::element::{Element, MAX_DEPTH, STRING, decode, encode};
+use super::escape::{escape, unescape};
 use crate::error::{Error, Result};
-use crate::escape::{escape, unescape};
 
 impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
