@@ -163,7 +163,8 @@ impl Replica {
         let lock_deadline = deadline - remaining / REPLY_SHARE;
         let (operation, mut turn) = (Operation::Txn(command), None);
         if self.has_claims() {
-            let Some(admitted) = Box::pin(self.wait_for_claims(txn, &operation, deadline)).await else {
+            let waited = Box::pin(self.wait_for_claims(txn, &operation, deadline)).await;
+            let Some(admitted) = waited.or_else(|| self.claims.overtake(txn, &operation)) else {
                 return Ok(None);
             };
             turn = Some(admitted);

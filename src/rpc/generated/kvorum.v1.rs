@@ -1599,6 +1599,10 @@ pub struct CommitRequest {
     /// unless all of them hold just before its timestamp.
     #[prost(message, repeated, tag = "10")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// Whether the client would lock all keys with `LockRequest` in a later attempt. If so, a commit that has waited too long for
+    /// the locking reads of others is rolled back. Otherwise, it overtakes them.
+    #[prost(bool, tag = "11")]
+    pub can_lock: bool,
 }
 /// Locks a key for a transaction, and reads it. Only available in a `Session` with the leader of the key's shard.
 /// Locks only prevent conflicts, and can be lost. So the commit must still list the key in `read_keys` or

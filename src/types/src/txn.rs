@@ -100,6 +100,8 @@ pub struct TxnPart {
     pub deletions: Vec<KeyRange>,
     /// The expected states of written keys, just before the commit. The locks of the writes protect them.
     pub conditions: Vec<Condition>,
+    /// Whether a later attempt would lock the keys. If not, the commit may overtake locking reads.
+    pub can_lock: bool,
 }
 
 impl TxnPart {
@@ -154,6 +156,7 @@ impl TxnPart {
             ranges: self.ranges.iter().filter_map(|read| read.intersect(range)).collect(),
             writes: self.writes.iter().filter(|write| range.contains(write.key())).cloned().collect(),
             deletions: self.deletions.iter().filter_map(|deleted| deleted.intersect(range)).collect(),
+            can_lock: self.can_lock,
             conditions: self.conditions.iter().filter(|it| range.contains(&it.key)).cloned().collect(),
         }
     }

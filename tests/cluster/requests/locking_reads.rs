@@ -155,3 +155,23 @@ async fn a_living_client_keeps_its_lock() {
     });
     assert_eq!(done.await.expect("committed").attempts, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_commits_that_cannot_lock_overtake_a_lock() {
+    let (_cluster, client) = start(1).await;
+    let holder = HeldLocks::new(client.connection().clone());
+    holder.keep_alive();
+    holder.acquire(&KEYS[1].into(), false).await.expect("locked");
+    let once = client.transaction().max_attempts(1);
+    for (options, more_keys, overtakes) in
+        [(once.clone(), 0, false), (once.clone(), 300, true), (once.optimistic(), 0, true)]
+    {
+        let result = options
+            .run(async |txn| {
+                (0..more_keys).try_for_each(|n: u32| txn.put(format!("more/{n}"), ""))?;
+                KEYS.iter().try_for_each(|key| txn.put(key, ""))
+            })
+            .await;
+        assert_eq!(result.is_ok(), overtakes, "{result:?}");
+    }
+}

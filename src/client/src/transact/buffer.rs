@@ -291,6 +291,7 @@ impl TxnBuffer {
             workflow_operations: workflows,
             delete_ranges: Vec::new(),
             conditions: Vec::new(),
+            can_lock: false,
         })
     }
 }

@@ -48,8 +48,8 @@ pub(super) struct TxnReader {
     pub(super) locks: Arc<HeldLocks>,
     /// The keys to lock before the first read, because of earlier attempts.
     planned: BTreeSet<Bytes>,
-    /// Whether the first read also locks those of its keys that were recently contended.
-    locks_contended: bool,
+    /// Whether the transaction locks contended keys by itself.
+    pub(super) is_automatic: bool,
     pub(super) start: OnceLock<Timestamp>,
     /// Held while the start timestamp is chosen, and while a lock is acquired.
     floating: tokio::sync::Mutex<FloatingReads>,
@@ -61,10 +61,10 @@ impl TxnReader {
         client: Client,
         locks: Arc<HeldLocks>,
         planned: BTreeSet<Bytes>,
-        locks_contended: bool,
+        is_automatic: bool,
     ) -> Self {
         let (start, floating, notes) = Default::default();
-        Self { client, locks, planned, locks_contended, start, floating, notes }
+        Self { client, locks, planned, is_automatic, start, floating, notes }
     }
 
     pub(super) async fn start_ts(&self) -> Result<Timestamp> {
@@ -93,7 +93,7 @@ impl TxnReader {
             return Ok((*self.start.get_or_init(|| at), None));
         }
         let mut planned = self.planned.clone();
-        if may_write && self.locks_contended {
+        if may_write && self.is_automatic {
             planned.extend(
                 keys.iter().filter(|key| self.client.connection.shared.contended.contains(key)).cloned(),
             );

@@ -12,7 +12,7 @@ use super::reader::TxnReader;
 use crate::Client;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{
-    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, RequestId, Result, Timestamp,
+    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, RequestId, Result, Timestamp, limits,
 };
 
 /// A transaction in progress, as the closure of [`Client::transact`](super::super::Client::transact) receives
@@ -245,6 +245,9 @@ impl Txn {
             None => shared.new_id(until).await?.seen_ts,
         };
         commit.start_ts = seen_ts.0;
+        commit.can_lock = reader.is_automatic
+            && commit.read_ranges.is_empty()
+            && reads.len() + writes.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
         let is_provisional = started.is_none() && !commit.conditions.is_empty();
         let result = shared.commit(commit, RequestId { seen_ts, unique: reader.locks.owner }, until).await;

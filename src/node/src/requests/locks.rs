@@ -11,7 +11,7 @@ use kvorum_replica::sequencer::ClaimResult;
 use kvorum_rpc::v1::lock_reply::State;
 use kvorum_rpc::v1::lock_request::Action;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, KeyRange, ReadAt, Result};
+use kvorum_types::{Error, ReadAt, Result};
 
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
@@ -54,17 +54,20 @@ async fn acquire(
     let until = wake_at + MAX_WAIT.min(reader.deadline.saturating_duration_since(wake_at) / 2);
     let (mut reported, mut searches) = (None, 0);
     loop {
-        let ranges = vec![KeyRange::single(request.key.clone())];
-        let holder =
-            match reader.replica.claims.claim(owner, ranges, request.allow_provisional, wake_at).await {
-                // Without room for its claim, the transaction continues optimistically.
-                ClaimResult::Granted | ClaimResult::NoRoom => break,
-                ClaimResult::Provisional(value) => {
-                    reply.record = value.map(|value| v1::Record { value, ..v1::Record::default() });
-                    return Ok(State::Provisional);
-                }
-                ClaimResult::BlockedBy(holder) => holder,
-            };
+        let holder = match reader
+            .replica
+            .claims
+            .lock(owner, request.key.clone(), request.allow_provisional, wake_at)
+            .await
+        {
+            // Without room for its claim, the transaction continues optimistically.
+            ClaimResult::Granted | ClaimResult::NoRoom => break,
+            ClaimResult::Provisional(value) => {
+                reply.record = value.map(|value| v1::Record { value, ..v1::Record::default() });
+                return Ok(State::Provisional);
+            }
+            ClaimResult::BlockedBy(holder) => holder,
+        };
         reply.has_waited = true;
         if wake_at >= until {
             return Ok(State::Waiting);

@@ -185,7 +185,7 @@ pub async fn serve(replicas: &LocalReplicas, call: TxnMessage, deadline: Instant
         TxnRequest::Claim(ranges) => {
             replica.check_leads()?;
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            Ok(match replica.claims.claim(call.txn.unique, ranges, false, until).await {
+            Ok(match replica.claims.claim(call.txn.unique, ranges, until).await {
                 ClaimResult::Granted | ClaimResult::Provisional(_) => TxnReply::Done,
                 ClaimResult::BlockedBy(holder) => TxnReply::ClaimedByOther(Some(holder)),
                 ClaimResult::NoRoom => TxnReply::ClaimedByOther(None),

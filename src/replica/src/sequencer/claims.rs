@@ -73,6 +73,8 @@ struct KeyClaim {
     size_bytes: usize,
     expires: Instant,
     state: ClaimState,
+    /// Whether this is the granted lock of a locking read, which a client can hold for minutes.
+    is_lock: bool,
     /// Wakes the claims and commands that wait directly behind this one.
     changed: CancellationToken,
 }
@@ -110,7 +112,16 @@ impl ClaimQueue {
         }
         let (ticket, expires, changed) = (self.next_ticket, Instant::now() + TTL, CancellationToken::new());
         self.next_ticket += 1;
-        self.claims.push(KeyClaim { owner, ticket, ranges, size_bytes, expires, state, changed });
+        self.claims.push(KeyClaim {
+            owner,
+            ticket,
+            ranges,
+            size_bytes,
+            expires,
+            state,
+            is_lock: false,
+            changed,
+        });
         Some(ticket)
     }
 
@@ -144,7 +155,8 @@ impl ClaimQueue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClaimWaiter {
     Write,
-    Claim { takes_provisional: bool },
+    Claim,
+    Lock { takes_provisional: bool },
 }
 
 /// The claims of a shard.
@@ -168,13 +180,28 @@ impl KeyClaims {
         result
     }
 
-    /// Adds or renews a claim, and waits for the earlier claims on its keys. `takes_provisional` requires that
-    /// `ranges` is a single key.
-    pub async fn claim(
+    /// Adds or renews a claim, and waits for the earlier claims on its keys.
+    pub async fn claim(&self, owner: u128, ranges: Vec<KeyRange>, deadline: Instant) -> ClaimResult {
+        self.acquire(owner, ranges, ClaimWaiter::Claim, deadline).await
+    }
+
+    /// Like [`claim`](Self::claim), for a locking read.
+    pub async fn lock(
+        &self,
+        owner: u128,
+        key: Bytes,
+        takes_provisional: bool,
+        deadline: Instant,
+    ) -> ClaimResult {
+        self.acquire(owner, vec![KeyRange::single(key)], ClaimWaiter::Lock { takes_provisional }, deadline)
+            .await
+    }
+
+    async fn acquire(
         &self,
         owner: u128,
         ranges: Vec<KeyRange>,
-        takes_provisional: bool,
+        waiter: ClaimWaiter,
         deadline: Instant,
     ) -> ClaimResult {
         let ranges = KeyRange::merge(ranges);
@@ -186,14 +213,36 @@ impl KeyClaims {
             None => queue.push(owner, ranges.clone(), ClaimState::Unconfirmed),
         });
         let Some(ticket) = ticket else { return ClaimResult::NoRoom };
-        let result =
-            self.wait(owner, ticket, &ranges, ClaimWaiter::Claim { takes_provisional }, deadline).await;
+        let result = self.wait(owner, ticket, &ranges, waiter, deadline).await;
         if !matches!(result, ClaimResult::BlockedBy(_))
             && let Some(own) = self.queue.lock().find(owner, &ranges)
         {
-            own.state = ClaimState::Granted;
+            (own.state, own.is_lock) = (ClaimState::Granted, matches!(waiter, ClaimWaiter::Lock { .. }));
         }
         result
+    }
+
+    /// Admits a commit that has waited in vain, if only locking reads are in its way, and it can't lock keys itself.
+    /// Otherwise, it would never get a turn at a busy key.
+    pub fn overtake(&self, id: RequestId, operation: &Operation) -> Option<ClaimTurn<'_>> {
+        use TxnCommand::{Commit, CommitPrimary, Prepare};
+        let Operation::Txn(Commit { part, .. } | CommitPrimary { part, .. } | Prepare { part, .. }) =
+            operation
+        else {
+            return None;
+        };
+        let (owner, ranges) = (id.unique, blocked_ranges(operation));
+        // A claim that still waits behind a lock loses nothing.
+        let forbids = |claim: &KeyClaim| {
+            !claim.is_lock
+                && claim.state == ClaimState::Granted
+                && claim.owner != owner
+                && claim.overlaps(&ranges)
+        };
+        if part.can_lock || self.update(|queue| queue.claims.iter().any(forbids)) {
+            return None;
+        }
+        Some(ClaimTurn { claims: self, owner, place: None, handed_on: None })
     }
 
     pub fn renew(&self, owner: u128) {
@@ -272,7 +321,7 @@ impl KeyClaims {
             let step = self.update(|queue| {
                 let Some(last) = queue.claims.iter().rfind(blocks) else { return Ok(ClaimResult::Granted) };
                 match (&last.state, waiter) {
-                    (ClaimState::HandedOn(value), ClaimWaiter::Claim { takes_provisional: true }) => {
+                    (ClaimState::HandedOn(value), ClaimWaiter::Lock { takes_provisional: true }) => {
                         Ok(ClaimResult::Provisional(value.clone()))
                     }
                     _ if deadline <= Instant::now() => {
@@ -394,9 +443,7 @@ mod tests {
     }
 
     async fn lock(claims: &KeyClaims, owner: u128, takes_provisional: bool) -> ClaimResult {
-        claims
-            .claim(owner, vec![KeyRange::single(Bytes::from("a1"))], takes_provisional, Instant::now())
-            .await
+        claims.lock(owner, Bytes::from("a1"), takes_provisional, Instant::now()).await
     }
 
     fn increment(from: &'static str) -> Operation {
@@ -412,7 +459,7 @@ mod tests {
     async fn claims_and_writes_take_turns_and_abandoned_claims_expire() {
         let (claims, deadline) = (KeyClaims::default(), Instant::now() + Duration::from_secs(3600));
         let [inside, outside] = ["a1", "b"].map(|key| Operation::Delete { key: key.into() });
-        let claim = |owner| claims.claim(owner, vec![KeyRange::prefix("a")], false, Instant::now());
+        let claim = |owner| claims.claim(owner, vec![KeyRange::prefix("a")], Instant::now());
         assert_eq!(claim(1).await, Granted);
         let mut write = Box::pin(claims.admit(id(9), &inside, deadline));
         assert!(write.as_mut().now_or_never().is_none());

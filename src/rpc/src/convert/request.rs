@@ -323,7 +323,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     Ok(ValidatedRequest::Commit {
         id_unique: id.unique,
         start_ts,
-        part: TxnPart { reads, ranges, writes, deletions, conditions },
+        part: TxnPart { reads, ranges, writes, deletions, conditions, can_lock: commit.can_lock },
         sagas,
     })
 }
