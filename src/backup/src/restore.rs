@@ -267,7 +267,7 @@ impl RunningRestore<'_> {
             spec.kind = IndexKind::Value.name().into();
             warning = format!(
                 "index {0} was restored with the kind value, because its rows have duplicates: list them with `kvorum \
-                 query {0} --duplicates`, correct them, and rebuild it with the kind unique",
+                 query {0} --duplicates`, correct them, and run `kvorum index create` with `--kind unique --if-changed`",
                 client.connection().ensure_index(spec).await?.name
             );
         }
