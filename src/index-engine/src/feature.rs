@@ -163,8 +163,16 @@ impl IndexFeature {
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
+                let is_for_duplicates = resume.halted_key.is_empty();
                 self.projectors.command(id, ProjectorCommand::Resume(resume), deadline).await?;
-                Reply::Progress(self.progress(id, deadline).await?)
+                let progress = self.progress(id, deadline).await?;
+                if is_for_duplicates && progress.state == "halted" {
+                    return Err(Error::invalid(format!(
+                        "the index can't be resumed: {}",
+                        progress.halted_reason
+                    )));
+                }
+                Reply::Progress(progress)
             }
             What::Replay(_) => {
                 self.projectors.command(id, ProjectorCommand::Replay, deadline).await?;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kvorum::Client;
-use kvorum::client::{Batch, Expect, IndexKind, IndexSpec, ScanOptions};
+use kvorum::client::{Batch, Expect, HaltedRow, IndexKind, IndexSpec, ScanOptions};
 use kvorum_rpc::v1::{self, session_request::Request};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ErrorKind, RequestId, Result};
 
 use super::{check_equal, wait_ready};
-use crate::incidents::metric;
+use crate::incidents::{command, metric};
 use crate::support::{Cluster, PATIENCE, eventually};
 
 fn spec() -> IndexSpec {
@@ -125,6 +125,14 @@ async fn a_build_names_duplicates_and_continues_when_they_are_corrected() -> Res
     for part in [r#""a" and "z" have number = 1"#, r#""b" and "y" have number = 2"#] {
         assert!(error.kind == ErrorKind::Invalid && error.message.contains(part), "{error}");
     }
+    let error =
+        client.indexes().resume("numbers", HaltedRow::Skip).await.expect_err("duplicates can't be skipped");
+    assert!(error.message.contains("have duplicates"), "{error}");
+    eventually("doctor reports the index", async || {
+        let (code, text) = command(&cluster.nodes[0], &["doctor"]).await;
+        if code == 1 && text.contains("its rows have duplicates") { Ok(()) } else { Err(text) }
+    })
+    .await;
     client.put("z", "1").await?;
     assert_duplicate(client.put("c", "1").await, "1", "a");
     client.delete("a").await?;

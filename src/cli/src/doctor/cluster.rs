@@ -30,16 +30,20 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         // The other problems explain the error.
         Err(_) => {}
     }
+    let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
+    // While shards are unavailable, the requests for indexes would only wait for their deadlines.
+    if own.iter().chain(problems.iter().map(|(problem, _)| problem)).all(|problem| problem.is_warning) {
+        match of_indexes(context).await {
+            Ok(halted) => own.extend(halted),
+            Err(error) => checked += &format!(", indexes not checked: {}", error.kind),
+        }
+    }
     problems.extend(own.into_iter().map(|problem| (problem, Vec::new())));
     problems.sort_by_key(|(problem, _)| problem.is_warning);
     let nodes = map.nodes.iter().zip(&statuses).filter(|_| with_files);
     let files =
         join_all(nodes.map(|(node, status)| archive::files_of_node(context, node, status))).await.concat();
-    Ok(Diagnosis {
-        checked: format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len()),
-        problems,
-        files,
-    })
+    Ok(Diagnosis { checked, problems, files })
 }
 
 /// Asks the endpoints themselves, for example because they wait for a cluster. Fails if they don't explain `error`.
@@ -78,6 +82,35 @@ fn of_shards(map: &GetMapReply) -> Option<NodeProblem> {
     let fix =
         "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
     Some(problem_to_proto(Problem::new(ProblemKind::NoQuorum, message, fix)))
+}
+
+/// Finds halted indexes. The messages omit the reasons, which contain keys and values.
+async fn of_indexes(context: &CliContext) -> Result<Vec<NodeProblem>> {
+    let (client, mut problems) = (context.client().await?, Vec::new());
+    for index in client.connection().indexes().await? {
+        for version in index.active.iter().chain(&index.building) {
+            let progress = client.connection().index_progress(index.id, version.number).await?;
+            let cause = if progress.halted_key.is_empty() {
+                "its rows have duplicates"
+            } else {
+                "a row can't be indexed"
+            };
+            problems.extend((progress.state == "halted").then(|| NodeProblem {
+                kind: "index_halted".to_owned(),
+                is_warning: true,
+                shard: None,
+                message: format!(
+                    "version {} of index {} has halted, because {cause}",
+                    version.number, index.name
+                ),
+                fix: format!(
+                    "run `kvorum index status {}`, which shows the rows and how to continue",
+                    index.name
+                ),
+            }));
+        }
+    }
+    Ok(problems)
 }
 
 /// Finds operations that an operator has begun, but not finished.
