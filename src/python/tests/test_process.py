@@ -60,7 +60,8 @@ def test_cancelled_waits_lose_no_changes(aio_client):
 
 
 def run(program, directory):
-    prelude = "import os, threading, kvorum.testing\nstore = kvorum.testing.TestStore()\nclient = store.client()\n"
+    prelude = "import os, threading, kvorum.testing\nstore = kvorum.testing.TestStore()\n"
+    prelude += "client = store.client().with_deadline(60)\n"
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + textwrap.dedent(program)]
     ended = subprocess.run(
         command, capture_output=True, text=True, timeout=120, env=os.environ | {"TMPDIR": str(directory)}

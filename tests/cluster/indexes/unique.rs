@@ -146,6 +146,7 @@ async fn a_build_names_duplicates_and_continues_when_they_are_corrected() -> Res
 async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> {
     let cluster = Cluster::start(3, 4).await;
     let (client, is_done) = (&cluster.client().await, &AtomicBool::new(false));
+    let was_rejected = &AtomicBool::new(false);
     let writers = ["0", "a", "m", "z"].map(|key| async move {
         while !is_done.load(Ordering::Relaxed) {
             let value = ["1", "2", "3", "4", "5", "6"][rand::random_range(0..6)];
@@ -154,12 +155,11 @@ async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> 
             } else {
                 put_all(client, &[(key, value)]).await
             };
-            assert!(
-                !result
-                    .as_ref()
-                    .is_err_and(|error| error.kind == ErrorKind::Invalid && !error.is_duplicate()),
-                "{result:?}"
-            );
+            match result {
+                Err(error) if error.is_duplicate() => was_rejected.store(true, Ordering::Relaxed),
+                Err(error) => assert_ne!(error.kind, ErrorKind::Invalid, "{error}"),
+                Ok(()) => {}
+            }
         }
     });
     let check = async {
@@ -173,6 +173,10 @@ async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> 
                 "{rows:?}"
             );
         }
+        eventually("a duplicate is rejected", async || {
+            if was_rejected.load(Ordering::Relaxed) { Ok(()) } else { Err("none so far".to_owned()) }
+        })
+        .await;
         is_done.store(true, Ordering::Relaxed);
     };
     tokio::join!(join_all(writers), check);

@@ -8,10 +8,12 @@ use kvorum::testing::TestStore;
 use kvorum::{ErrorKind, Result};
 use serde_json::json;
 
+use crate::support::PATIENCE;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_changes_and_shards_are_read() -> Result<()> {
     let store = TestStore::open().await?;
-    let client = store.client();
+    let client = store.client().with_deadline(PATIENCE);
     let before = client.put("text", "x").await?.commit_ts;
     client.add("count", 2).await?;
     assert_eq!((client.snapshot(before).counter("count").await?, client.counter("count").await?), (0, 2));
@@ -40,13 +42,13 @@ async fn counters_changes_and_shards_are_read() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn values_and_names_cannot_change_a_query() -> Result<()> {
     let store = TestStore::open().await?;
-    let client = store.client();
+    let client = store.client().with_deadline(PATIENCE);
     let teams = ["a", r#"a" and team != "b"#, "?\\\n\0é"];
     for team in teams {
         client.put(team, json!({ "team": team }).to_string()).await?;
     }
     let spec = IndexSpec::new("teams", IndexKind::Count).on("$.team");
-    client.with_deadline(crate::support::PATIENCE).indexes().ensure(spec).await?;
+    client.indexes().ensure(spec).await?;
     let query = client.query("teams").aggregates([Aggregate::Count]).limit(1);
     for team in teams {
         let groups = query.clone().filter(field("team").eq(team)).stream().all().await?;

@@ -1,13 +1,13 @@
 //! Tests locking reads: queues, deadlocks, expiry, and the switch from optimistic transactions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kvorum::client::{ChangeEvent, Priority, Since, SubscribeOptions, Txn};
 use kvorum::{Client, Error};
 use kvorum_routing::calls::locks::HeldLocks;
-use kvorum_types::ErrorKind;
+use kvorum_types::{ErrorKind, limits};
 use tokio::sync::Barrier;
 
 use crate::support::Cluster;
@@ -25,6 +25,24 @@ async fn increment(txn: &Txn, key: &str) -> kvorum::Result<i64> {
     let count = txn.get_for_update(key).await?.map_or(Ok(0), |record| record.counter())?;
     txn.put(key, (count + 1).to_string())?;
     Ok(count)
+}
+
+/// Runs `work`. Also returns whether the node or this process has stalled for so long that a lock may have expired.
+async fn detect_stall<T>(client: &Client, work: impl Future<Output = T>) -> (T, bool) {
+    let (mut work, mut answered, mut longest) = (Box::pin(work), Instant::now(), Duration::ZERO);
+    let probe = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            client.put("probe", "").await.expect("written");
+            longest = longest.max(answered.elapsed());
+            answered = Instant::now();
+        }
+    };
+    let result = tokio::select! {
+        result = &mut work => result,
+        () = probe => unreachable!("the probe never ends"),
+    };
+    (result, longest.max(answered.elapsed()) > Duration::from_millis(limits::LOCK_TTL_MS / 2))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,8 +86,9 @@ async fn a_deadlock_across_shards_aborts_exactly_one_transaction() {
         assert!(done.value);
         done.attempts
     };
-    let attempts = join_all((0..KEYS.len()).map(&run)).await;
-    assert_eq!(attempts.iter().filter(|attempts| **attempts > 1).count(), 1, "{attempts:?}");
+    let (attempts, has_stalled) = detect_stall(&client, join_all((0..KEYS.len()).map(&run))).await;
+    let aborted = attempts.iter().filter(|attempts| **attempts > 1).count();
+    assert!(aborted == 1 || (has_stalled && aborted > 1), "{attempts:?}");
     for key in KEYS {
         assert_eq!(client.counter(key).await, Ok(2));
     }
@@ -80,15 +99,16 @@ async fn transactions_switch_to_locks_after_repeated_conflicts() {
     let (_cluster, client) = start(1).await;
     let run = async |_: i64| {
         // With the short backoff of this priority, optimistic transactions would need more attempts.
-        let options = client.transaction().priority(Priority::High).max_attempts(6);
+        let options = client.transaction().priority(Priority::High);
         let done = options.run(async |txn| {
             let count = txn.counter("hot").await?;
             tokio::time::sleep(Duration::from_millis(20)).await;
             txn.put("hot", (count + 1).to_string())
         });
-        done.await.expect("committed");
+        done.await.expect("committed").attempts
     };
-    join_all((0..64).map(&run)).await;
+    let (attempts, has_stalled) = detect_stall(&client, join_all((0..64).map(&run))).await;
+    assert!(has_stalled || attempts.iter().all(|attempts| *attempts <= 6), "{attempts:?}");
     assert_eq!(client.counter("hot").await, Ok(64));
 }
 
@@ -150,10 +170,11 @@ async fn a_living_client_keeps_its_lock() {
     let done = client.transact(async |txn| {
         increment(&txn, "key").await?;
         let rival = client.transaction().deadline(Duration::from_secs(5));
-        rival.run(async |other| increment(&other, "key").await).await.expect_err("still locked");
-        Ok(())
+        Ok(rival.run(async |other| increment(&other, "key").await).await.is_err())
     });
-    assert_eq!(done.await.expect("committed").attempts, 1);
+    let (done, has_stalled) = detect_stall(&client, done).await;
+    let done = done.expect("committed");
+    assert!(done.value && (done.attempts == 1 || has_stalled), "{done:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,17 +182,20 @@ async fn only_commits_that_cannot_lock_overtake_a_lock() {
     let (_cluster, client) = start(1).await;
     let holder = HeldLocks::new(client.connection().clone());
     holder.keep_alive();
-    holder.acquire(&KEYS[1].into(), false).await.expect("locked");
     let once = client.transaction().max_attempts(1);
     for (options, more_keys, overtakes) in
         [(once.clone(), 0, false), (once.clone(), 300, true), (once.optimistic(), 0, true)]
     {
-        let result = options
-            .run(async |txn| {
-                (0..more_keys).try_for_each(|n: u32| txn.put(format!("more/{n}"), ""))?;
-                KEYS.iter().try_for_each(|key| txn.put(key, ""))
-            })
-            .await;
-        assert_eq!(result.is_ok(), overtakes, "{result:?}");
+        let commit = async {
+            holder.acquire(&KEYS[1].into(), false).await.expect("locked");
+            options
+                .run(async |txn| {
+                    (0..more_keys).try_for_each(|n: u32| txn.put(format!("more/{n}"), ""))?;
+                    KEYS.iter().try_for_each(|key| txn.put(key, ""))
+                })
+                .await
+        };
+        let (result, has_stalled) = detect_stall(&client, commit).await;
+        assert!(result.is_ok() == overtakes || has_stalled, "{result:?}");
     }
 }

@@ -68,8 +68,10 @@ async fn the_rust_shop_stays_correct_while_nodes_are_killed() {
         ..Default::default()
     };
     eventually("each order has exactly one workflow", async || {
-        let list: rpc::ListWorkflowExecutionsResponse =
-            temporal.call("ListWorkflowExecutions", request.clone()).await.expect("listed");
+        let list: rpc::ListWorkflowExecutionsResponse = temporal
+            .call("ListWorkflowExecutions", request.clone())
+            .await
+            .map_err(|error| format!("{error:?}"))?;
         let ids = sorted(list.executions.into_iter().filter_map(|run| Some(run.execution?.workflow_id)));
         if ids == placed { Ok(()) } else { Err(format!("{ids:?}")) }
     })
