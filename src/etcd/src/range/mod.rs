@@ -6,7 +6,7 @@ mod serializable;
 
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_PATIENCE};
+use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::events::revision::timestamp;
 use crate::keys::{memory_bytes, selected};
@@ -109,9 +109,11 @@ pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::
         while reader.read_step().await? {
             let size_bytes = reader.collector.size_bytes();
             check_response(size_bytes, call.api.max_response_bytes)?;
-            memory.grow_within(size_bytes.saturating_sub(memory.size_bytes()), MEMORY_PATIENCE).await.or_status()?;
+            // These keys must count at once, because their page may have been freed. The next page waits for memory.
+            memory.force_size(size_bytes);
             if size_bytes >= CHUNK_BYTES && reader.collector.is_in_key_order() {
                 yield part(reader.collector.take_ready());
+                memory.shrink_to(0);
             }
         }
         let mut last = reader.finish().await?;
