@@ -91,6 +91,10 @@ async fn perform(
         transaction = transaction.read_only();
         is_locking = false;
     }
+    // Automatic locks prevent many of the conflicts that the commit protocol must handle.
+    if !is_locking && rand::random() {
+        transaction = transaction.optimistic();
+    }
     let done = transaction.run(|txn| async move {
         let mut seen = Vec::with_capacity(steps.len());
         for step in steps {
