@@ -111,6 +111,14 @@ pub async fn discard(
     id: Option<RequestId>,
     deadline: Instant,
 ) -> Result<Reply> {
+    // The key is the start of a shard: a stored key, which can be longer than a user's key.
+    const MAX_BYTES: usize = 4 * kvorum_types::limits::MAX_KEY_BYTES;
+    if key.len() > MAX_BYTES {
+        return Err(Error::invalid(format!(
+            "the key has {} bytes, over the limit of {MAX_BYTES}, so no history was discarded: send the start of a shard",
+            key.len()
+        )));
+    }
     let replica = rows.containing(&key)?;
     let (state, reply) =
         (replica.group().state(), |next| Reply::Backup(v1::BackupReply { rows: Vec::new(), next }));
