@@ -138,5 +138,8 @@ class SagaWorker:
         except Exception as error:
             log.exception("step %s of saga %s failed in attempt %d", task.step, task.saga_id, task.attempt)
             failure = StepFailure(str(error), kind=type(error).__name__)
+        except BaseException as error:
+            log.warning("step %s of saga %s was interrupted by %r, so the worker stops", task.step, task.saga_id, error)
+            raise
         message = str(failure).encode(errors="replace").decode()
         task._responder.fail(message, failure.kind, failure.final, failure.did_nothing)
