@@ -109,7 +109,7 @@ impl TxnReader {
     }
 
     /// Locks keys that the closure has not asked for, and returns the read of the last one. If that fails, the attempt
-    /// continues optimistically. For example, the user may not have the permission to write a key.
+    /// continues optimistically. Keys that the user may not write are skipped.
     async fn try_lock_all(&self, keys: &BTreeSet<Bytes>) -> Option<LockedRead> {
         let mut last = None;
         for key in keys {

@@ -15,7 +15,7 @@ use kvorum_types::{Error, ReadAt, Result};
 
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
-/// The pauses between the searches for a deadlock.
+/// The pauses between the checks for a new holder. Each new holder causes a search for a deadlock.
 const DEADLOCK_SEARCHES: Backoff = Backoff::from_millis(2, 100);
 
 /// Handles a request whose key includes the keyspace byte.

@@ -22,7 +22,7 @@ class Txn:
         return (await self.get_many([key]))[0]
 
     async def get_for_update(self, key: Key) -> Record | None:
-        """Reads a key, and locks it until the attempt ends. Use it for keys that many clients change.
+        """Reads a key, and locks it for this transaction. Use it for keys that many clients change.
 
         The record has only the key and the value: its timestamps and its version are 0.
         """

@@ -56,7 +56,7 @@ struct HeldLockState {
     renewal: Option<AbortHandle>,
 }
 
-/// The locks of one attempt of a transaction.
+/// The locks of a transaction. A retry may keep them.
 pub struct HeldLocks {
     connection: Connection,
     /// The unique part of the commit's id.
