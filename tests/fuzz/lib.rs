@@ -242,7 +242,8 @@ fn etcd(data: &[u8]) -> bool {
 /// Temporal's API. The first byte selects a list query, a cron expression, a schedule, a task token, or the result of a
 /// workflow task.
 fn temporal(data: &[u8]) -> bool {
-    use kvorum_workflow::{api, calendar, namespace::Namespace, token::WorkerToken, visibility::ListQuery};
+    use kvorum_visibility::ListQuery;
+    use kvorum_workflow::{api, calendar, namespace::Namespace, token::WorkerToken};
     let Some((kind, data)) = data.split_first() else { return false };
     let text = String::from_utf8_lossy(data);
     match kind % 5 {
@@ -289,7 +290,8 @@ fn workflow_task_result(
 /// The first byte selects a schedule of sagas (the lines are the cron expression and the time zone), a schedule of
 /// workflows, or a batch operation.
 fn schedules(data: &[u8]) -> bool {
-    use kvorum_workflow::{api, batch::BatchOperationRecord, namespace::Namespace, schedule::ScheduleRecord};
+    use kvorum_scheduler::{batch::BatchOperationRecord, schedule::ScheduleRecord};
+    use kvorum_workflow::{api, namespace::Namespace};
     const NOW_MS: u64 = 1_800_000_000_000;
     let Some((kind, data)) = data.split_first() else { return false };
     let namespace = Namespace::default_namespace();

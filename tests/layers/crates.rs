@@ -7,8 +7,18 @@ use crate::libraries::dependencies;
 use crate::{assert_none, read, root};
 
 /// Crates that use no clocks, randomness, I/O or metrics.
-pub(crate) const PURE: [&str; 8] =
-    ["calendar", "types", "storage", "core", "definitions", "index-core", "saga-core", "workflow"];
+pub(crate) const PURE: [&str; 10] = [
+    "calendar",
+    "types",
+    "storage",
+    "core",
+    "definitions",
+    "index-core",
+    "saga-core",
+    "workflow",
+    "visibility",
+    "scheduler",
+];
 
 /// A row of the table of crates or of the table of modules.
 pub(crate) struct Row {

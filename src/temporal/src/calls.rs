@@ -8,13 +8,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use kvorum_types::{Timestamp, TxnWrite};
+use kvorum_visibility::RunCounts;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::machine::{
     ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage,
 };
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::visibility::RunCounts;
 use kvorum_workflow::{ObjectName, Proto};
 
 /// The comment on each variant names the type of the reply, unless it is `()` or the response to the request.

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
 use kvorum_types::Error;
+use kvorum_visibility::{ListPage, RunCounts};
 use kvorum_workflow::ApiResult;
 use kvorum_workflow::checks::require;
 use kvorum_workflow::limits::MAX_ID_BYTES;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::visibility::{ListPage, RunCounts};
 
 /// If few entries match, a page is returned after this time, even if it is not full.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);

@@ -90,7 +90,7 @@ pub fn format_second(unix_ms: u64) -> String {
 
 /// One value of a search attribute. An attribute of the type `KeywordList` has several values.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum AttributeValue {
+pub enum AttributeValue {
     String(String),
     /// Also represents times and durations, in nanoseconds.
     Integer(i128),
@@ -100,18 +100,18 @@ pub(crate) enum AttributeValue {
 
 impl AttributeValue {
     /// Parses a time in the format of RFC 3339.
-    pub(crate) fn parse_time(text: &str) -> Option<Self> {
+    pub fn parse_time(text: &str) -> Option<Self> {
         let time = DateTime::parse_from_rfc3339(text).ok()?;
         Some(Self::nanoseconds(time.timestamp(), time.timestamp_subsec_nanos().cast_signed()))
     }
 
-    pub(crate) fn nanoseconds(seconds: i64, nanos: i32) -> Self {
+    pub fn nanoseconds(seconds: i64, nanos: i32) -> Self {
         Self::Integer(i128::from(seconds) * 1_000_000_000 + i128::from(nanos))
     }
 
     /// Returns the values in a payload, or `None` if they don't have the given type. A payload without values
     /// deletes its attribute.
-    pub(crate) fn decode(payload: &Payload, value_type: IndexedValueType) -> Option<Vec<Self>> {
+    pub fn decode(payload: &Payload, value_type: IndexedValueType) -> Option<Vec<Self>> {
         if payload.data.is_empty() {
             return Some(Vec::new());
         }
@@ -137,7 +137,7 @@ impl AttributeValue {
     }
 
     /// Returns `None` if the types can't be compared.
-    pub(crate) fn compare(&self, other: &Self) -> Option<Ordering> {
+    pub fn compare(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::String(left), Self::String(right)) => Some(left.cmp(right)),
             (Self::Integer(left), Self::Integer(right)) => Some(left.cmp(right)),

@@ -1,4 +1,4 @@
-//! Temporal's workflows and schedules as pure state machines: no clock, no randomness, no I/O.
+//! Temporal's workflows as pure state machines: no clock, no randomness, no I/O.
 //!
 //! docs/guides/temporal.md describes the behaviour. The texts of errors are Temporal's, because programs match them.
 
@@ -19,10 +19,6 @@ pub mod attributes;
 pub mod calendar;
 pub mod checks;
 pub mod namespace;
-pub mod visibility;
-
-pub mod batch;
-pub mod schedule;
 
 pub mod summary;
 pub mod token;

@@ -58,7 +58,7 @@ pub fn namespace_id(name: &str) -> String {
 }
 
 /// Returns a UUID that depends only on the text.
-pub(crate) fn derived_uuid(text: &str) -> String {
+pub fn derived_uuid(text: &str) -> String {
     uuid::Builder::from_random_bytes(xxh3_128(text.as_bytes()).to_be_bytes()).into_uuid().to_string()
 }
 

@@ -6,13 +6,13 @@ use tokio::sync::Semaphore;
 
 use super::state::{WorkflowEngine, encode};
 use crate::calls::{BatchOperationCall, ListKind, ListScan, WorkflowCall};
+use kvorum_scheduler::batch::{
+    BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
+};
 use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
 use kvorum_workflow::api::common::WorkflowExecution;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::batch::{
-    BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
-};
 use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};

@@ -12,14 +12,14 @@ use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
 use kvorum_memory::ComputeTurns;
 use kvorum_memory::{CallMemory, FairTurns};
+use kvorum_scheduler::batch::BatchOperationRecord;
+use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
 use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
+use kvorum_visibility::{ListPage, ListQuery, RunCounts};
 use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::batch::BatchOperationRecord;
 use kvorum_workflow::keys::{listed_range, namespace_prefix};
-use kvorum_workflow::schedule::ScheduleRecord;
-use kvorum_workflow::visibility::{ListPage, ListQuery, RunCounts};
 
 /// The number of rows after which a list leaves the rest of a partition to the next call.
 const MAX_ROWS_PER_PARTITION: usize = 256;

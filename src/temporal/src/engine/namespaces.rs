@@ -12,6 +12,7 @@ use crate::calls::{
 };
 use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
 use kvorum_types::{KeyRange, codec};
+use kvorum_visibility::ListPage;
 use kvorum_workflow::api::batch::BatchOperationInfo;
 use kvorum_workflow::api::schedule::ScheduleListEntry;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
@@ -19,7 +20,6 @@ use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
-use kvorum_workflow::visibility::ListPage;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.

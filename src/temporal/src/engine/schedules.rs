@@ -1,4 +1,4 @@
-//! Drives schedules. [`kvorum_workflow::schedule`] makes all decisions, and describes the steps.
+//! Drives schedules. [`kvorum_scheduler::schedule`] makes all decisions, and describes the steps.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::state::{WorkflowEngine, encode};
 use crate::calls::{ScheduleCall, WorkflowCall};
 use kvorum_durable::LoadedRecord;
 use kvorum_memory::ComputeTurns;
+use kvorum_scheduler::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
 
 /// After this time, a schedule with more work releases its lock, so that waiting requests are served.

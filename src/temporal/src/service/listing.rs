@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::call::TemporalCall;
 use crate::calls::{ListKind, ListScan};
 use crate::listing::page_entries;
+use kvorum_visibility::ListQuery;
 use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::enums::WorkflowExecutionStatus as Status;
 use kvorum_workflow::api::filter::StartTimeFilter;
@@ -15,7 +16,6 @@ use kvorum_workflow::api::service::{
 use kvorum_workflow::checks::require;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::visibility::ListQuery;
 
 /// The responses of all calls that list workflows have the same encoding.
 type RunPage = rpc::ListWorkflowExecutionsResponse;

@@ -4,6 +4,7 @@ use super::call::{NamespaceAccess, TemporalCall};
 use crate::calls::{NamespaceChange, ShardCall};
 use crate::listing::{check_page_token, page_entries};
 use kvorum_types::codec;
+use kvorum_visibility::ListPage;
 use kvorum_workflow::api::{operator, service as rpc};
 use kvorum_workflow::attributes::built_in_attributes;
 use kvorum_workflow::checks::require;
@@ -11,7 +12,6 @@ use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, check_namespace_name, namespace_id, namespace_not_found,
 };
 use kvorum_workflow::summary::CHANGELOG_PREFIX;
-use kvorum_workflow::visibility::ListPage;
 use kvorum_workflow::{ApiError, ApiResult, Proto};
 
 /// The prefix is part of keys, which also contain a workflow id and a run id.

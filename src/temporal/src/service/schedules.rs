@@ -5,10 +5,10 @@ use serde::de::DeserializeOwned;
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::{ListKind, ListScan, ScheduleCall, ShardCall};
 use crate::listing::page_entries;
+use kvorum_scheduler::schedule::check_schedule_id;
 use kvorum_workflow::api::schedule::ScheduleListEntry;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::schedule::check_schedule_id;
 use kvorum_workflow::{ApiResult, ObjectName, Proto};
 
 /// Authorizes the call, and checks the schedule's id.

@@ -14,5 +14,5 @@ mod tests;
 
 pub use cron::{check_cron, next_cron_ms};
 pub use spec::canonical_spec;
-pub(crate) use text::duration_ns;
+pub use text::duration_ns;
 pub use timetable::{ActionTime, ActionTimes, Timetable};

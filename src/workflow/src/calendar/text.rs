@@ -69,7 +69,7 @@ fn parse_fields(fields: [&str; 7], comment: &str) -> Result<StructuredCalendarSp
 }
 
 /// Parses a duration such as `90s`, `1.5h` or `2d12h`. Returns `None` if it is malformed or too long.
-pub(crate) fn duration_ns(text: &str) -> Option<i64> {
+pub fn duration_ns(text: &str) -> Option<i64> {
     if text == "0" {
         return Some(0);
     }

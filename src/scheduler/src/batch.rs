@@ -7,23 +7,23 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::batch::{BatchOperationInfo, BatchOperationReset};
-use crate::api::common::reset_options::Target;
-use crate::api::common::{Execution, WorkflowExecution};
-use crate::api::enums::{
+use kvorum_visibility::ListQuery;
+use kvorum_workflow::Proto;
+use kvorum_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
+use kvorum_workflow::api::common::reset_options::Target;
+use kvorum_workflow::api::common::{Execution, WorkflowExecution};
+use kvorum_workflow::api::enums::{
     BatchOperationState, BatchOperationType, EventType, ExecutionType, ResetType, WorkflowExecutionStatus,
 };
-use crate::api::history::HistoryEvent;
-use crate::api::service::start_batch_operation_request::Operation;
-use crate::api::workflow::WorkflowExecutionInfo;
-use crate::api::{details, service};
-use crate::checks;
-use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::keys::ObjectName;
-use crate::namespace::{Namespace, derived_uuid};
-use crate::proto::Proto;
-use crate::time::{timestamp, unix_ms};
-use crate::visibility::ListQuery;
+use kvorum_workflow::api::history::HistoryEvent;
+use kvorum_workflow::api::service::start_batch_operation_request::Operation;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::api::{details, service};
+use kvorum_workflow::checks;
+use kvorum_workflow::keys::ObjectName;
+use kvorum_workflow::namespace::{Namespace, derived_uuid};
+use kvorum_workflow::time::{timestamp, unix_ms};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 const MAX_LISTED_TARGETS: usize = 1000;
 const MAX_PAGE_TARGETS: usize = 100;
@@ -391,8 +391,8 @@ fn reset_settings(reset: &BatchOperationReset) -> service::ResetWorkflowExecutio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
-    use crate::api::common::ResetOptions;
+    use kvorum_workflow::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
+    use kvorum_workflow::api::common::ResetOptions;
 
     fn start(query: &str, targets: usize, operation: Operation) -> ApiResult<BatchOperationRecord> {
         let target = |number| Execution { business_id: format!("w{number}"), ..Default::default() };

@@ -7,6 +7,8 @@
 //! `syntax` parses the text. `filter` checks the names and values against the namespace's search attributes,
 //! and evaluates the result for one entry at a time.
 
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod entries;

@@ -1,14 +1,14 @@
 //! Reads the search attributes of listed runs and schedules.
 
-use crate::api::Timestamp;
-use crate::api::common::{SearchAttributes, WorkflowExecution};
-use crate::api::enums::{IndexedValueType, WorkflowExecutionStatus};
-use crate::api::schedule::ScheduleListEntry;
-use crate::api::workflow::WorkflowExecutionInfo;
-use crate::attributes::{AttributeValue, SCHEDULE_PAUSED};
+use kvorum_workflow::api::Timestamp;
+use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
+use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use kvorum_workflow::api::schedule::ScheduleListEntry;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::attributes::{AttributeValue, SCHEDULE_PAUSED};
 
-pub(super) const EXECUTION_STATUS: &str = "ExecutionStatus";
-pub(super) const SCHEDULE_ID: &str = "ScheduleId";
+pub(crate) const EXECUTION_STATUS: &str = "ExecutionStatus";
+pub(crate) const SCHEDULE_ID: &str = "ScheduleId";
 
 /// Returns the name of a status in queries.
 pub fn status_name(status: WorkflowExecutionStatus) -> &'static str {
@@ -25,12 +25,12 @@ pub fn status_name(status: WorkflowExecutionStatus) -> &'static str {
     }
 }
 
-pub(super) fn all_statuses() -> impl Iterator<Item = WorkflowExecutionStatus> {
+pub(crate) fn all_statuses() -> impl Iterator<Item = WorkflowExecutionStatus> {
     (0..).map_while(|number| WorkflowExecutionStatus::try_from(number).ok())
 }
 
 /// An entry of a list that queries can filter.
-pub(super) trait Searchable {
+pub(crate) trait Searchable {
     /// Returns the values of an attribute. The result is empty if the attribute is not set.
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue>;
 }

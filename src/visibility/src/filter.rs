@@ -6,31 +6,33 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use super::entries::{EXECUTION_STATUS, Searchable, all_statuses, status_name};
-use super::syntax::{ConditionSyntax, QueryLiteral, QueryOperator};
-use crate::api::enums::IndexedValueType::{self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text};
-use crate::attributes::{AttributeValue, type_name};
-use crate::calendar::duration_ns;
+use crate::entries::{EXECUTION_STATUS, Searchable, all_statuses, status_name};
+use crate::syntax::{ConditionSyntax, QueryLiteral, QueryOperator};
+use kvorum_workflow::api::enums::IndexedValueType::{
+    self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text,
+};
+use kvorum_workflow::attributes::{AttributeValue, type_name};
+use kvorum_workflow::calendar::duration_ns;
 
 /// Returns the type of the attribute with a name, or `None` if there is no such attribute.
-pub(super) type AttributeTypes<'a> = &'a dyn Fn(&str) -> Option<IndexedValueType>;
+pub(crate) type AttributeTypes<'a> = &'a dyn Fn(&str) -> Option<IndexedValueType>;
 
-pub(super) enum ListFilter {
+pub(crate) enum ListFilter {
     And(Vec<Self>),
     Or(Vec<Self>),
     Not(Box<Self>),
     Test(AttributeTest),
 }
 
-pub(super) struct AttributeTest {
-    pub(super) name: String,
+pub(crate) struct AttributeTest {
+    pub(crate) name: String,
     value_type: IndexedValueType,
     operator: QueryOperator,
     operands: Vec<AttributeValue>,
 }
 
 impl ListFilter {
-    pub(super) fn new(condition: ConditionSyntax, types: AttributeTypes) -> Result<Self, String> {
+    pub(crate) fn new(condition: ConditionSyntax, types: AttributeTypes) -> Result<Self, String> {
         let convert =
             |parts: Vec<_>| parts.into_iter().map(|part| Self::new(part, types)).collect::<Result<_, _>>();
         match condition {
@@ -50,7 +52,7 @@ impl ListFilter {
     }
 
     /// Combines the results of the comparisons. `None` stands for an unknown result.
-    pub(super) fn evaluate(&self, test: &impl Fn(&AttributeTest) -> Option<bool>) -> Option<bool> {
+    pub(crate) fn evaluate(&self, test: &impl Fn(&AttributeTest) -> Option<bool>) -> Option<bool> {
         let (parts, decisive) = match self {
             Self::Test(comparison) => return test(comparison),
             Self::Not(inner) => return inner.evaluate(test).map(|result| !result),
@@ -69,7 +71,7 @@ impl ListFilter {
     }
 
     /// If the filter restricts the attribute to a fixed set of strings, returns those strings.
-    pub(super) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
+    pub(crate) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
         match self {
             Self::And(parts) => {
                 parts.iter().filter_map(|part| part.required_values(name)).min_by_key(Vec::len)
@@ -118,7 +120,7 @@ impl AttributeTest {
         !matches!(self.value_type, Text | KeywordList)
     }
 
-    pub(super) fn evaluate(&self, entry: &impl Searchable) -> Option<bool> {
+    pub(crate) fn evaluate(&self, entry: &impl Searchable) -> Option<bool> {
         let values = entry.values(&self.name, self.value_type);
         match self.operator {
             QueryOperator::IsNull => Some(values.is_empty()),

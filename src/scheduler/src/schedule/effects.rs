@@ -1,19 +1,19 @@
 //! The requests that the driver sends for a schedule, and their results.
 
 use super::record::{PlannedStart, ScheduleRecord, TrackedWorkflow};
-use crate::api::common::Payloads;
-use crate::api::enums::{
+use kvorum_workflow::api::common::Payloads;
+use kvorum_workflow::api::enums::{
     IndexedValueType, ScheduleOverlapPolicy, WorkflowExecutionStatus, WorkflowIdReusePolicy,
 };
-use crate::api::failure::Failure;
-use crate::api::history::HistoryEvent;
-use crate::api::history::history_event::Attributes;
-use crate::api::schedule::ScheduleActionResult;
-use crate::api::{execution, service};
-use crate::attributes::{SCHEDULED_BY_ID, SCHEDULED_START_TIME, attribute_payload, format_second};
-use crate::limits::MAX_ID_BYTES;
-use crate::proto::{Proto, unwrapped};
-use crate::time::timestamp;
+use kvorum_workflow::api::failure::Failure;
+use kvorum_workflow::api::history::HistoryEvent;
+use kvorum_workflow::api::history::history_event::Attributes;
+use kvorum_workflow::api::schedule::ScheduleActionResult;
+use kvorum_workflow::api::{execution, service};
+use kvorum_workflow::attributes::{SCHEDULED_BY_ID, SCHEDULED_START_TIME, attribute_payload, format_second};
+use kvorum_workflow::limits::MAX_ID_BYTES;
+use kvorum_workflow::time::timestamp;
+use kvorum_workflow::{Proto, unwrapped};
 
 const MAX_RECENT_ACTIONS: usize = 10;
 

@@ -3,20 +3,20 @@
 use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
-use crate::api::common::{Memo, SearchAttributes};
-use crate::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
-use crate::api::schedule::{Schedule, SchedulePatch, schedule_action};
-use crate::api::workflow::NewWorkflowExecutionInfo;
-use crate::api::{details, service};
-use crate::attributes::AttributeValue;
-use crate::calendar::{ActionTime, canonical_spec};
-use crate::checks::{self, require};
-use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::keys::ObjectName;
-use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
-use crate::namespace::Namespace;
-use crate::proto::Proto;
-use crate::time::{duration, duration_ms, unix_ms};
+use kvorum_workflow::Proto;
+use kvorum_workflow::api::common::{Memo, SearchAttributes};
+use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
+use kvorum_workflow::api::schedule::{Schedule, SchedulePatch, schedule_action};
+use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_workflow::api::{details, service};
+use kvorum_workflow::attributes::AttributeValue;
+use kvorum_workflow::calendar::{ActionTime, canonical_spec};
+use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::keys::ObjectName;
+use kvorum_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::{duration, duration_ms, unix_ms};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 /// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
 const ID_PREFIX: &str = "temporal-sys-scheduler:";

@@ -2,17 +2,17 @@
 
 use serde_json::json;
 
-use super::*;
-use crate::api::common::SearchAttributes;
-use crate::api::enums::IndexedValueType::{Bool, Double, Int, Keyword, KeywordList, Text};
-use crate::api::enums::WorkflowExecutionStatus;
-use crate::api::execution;
-use crate::api::workflow::WorkflowExecutionInfo;
-use crate::attributes::attribute_payload;
-use crate::error::ApiResult;
-use crate::keys::ObjectName;
-use crate::namespace::Namespace;
-use crate::time::{duration, timestamp};
+use crate::*;
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::api::common::SearchAttributes;
+use kvorum_workflow::api::enums::IndexedValueType::{Bool, Double, Int, Keyword, KeywordList, Text};
+use kvorum_workflow::api::enums::WorkflowExecutionStatus;
+use kvorum_workflow::api::execution;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::attributes::attribute_payload;
+use kvorum_workflow::keys::ObjectName;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::{duration, timestamp};
 
 fn query(text: &str) -> ApiResult<ListQuery> {
     let types = [("T", Text), ("my-k", Keyword), ("I", Int), ("D", Double), ("B", Bool), ("L", KeywordList)];

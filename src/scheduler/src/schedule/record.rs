@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::api::common::{Memo, Payloads, SearchAttributes, WorkflowExecution};
-use crate::api::enums::ScheduleOverlapPolicy;
-use crate::api::failure::Failure;
-use crate::api::schedule::{ScheduleActionResult, SchedulePolicies, ScheduleSpec, ScheduleState};
-use crate::api::workflow::NewWorkflowExecutionInfo;
-use crate::calendar::{ActionTime, Timetable};
-use crate::keys::ObjectName;
-use crate::proto::Proto;
+use kvorum_workflow::Proto;
+use kvorum_workflow::api::common::{Memo, Payloads, SearchAttributes, WorkflowExecution};
+use kvorum_workflow::api::enums::ScheduleOverlapPolicy;
+use kvorum_workflow::api::failure::Failure;
+use kvorum_workflow::api::schedule::{ScheduleActionResult, SchedulePolicies, ScheduleSpec, ScheduleState};
+use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_workflow::calendar::{ActionTime, Timetable};
+use kvorum_workflow::keys::ObjectName;
 
 /// The maximum number of actions that wait for the running workflow. Further actions are dropped.
 pub(super) const MAX_WAITING_ACTIONS: usize = 1000;

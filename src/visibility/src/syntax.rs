@@ -15,13 +15,13 @@ const MAX_DEPTH: usize = 32;
 const SHOWN_CHARS: usize = 20;
 
 #[derive(Default)]
-pub(super) struct QuerySyntax {
-    pub(super) condition: Option<ConditionSyntax>,
-    pub(super) group_by: Vec<String>,
-    pub(super) has_order_by: bool,
+pub(crate) struct QuerySyntax {
+    pub(crate) condition: Option<ConditionSyntax>,
+    pub(crate) group_by: Vec<String>,
+    pub(crate) has_order_by: bool,
 }
 
-pub(super) enum ConditionSyntax {
+pub(crate) enum ConditionSyntax {
     And(Vec<Self>),
     Or(Vec<Self>),
     Not(Box<Self>),
@@ -29,7 +29,7 @@ pub(super) enum ConditionSyntax {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum QueryOperator {
+pub(crate) enum QueryOperator {
     Equal,
     Less,
     LessOrEqual,
@@ -43,7 +43,7 @@ pub(super) enum QueryOperator {
 }
 
 #[derive(Clone)]
-pub(super) enum QueryLiteral {
+pub(crate) enum QueryLiteral {
     String(String),
     Integer(i64),
     Float(f64),
@@ -52,7 +52,7 @@ pub(super) enum QueryLiteral {
     Name(String),
 }
 
-pub(super) fn parse(text: &str) -> Result<QuerySyntax, String> {
+pub(crate) fn parse(text: &str) -> Result<QuerySyntax, String> {
     if text.len() > MAX_QUERY_BYTES {
         return Err(format!("the query has {} bytes, over the limit of {MAX_QUERY_BYTES}", text.len()));
     }

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::entries::{EXECUTION_STATUS, SCHEDULE_ID, Searchable, all_statuses, status_name};
-use super::filter::{AttributeTest, AttributeTypes, ListFilter};
-use super::syntax;
-use crate::api::enums::{IndexedValueType, WorkflowExecutionStatus};
-use crate::api::schedule::ScheduleListEntry;
-use crate::api::service::CountWorkflowExecutionsResponse;
-use crate::api::service::count_workflow_executions_response::AggregationGroup;
-use crate::api::workflow::WorkflowExecutionInfo;
-use crate::attributes::attribute_payload;
-use crate::error::{ApiError, ApiResult};
-use crate::keys::{listed_range, listing_start};
-use crate::namespace::Namespace;
+use crate::entries::{EXECUTION_STATUS, SCHEDULE_ID, Searchable, all_statuses, status_name};
+use crate::filter::{AttributeTest, AttributeTypes, ListFilter};
+use crate::syntax;
 use kvorum_types::KeyRange;
 use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_partition};
+use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use kvorum_workflow::api::schedule::ScheduleListEntry;
+use kvorum_workflow::api::service::CountWorkflowExecutionsResponse;
+use kvorum_workflow::api::service::count_workflow_executions_response::AggregationGroup;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::attributes::attribute_payload;
+use kvorum_workflow::keys::{listed_range, listing_start};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiError, ApiResult};
 
 pub struct ListQuery {
     filter: ListFilter,

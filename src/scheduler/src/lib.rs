@@ -1,0 +1,6 @@
+//! Temporal's schedules and batch operations as pure state machines: no clock, no randomness, no I/O.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+pub mod batch;
+pub mod schedule;
