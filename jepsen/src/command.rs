@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
+use anstream::{eprintln, println};
 use clap::{Parser, ValueEnum};
 use comfy_table::{Table, presets};
 use kvorum_jepsen::check::Validity;
@@ -97,7 +98,7 @@ const EXAMPLES: &str = "Examples:
   kvorum-jepsen --check run-7
 
 The results include report.html (open this first), results.json, the log of each node in nodes/, and
-the history as history.edn and history.jsonl, which Elle, Knossos and porcupine can read.
+the history as history.edn and history.jsonl. Elle can read history.edn, and Knossos registers.edn.
 
 Exit code: 0 valid, 1 invalid, 2 unknown (the run failed, or the history proves too little).";
 

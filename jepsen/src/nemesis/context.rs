@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::schedule::LeaderRole;
+use crate::history::Recorder;
 use crate::hosts::{HarnessError, Result, TestCluster};
 
 /// While a shard has no leader, the nodes are asked for the leader again at this interval.
@@ -18,8 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct FaultContext {
     pub cluster: Arc<TestCluster>,
-    /// The start of the history.
-    pub began: Instant,
+    /// The history, which also contains the faults.
+    pub recorder: Arc<Recorder>,
     /// Returns a key in a shard that currently coordinates transactions of the workload. The key includes its
     /// keyspace prefix.
     pub fault_target: Arc<dyn Fn() -> Bytes + Send + Sync>,

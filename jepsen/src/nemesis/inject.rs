@@ -68,7 +68,17 @@ async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> In
     let begin = Instant::now();
     let until = tokio::time::Instant::now() + Duration::from_millis(fault.length_ms);
     let mut what = String::new();
-    let (error, not_recovered) = match act(id, fault, context, until, &mut what).await {
+    let record = |edge: &str, what: &str| {
+        let written = context.recorder.record_fault(&format!("{edge}-{}", fault.nemesis), what);
+        written.map_err(|source| HarnessError::Io { what: "write the history".into(), source })
+    };
+    let started = record("start", "");
+    let acted = act(id, fault, context, until, &mut what).await;
+    let stopped = match &acted {
+        Ok(()) => record("stop", &what),
+        Err(error) => record("stop", format!("{what} (failed: {error})").trim_start()),
+    };
+    let (error, not_recovered) = match acted.and(started).and(stopped) {
         Ok(()) => (None, None),
         Err(HarnessError::NotRecovered(problem)) => (None, Some(problem)),
         Err(error) => (Some(error.to_string()), None),
@@ -76,8 +86,8 @@ async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> In
     InjectedFault {
         nemesis: fault.nemesis,
         what,
-        begin_ns: begin.duration_since(context.began).as_nanos() as u64,
-        end_ns: context.began.elapsed().as_nanos() as u64,
+        begin_ns: begin.duration_since(context.recorder.began()).as_nanos() as u64,
+        end_ns: context.recorder.began().elapsed().as_nanos() as u64,
         error,
         not_recovered,
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::write;
 use crate::check::{self, CheckResult, Validity};
-use crate::history::{History, Recorder, jsonl};
+use crate::history::{History, Recorder, jsonl, knossos};
 use crate::hosts::{HarnessError, Result};
 use crate::report::{FORMAT, RunResults, latencies};
 use crate::workload::WorkloadKind;
@@ -74,6 +74,16 @@ pub fn read(directory: &Path) -> Result<History> {
         .map_err(|error| HarnessError::Other(format!("{}: {error}", path.display())))
 }
 
+/// Writes `registers.edn` for Knossos, if the workload has registers.
+pub(super) fn export_registers(directory: &Path, workload: WorkloadKind, history: &History) -> Result<()> {
+    if !matches!(workload, WorkloadKind::Register | WorkloadKind::Etcd) {
+        return Ok(());
+    }
+    let path = directory.join("registers.edn");
+    let written = fs::File::create(&path).and_then(|mut file| knossos::write(&mut file, history));
+    written.map_err(|source| HarnessError::Io { what: format!("write {}", path.display()), source })
+}
+
 /// Returns the exit code for a result: 0 valid, 1 invalid, 2 unknown.
 pub fn exit_code(valid: Validity) -> u8 {
     match valid {
@@ -123,6 +133,7 @@ mod tests {
         assert_eq!(results.valid, Validity::Invalid);
         assert_eq!(results.verdict.anomalies[0].name, "unwritten-value");
         assert!(home.path().join("report.html").exists());
+        assert!(home.path().join("registers.edn").exists());
     }
 
     #[tokio::test]

@@ -243,14 +243,14 @@ impl TestRun {
         cluster: &Arc<TestCluster>,
         load: &ClientLoad,
         workload: &Arc<dyn Workload>,
-        recorder: &Recorder,
+        recorder: &Arc<Recorder>,
         progress: &RunProgress,
         notes: &mut Vec<String>,
     ) -> Result<Vec<InjectedFault>> {
         let hot = Arc::clone(workload);
         let context = FaultContext {
             cluster: Arc::clone(cluster),
-            began: recorder.began(),
+            recorder: Arc::clone(recorder),
             fault_target: Arc::new(move || hot.fault_target()),
             wipe_lock: Arc::default(),
         };
@@ -451,6 +451,7 @@ async fn blocking(cluster: &Arc<TestCluster>, act: fn(&TestCluster) -> Result<()
 
 fn write(directory: &Path, results: &RunResults, history: &History) -> Result<()> {
     write_results(directory, results)?;
+    checking::export_registers(directory, results.parameters.workload, history)?;
     put(&directory.join("report.html"), &html::page(results, history))
 }
 

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use anstream::eprintln;
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 

@@ -1,6 +1,7 @@
 //! Tests of the checkers. They form one program, so that the code which they share is compiled once.
 
 mod changelog;
+mod command;
 mod generated;
 mod histories;
 mod index;

@@ -73,6 +73,15 @@ impl Findings {
     /// explanation. After [`MAX_EXPLAINED`] anomalies with the same name, `explain` is no longer called.
     pub(crate) fn anomaly(&mut self, name: &'static str, explain: impl FnOnce() -> (Vec<u64>, String)) {
         assert!(self.names.contains(&name), "{name} is not in the list of this checker's anomalies");
+        self.push(name, explain);
+    }
+
+    /// Adds the anomaly that two checkers have opposite verdicts. No history causes it while both are correct.
+    pub(crate) fn disagreement(&mut self, explanation: String) {
+        self.push("checkers-disagree", || (Vec::new(), explanation));
+    }
+
+    fn push(&mut self, name: &str, explain: impl FnOnce() -> (Vec<u64>, String)) {
         let count = self.stats.entry(format!("anomaly {name}")).or_insert(0);
         *count += 1;
         if *count <= MAX_EXPLAINED {

@@ -35,6 +35,18 @@ pub fn to_form(op: &Op) -> Form {
     Form::Map(entries)
 }
 
+/// Returns an entry of the nemesis, in Jepsen's format.
+pub fn fault_to_form(f: &str, what: &str, time_ns: u64, index: u64) -> Form {
+    Form::Map(vec![
+        (Form::keyword("process"), Form::keyword("nemesis")),
+        (Form::keyword("type"), Form::keyword("info")),
+        (Form::keyword("f"), Form::keyword(f)),
+        (Form::keyword("value"), if what.is_empty() { Form::Nil } else { Form::Str(what.to_owned()) }),
+        (Form::keyword("time"), Form::Int(time_ns.into())),
+        (Form::keyword("index"), Form::Int(index.into())),
+    ])
+}
+
 pub fn value_to_form(value: &OpValue) -> Form {
     match value {
         OpValue::Nil => Form::Nil,

@@ -10,7 +10,11 @@ use super::{History, Op, codec};
 
 /// Writes one operation and a newline.
 pub fn write_op(out: &mut impl Write, op: &Op) -> io::Result<()> {
-    serde_json::to_writer(&mut *out, &codec::to_form(op)).map_err(io::Error::from)?;
+    write_form(out, &codec::to_form(op))
+}
+
+pub(super) fn write_form(out: &mut impl Write, form: &Form) -> io::Result<()> {
+    serde_json::to_writer(&mut *out, form).map_err(io::Error::from)?;
     out.write_all(b"\n")
 }
 

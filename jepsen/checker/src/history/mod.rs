@@ -19,6 +19,7 @@ mod codec;
 pub mod edn;
 pub mod form;
 pub mod jsonl;
+pub mod knossos;
 mod op;
 mod pairing;
 mod queries;

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::{Op, edn, jsonl};
+use super::form::Form;
+use super::{Op, codec, edn, jsonl};
 
 /// Records operations from many threads.
 ///
@@ -22,14 +23,28 @@ struct RecorderState {
     jsonl: Box<dyn Write + Send>,
     ops: Vec<Op>,
     next_process: u64,
+    next_index: u64,
+}
+
+impl RecorderState {
+    fn write(&mut self, entry: &Form) -> io::Result<()> {
+        self.next_index += 1;
+        jsonl::write_form(&mut self.jsonl, entry)?;
+        edn::write_form(&mut self.edn, entry)
+    }
 }
 
 impl Recorder {
     /// Creates a recorder that writes each entry to two files: as EDN to `edn`, and as a line of JSON to
     /// `jsonl`. The writers should be buffered; [`Recorder::flush`] and [`Recorder::finish`] flush them.
     pub fn new(edn: impl Write + Send + 'static, jsonl: impl Write + Send + 'static) -> Self {
-        let inner =
-            RecorderState { edn: Box::new(edn), jsonl: Box::new(jsonl), ops: Vec::new(), next_process: 0 };
+        let inner = RecorderState {
+            edn: Box::new(edn),
+            jsonl: Box::new(jsonl),
+            ops: Vec::new(),
+            next_process: 0,
+            next_index: 0,
+        };
         Recorder { began: Instant::now(), inner: Mutex::new(inner) }
     }
 
@@ -55,15 +70,20 @@ impl Recorder {
     ///
     /// If this fails, the entry is in memory but may be missing from the files, and the run must be aborted.
     pub fn record(&self, mut op: Op) -> io::Result<u64> {
-        let mut guard = self.inner.lock();
-        let inner = &mut *guard;
-        op.index = inner.ops.len() as u64;
-        op.time_ns = self.began.elapsed().as_nanos() as u64;
+        let mut inner = self.inner.lock();
+        let index = inner.next_index;
+        (op.index, op.time_ns) = (index, self.began.elapsed().as_nanos() as u64);
+        let written = inner.write(&codec::to_form(&op));
         inner.ops.push(op);
-        let op = &inner.ops[inner.ops.len() - 1];
-        jsonl::write_op(&mut inner.jsonl, op)?;
-        edn::write_op(&mut inner.edn, op)?;
-        Ok(op.index)
+        written.map(|()| index)
+    }
+
+    /// Writes an entry of the process `nemesis` to both files. `f` is a keyword, such as `start-kill`, and `what`
+    /// may be empty. The entry takes an index, but checkers don't see it.
+    pub fn record_fault(&self, f: &str, what: &str) -> io::Result<()> {
+        let mut inner = self.inner.lock();
+        let entry = codec::fault_to_form(f, what, self.began.elapsed().as_nanos() as u64, inner.next_index);
+        inner.write(&entry)
     }
 
     pub fn len(&self) -> usize {
@@ -99,6 +119,19 @@ mod tests {
 
     use super::*;
     use crate::history::{Function, OpType, OpValue};
+
+    #[test]
+    fn faults_are_in_the_files_but_are_not_operations() {
+        let (mut file, writer) = io::pipe().unwrap();
+        let recorder = Recorder::new(writer, io::sink());
+        recorder.record_fault("start-kill", "node 1").unwrap();
+        recorder.record(Op::invoke(0, Function::Read, OpValue::Nil)).unwrap();
+        let ops = recorder.finish().unwrap();
+        let text = io::read_to_string(&mut file).unwrap();
+        assert!(text.starts_with(r#"{:process :nemesis, :type :info, :f :start-kill, :value "node 1""#));
+        assert_eq!(ops[0].index, 1);
+        assert_eq!(edn::read(text.as_bytes()).unwrap().ops(), ops);
+    }
 
     #[test]
     fn indexes_and_times_increase_together_across_threads() {

@@ -2,6 +2,7 @@
 
 mod explain;
 mod model;
+mod porcupine;
 mod search;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ const EXPLAIN_STATES: usize = 200_000;
 ///   sequence of operations that the search could put into a valid order.
 /// - `unwritten-value`: a read returns a value that was never written.
 /// - `aborted-read`: a read returns a value that only failed operations tried to write.
+/// - `checkers-disagree`: `porcupine-rs`, which checks each key again, has the opposite verdict.
 ///
 /// The result is unknown if the search reached the limit [`CheckOptions::max_states`] and found no anomaly.
 #[derive(Clone, Debug)]
@@ -92,10 +94,14 @@ pub(super) fn check_calls<'a>(
 /// Checks one key, exploring at most `max_states` states. Returns the number of explored states.
 fn check_key(key: &str, calls: &[ClientCall<'_>], max_states: usize, findings: &mut Findings) -> usize {
     if check_sources(key, calls, findings) {
+        porcupine::confirm(key, calls, false, findings);
         return 0;
     }
     let register = RegisterModel::new(calls);
     let result = search::search(&register, max_states, true);
+    if !matches!(result.outcome, SearchOutcome::LimitReached) {
+        porcupine::confirm(key, calls, matches!(result.outcome, SearchOutcome::Linearizable), findings);
+    }
     match result.outcome {
         SearchOutcome::Linearizable => {}
         SearchOutcome::Impossible => findings.anomaly(NONLINEARIZABLE, || {

@@ -7,6 +7,7 @@ mod parse;
 
 use std::io::{self, BufRead, Write};
 
+use super::form::Form;
 use super::read::{ReadError, read_lines};
 use super::{History, Op, codec};
 
@@ -15,8 +16,12 @@ pub use parse::parse;
 
 /// Writes one operation and a newline.
 pub fn write_op(out: &mut impl Write, op: &Op) -> io::Result<()> {
+    write_form(out, &codec::to_form(op))
+}
+
+pub(super) fn write_form(out: &mut impl Write, form: &Form) -> io::Result<()> {
     let mut line = String::with_capacity(128);
-    print(&codec::to_form(op), &mut line);
+    print(form, &mut line);
     line.push('\n');
     out.write_all(line.as_bytes())
 }

@@ -1,0 +1,157 @@
+//! A second opinion on each key, from the library `porcupine-rs`. It shares no code with our model and search.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+
+use porcupine_rs::{Model, Operation};
+
+use crate::check::result::Findings;
+use crate::history::{ClientCall, Function, OpType, OpValue};
+
+/// A search may take this many steps for each operation of its key.
+const STEPS_PER_OPERATION: usize = 2_000;
+/// The memory for one search. Each step can store a state.
+const MAX_BYTES: usize = 512 << 20;
+/// The size of a state, without its bit for each operation.
+const STATE_BYTES: usize = 128;
+
+thread_local! {
+    /// The library can only limit the time of a search. Counting steps gives the same verdict on every machine.
+    /// Without a time limit, the library searches in the caller's thread.
+    static STEPS_LEFT: Cell<usize> = const { Cell::new(0) };
+}
+
+#[derive(Clone, Copy, Debug)]
+enum PorcupineStep {
+    Read(Option<i64>),
+    Write(i64),
+    Cas(Option<i64>, i64),
+    /// A compare-and-swap with an unknown outcome, whose comparison may have failed.
+    UnknownCas(Option<i64>, i64),
+}
+
+#[derive(Clone)]
+struct PorcupineRegister;
+
+impl Model for PorcupineRegister {
+    type State = Option<i64>;
+    type Op = PorcupineStep;
+    type Metadata = ();
+
+    fn init() -> Option<i64> {
+        None
+    }
+
+    fn step(value: &Option<i64>, step: &PorcupineStep) -> (bool, Option<i64>) {
+        let Some(left) = STEPS_LEFT.get().checked_sub(1) else { return (false, *value) };
+        STEPS_LEFT.set(left);
+        match *step {
+            PorcupineStep::Read(seen) => (seen == *value, *value),
+            PorcupineStep::Write(new) => (true, Some(new)),
+            PorcupineStep::Cas(old, new) => (old == *value, Some(new)),
+            PorcupineStep::UnknownCas(old, new) => (true, if old == *value { Some(new) } else { *value }),
+        }
+    }
+}
+
+/// Checks a key again, and reports an anomaly if the verdict isn't `linearizable`, which is our checker's.
+pub(super) fn confirm(key: &str, calls: &[ClientCall<'_>], linearizable: bool, findings: &mut Findings) {
+    let max_steps = (calls.len() * STEPS_PER_OPERATION).min(MAX_BYTES / (STATE_BYTES + calls.len() / 8));
+    match is_linearizable(calls, max_steps) {
+        None => findings.add("keys that porcupine could not decide", 1),
+        Some(theirs) if theirs == linearizable => findings.add("keys that porcupine confirmed", 1),
+        Some(theirs) => {
+            let (yes, no) = if theirs { ("porcupine", "our checker") } else { ("our checker", "porcupine") };
+            findings.disagreement(format!(
+                "Key {key:?} is linearizable for {yes}, but not for {no}. One of them has a bug: please report \
+                 this history."
+            ));
+        }
+    }
+}
+
+/// Returns `None` if the search needs more than `max_steps`.
+fn is_linearizable(calls: &[ClientCall<'_>], max_steps: usize) -> Option<bool> {
+    STEPS_LEFT.set(max_steps);
+    let linearizable = porcupine_rs::check_operations(&operations(calls));
+    (linearizable || STEPS_LEFT.get() > 0).then_some(linearizable)
+}
+
+fn operations(calls: &[ClientCall<'_>]) -> Vec<Operation<PorcupineRegister>> {
+    let steps = || calls.iter().filter_map(|call| Some((call, step(call)?)));
+    let observed: HashSet<i64> = steps()
+        .filter_map(|(_, step)| match step {
+            PorcupineStep::Read(old) | PorcupineStep::Cas(old, _) | PorcupineStep::UnknownCas(old, _) => old,
+            PorcupineStep::Write(_) => None,
+        })
+        .collect();
+    // Each write with an unknown outcome doubles the search. If nobody observed its value, it can always come last.
+    let matters = |(call, step): &(&ClientCall<'_>, PorcupineStep)| match step {
+        PorcupineStep::Write(new) | PorcupineStep::UnknownCas(_, new) => {
+            call.is_ok() || observed.contains(new)
+        }
+        PorcupineStep::Read(_) | PorcupineStep::Cas(..) => true,
+    };
+    let time = |position| i64::try_from(position).unwrap_or(i64::MAX);
+    steps()
+        .filter(matters)
+        .map(|(call, op)| Operation {
+            client_id: None,
+            call_time: time(call.start),
+            return_time: time(call.end),
+            op,
+            metadata: None,
+        })
+        .collect()
+}
+
+fn step(call: &ClientCall<'_>) -> Option<PorcupineStep> {
+    match (call.f(), call.argument(), call.response()) {
+        _ if call.outcome() == OpType::Fail => None,
+        (Function::Read, _, Some(OpValue::Int(value))) => Some(PorcupineStep::Read(Some(*value))),
+        (Function::Read, _, Some(OpValue::Nil)) => Some(PorcupineStep::Read(None)),
+        (Function::Write, OpValue::Int(value), _) => Some(PorcupineStep::Write(*value)),
+        (Function::Cas, OpValue::Cas { old, new }, Some(_)) => Some(PorcupineStep::Cas(*old, *new)),
+        (Function::Cas, OpValue::Cas { old, new }, None) => Some(PorcupineStep::UnknownCas(*old, *new)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::Validity;
+    use crate::history::{History, edn};
+
+    fn read_after_write(seen: &str) -> History {
+        let text = format!(
+            "{{:process 0, :type :invoke, :f :write, :value 1}}
+             {{:process 0, :type :ok, :f :write, :value 1}}
+             {{:process 0, :type :invoke, :f :read, :value nil}}
+             {{:process 0, :type :ok, :f :read, :value {seen}}}"
+        );
+        edn::read(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn a_disagreement_in_either_direction_fails_the_run() {
+        for (seen, ours, expected) in [
+            ("1", true, Validity::Valid),
+            ("1", false, Validity::Invalid),
+            ("nil", true, Validity::Invalid),
+            ("nil", false, Validity::Valid),
+        ] {
+            let history = read_after_write(seen);
+            let mut findings = Findings::new(&history, &[]);
+            confirm("k", &history.calls().collect::<Vec<_>>(), ours, &mut findings);
+            assert_eq!(findings.finish().valid, expected, "{seen} {ours}");
+        }
+    }
+
+    #[test]
+    fn a_search_that_reaches_its_limit_has_no_verdict() {
+        let history = read_after_write("1");
+        let calls: Vec<_> = history.calls().collect();
+        assert_eq!((is_linearizable(&calls, 1), is_linearizable(&calls, 2)), (None, Some(true)));
+    }
+}
