@@ -9,6 +9,7 @@ use crate::api::queue::TaskQueue;
 use crate::api::service::{SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest};
 use crate::calendar;
 use crate::error::{ApiError, ApiResult};
+use crate::keys::ExecutionKind;
 use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use crate::time::{duration, duration_ms, is_negative};
 
@@ -21,6 +22,9 @@ pub fn require(condition: bool, message: &str) -> ApiResult<()> {
 pub fn id(what: &str, id: &str) -> ApiResult<()> {
     if id.is_empty() {
         return Err(ApiError::invalid(format!("{what} is not set on request.")));
+    }
+    if ExecutionKind::split(id).0 != ExecutionKind::Workflow {
+        return Err(ApiError::invalid(format!("{what} begins with a reserved prefix.")));
     }
     length(what, id)
 }

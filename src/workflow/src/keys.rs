@@ -31,9 +31,51 @@ pub struct ObjectName {
     pub id: String,
 }
 
+/// What a run executes. A standalone activity or Nexus operation is stored as a workflow without workflow tasks. Its id
+/// has a prefix that no workflow id may have, so each kind has its own ids.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub enum ExecutionKind {
+    #[default]
+    Workflow,
+    Activity,
+    NexusOperation,
+}
+
+impl ExecutionKind {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Workflow => "",
+            Self::Activity => "\u{1}activity\u{1}",
+            Self::NexusOperation => "\u{1}operation\u{1}",
+        }
+    }
+
+    /// Returns the id under which an execution of this kind is stored.
+    pub fn stored_id(self, id: &str) -> String {
+        [self.prefix(), id].concat()
+    }
+
+    /// Splits a stored id into its kind and the id that clients use.
+    pub fn split(stored_id: &str) -> (Self, &str) {
+        [Self::Activity, Self::NexusOperation]
+            .into_iter()
+            .find_map(|kind| Some((kind, stored_id.strip_prefix(kind.prefix())?)))
+            .unwrap_or((Self::Workflow, stored_id))
+    }
+}
+
 impl ObjectName {
     pub fn new(namespace: &str, id: &str) -> Self {
         Self { namespace: namespace.to_owned(), id: id.to_owned() }
+    }
+
+    pub fn kind(&self) -> ExecutionKind {
+        ExecutionKind::split(&self.id).0
+    }
+
+    /// Returns the id without the prefix of its kind.
+    pub fn public_id(&self) -> &str {
+        ExecutionKind::split(&self.id).1
     }
 
     /// The partition that contains all rows of the object.

@@ -26,5 +26,5 @@ pub mod token;
 pub mod machine;
 
 pub use error::{ApiCode, ApiError, ApiResult};
-pub use keys::ObjectName;
+pub use keys::{ExecutionKind, ObjectName};
 pub use proto::{Proto, unwrapped};

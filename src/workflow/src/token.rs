@@ -39,7 +39,7 @@ impl WorkerToken {
     pub fn decode(token: &[u8], namespace: &str) -> ApiResult<Self> {
         checks::require(!token.is_empty(), "Task token not set on request.")?;
         let token: Self = codec::decode_message(token, "the task token").map_err(|_| malformed())?;
-        checks::id("WorkflowId", &token.workflow.id)
+        checks::id("WorkflowId", token.workflow.public_id())
             .and(checks::run_id(&token.run_id))
             .map_err(|_| malformed())?;
         let is_same = namespace.is_empty() || namespace == token.workflow.namespace;

@@ -299,8 +299,13 @@ impl WorkflowRun {
         self.status.try_into().unwrap_or_default()
     }
 
+    /// Whether the run has started and has not closed. It may be paused.
     pub fn is_running(&self) -> bool {
-        self.status() == WorkflowExecutionStatus::Running
+        self.status() == WorkflowExecutionStatus::Running || self.is_paused()
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.status() == WorkflowExecutionStatus::Paused
     }
 
     pub fn has_task(&self) -> bool {

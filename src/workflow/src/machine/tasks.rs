@@ -13,6 +13,7 @@ use crate::api::protocol::{Message, message::SequencingId};
 use crate::api::service::PollWorkflowTaskQueueResponse;
 use crate::api::{execution, normal_queue, pack};
 use crate::error::{ApiError, ApiResult};
+use crate::keys::ExecutionKind;
 use crate::time::timestamp;
 use crate::token::{self, TokenTask, WorkerToken};
 
@@ -26,9 +27,9 @@ impl WorkflowTransition<'_> {
 
     /// Schedules a workflow task, unless there is one already. This ends the start delay.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
-        let now_ms = self.now_ms;
+        let (now_ms, has_code) = (self.now_ms, self.workflow.name.kind() == ExecutionKind::Workflow);
         let run = self.run_mut();
-        if run.task.is_some() || !run.is_running() {
+        if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
             return;
         }
         run.is_delayed = false;
