@@ -109,6 +109,11 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
         memory: &mut WorkMemory,
     ) -> Result<Self::State>;
 
+    /// Updates the settings on which the next transition depends. After a failure, the process is woken again later.
+    async fn refresh(&self, _state: &mut Self::State) -> Result<()> {
+        Ok(())
+    }
+
     /// Adds the writes that the state machine can't compute by itself.
     async fn extend_writes(&self, _state: &Self::State, _writes: &mut Vec<TxnWrite>) -> Result<()> {
         Ok(())

@@ -9,7 +9,7 @@ pub use temporalio_protos::temporal::api::{
     filter::v1 as filter, history::v1 as history, namespace::v1 as namespace,
     operatorservice::v1 as operator, protocol::v1 as protocol, query::v1 as query,
     replication::v1 as replication, schedule::v1 as schedule, sdk::v1 as sdk, taskqueue::v1 as queue,
-    update::v1 as update, workflow::v1 as workflow, workflowservice::v1 as service,
+    update::v1 as update, worker::v1 as worker, workflow::v1 as workflow, workflowservice::v1 as service,
 };
 
 /// The encoded `FileDescriptorSet` of the API. Tests use it to find all calls.

@@ -71,7 +71,12 @@ pub fn not_negative(what: &str, duration: &Option<Duration>) -> ApiResult<()> {
 pub fn priority(priority: &Option<Priority>) -> ApiResult<()> {
     let Some(priority) = priority else { return Ok(()) };
     require(priority.priority_key >= 0, "priority key can't be negative")?;
-    require(priority.fairness_key.len() <= 64, "fairness key length exceeds limit")
+    require(priority.fairness_weight >= 0.0, "fairness weight must be greater than zero")?;
+    fairness_key(&priority.fairness_key)
+}
+
+pub fn fairness_key(key: &str) -> ApiResult<()> {
+    require(key.len() <= 64, "fairness key length exceeds limit")
 }
 
 /// Fills in the defaults of a retry policy, and checks it.

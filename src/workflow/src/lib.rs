@@ -18,6 +18,8 @@ pub mod limits;
 pub mod attributes;
 pub mod calendar;
 pub mod checks;
+pub mod queue_settings;
+
 pub mod namespace;
 
 pub mod summary;

@@ -12,7 +12,8 @@ use crate::api::{Duration, common, details, operator, replication, service};
 use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, type_name};
 use crate::checks::require;
 use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::limits::MAX_PAYLOAD_BYTES;
+use crate::limits::{MAX_PAYLOAD_BYTES, WorkflowLimits};
+use crate::queue_settings::QueueSettings;
 use crate::time::{duration, duration_ms};
 
 /// The namespace that exists without being registered.
@@ -48,9 +49,40 @@ pub struct Namespace {
     is_deprecated: bool,
     /// The values are those of `IndexedValueType`.
     custom_attributes: BTreeMap<String, i32>,
+    pub queues: QueueSettings,
 }
 
-kvorum_types::stored!(Namespace);
+#[derive(Serialize, Deserialize)]
+struct NamespaceV1 {
+    name: String,
+    description: String,
+    owner: String,
+    data: BTreeMap<String, String>,
+    retention_ms: u64,
+    registration_id: u128,
+    deleted_ms: Option<u64>,
+    is_deprecated: bool,
+    custom_attributes: BTreeMap<String, i32>,
+}
+
+kvorum_types::stored!(Namespace from NamespaceV1, NamespaceV1);
+
+impl From<NamespaceV1> for Namespace {
+    fn from(old: NamespaceV1) -> Self {
+        Self {
+            name: old.name,
+            description: old.description,
+            owner: old.owner,
+            data: old.data,
+            retention_ms: old.retention_ms,
+            registration_id: old.registration_id,
+            deleted_ms: old.deleted_ms,
+            is_deprecated: old.is_deprecated,
+            custom_attributes: old.custom_attributes,
+            ..Self::default()
+        }
+    }
+}
 
 /// Returns the id of a namespace, which is a UUID derived from its name.
 pub fn namespace_id(name: &str) -> String {
@@ -99,7 +131,7 @@ impl Namespace {
             retention_ms: checked_retention_ms(&request.workflow_execution_retention_period)?,
             ..Self::default_namespace()
         };
-        namespace.check_size().map(|()| namespace)
+        namespace.check_data().map(|()| namespace)
     }
 
     /// Returns the changed settings. Empty fields of the request change nothing.
@@ -129,10 +161,15 @@ impl Namespace {
             self.owner = info.owner_email;
         }
         self.data.extend(info.data);
-        self.check_size().map(|()| self)
+        self.check_data().map(|()| self)
     }
 
-    fn check_size(&self) -> ApiResult<()> {
+    pub fn limits(&self) -> WorkflowLimits {
+        // Only data that was written before these keys had a meaning can be invalid.
+        WorkflowLimits::parse(&self.data).unwrap_or_default()
+    }
+
+    fn check_data(&self) -> ApiResult<()> {
         let data_bytes: usize = self.data.iter().map(|(key, value)| key.len() + value.len()).sum();
         let bytes = self.description.len() + self.owner.len() + data_bytes;
         if bytes > MAX_SETTINGS_BYTES {
@@ -141,7 +178,7 @@ impl Namespace {
                  {MAX_SETTINGS_BYTES}"
             )));
         }
-        Ok(())
+        WorkflowLimits::parse(&self.data).map(drop)
     }
 
     pub fn describe(&self) -> service::DescribeNamespaceResponse {

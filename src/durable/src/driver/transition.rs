@@ -66,6 +66,7 @@ impl<E: ProcessEngine> Driver<E> {
         operation: &mut ProcessOperation<'_, E::State, T>,
     ) -> Result<Option<T>> {
         let (process, is_current) = self.prepare(key, slot, freshness).await?;
+        self.engine()?.refresh(&mut process.state).await?;
         let guards = E::guards(key, &process.state);
         let (ProcessChange { mut writes, tasks, may_be_stale }, result) = operation(&mut process.state);
         if writes.is_empty() {

@@ -23,6 +23,7 @@ use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::api::query::WorkflowQuery;
 use kvorum_workflow::api::service::RespondQueryTaskCompletedRequest;
 use kvorum_workflow::machine::{Workflow, WorkflowTaskId};
+use kvorum_workflow::namespace::Namespace;
 
 pub const WORKFLOW_ROWS: ProcessRows =
     ProcessRows { open: WORKFLOW_OPEN, closed: WORKFLOW_CLOSED, timer: WORKFLOW_TIMER, task: WORKFLOW_TASK };
@@ -56,6 +57,8 @@ pub fn encode(reply: &impl Serialize) -> Bytes {
 
 pub struct CachedWorkflow {
     pub workflow: Workflow,
+    /// The cached settings, updated before each transition.
+    pub namespace: Arc<Namespace>,
     /// The last events of the latest run.
     pub recent: Vec<Arc<HistoryEvent>>,
     pub memory: WorkflowMemory,

@@ -6,7 +6,7 @@
 
 use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
-use kvorum_durable::{CachedProcess, Driver};
+use kvorum_durable::{CachedProcess, Driver, ProcessEngine};
 use kvorum_types::ReadAt;
 use kvorum_workflow::machine::head_keys;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
@@ -35,6 +35,7 @@ impl WorkflowEngine {
         stored: &mut CachedProcess<CachedWorkflow>,
         txn: TxnOperations,
     ) -> ApiResult<PreparedWrites> {
+        self.refresh(&mut stored.state).await?;
         let name = &stored.state.workflow.name.clone();
         // With this time and this seed, a retried commit writes the same rows (rule R8).
         let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };

@@ -18,10 +18,7 @@ use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttri
 use crate::api::{Duration, execution};
 use crate::calendar::next_cron_ms;
 use crate::error::ApiError;
-use crate::limits::{
-    DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_EVENTS, MAX_HISTORY_BYTES,
-    MAX_TASK_TIMEOUT_MS,
-};
+use crate::limits::{DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_TASK_TIMEOUT_MS};
 use crate::namespace::namespace_id;
 use crate::proto::{Proto, unwrapped};
 use crate::time::{duration, timestamp};
@@ -227,9 +224,9 @@ impl WorkflowTransition<'_> {
     /// If this terminates the run, the result is the error for the caller of the request.
     pub fn enforce_limits(&mut self) -> Option<ApiError> {
         let run = Some(self.run()).filter(|run| run.is_running())?;
-        let reason = if run.last_event_id > MAX_EVENTS {
+        let reason = if run.last_event_id > self.workflow.limits.events as i64 {
             "Workflow history count exceeds limit."
-        } else if run.history_bytes > MAX_HISTORY_BYTES {
+        } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {
             "Workflow history size exceeds limit."
         } else {
             if run.buffered_bytes > MAX_BUFFERED_BYTES || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS {

@@ -18,7 +18,7 @@ use crate::api::{execution, normal_queue};
 use crate::calendar::check_cron;
 use crate::checks::{self, require};
 use crate::error::{ApiError, ApiResult};
-use crate::limits::{MAX_OUTBOX, MAX_PAYLOAD_BYTES, MAX_PENDING, MAX_PENDING_TIMERS, MIN_RUN_MS};
+use crate::limits::{MAX_OUTBOX, MAX_PAYLOAD_BYTES, MAX_PENDING_TIMERS, MIN_RUN_MS};
 use crate::namespace::namespace_id;
 use crate::time::{duration, duration_ms};
 
@@ -84,7 +84,7 @@ impl WorkflowTransition<'_> {
                     Cause::PendingActivitiesLimitExceeded,
                     "activities",
                     self.workflow.activities.len(),
-                    MAX_PENDING,
+                    self.workflow.limits.pending_activities,
                 )?;
                 let is_new = self.workflow.activities.values().all(|activity| activity.id != it.activity_id);
                 require(is_new, "an activity with this id is pending")
@@ -108,7 +108,7 @@ impl WorkflowTransition<'_> {
                     Cause::PendingChildWorkflowsLimitExceeded,
                     "child workflow executions",
                     children,
-                    MAX_PENDING,
+                    self.workflow.limits.pending_children,
                 )?;
                 self.start_child(it, task_id).map_err(bad(cause))
             }

@@ -20,7 +20,6 @@ use crate::api::{execution, normal_queue};
 use crate::calendar::next_cron_ms;
 use crate::checks::require;
 use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::limits::MAX_SIGNALS;
 use crate::namespace::namespace_id;
 use crate::time::{duration, duration_ms, timestamp};
 
@@ -186,7 +185,7 @@ impl WorkflowTransition<'_> {
 
     fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
-        let has_room = self.workflow.request_ids.len() < 2 * MAX_SIGNALS as usize;
+        let has_room = self.workflow.request_ids.len() < self.workflow.limits.signals + 10_000;
         require(has_room, "exceeded workflow execution limit for request ids")?;
         if !request_id.is_empty() {
             self.workflow.request_ids.insert(xxh3_128(request_id.as_bytes()), self.workflow.head.runs);
@@ -216,7 +215,10 @@ impl WorkflowTransition<'_> {
             return Ok(());
         }
         self.check_running(run_id, "")?;
-        require(self.run().signals < MAX_SIGNALS, "exceeded workflow execution limit for signal events")?;
+        require(
+            (self.run().signals as usize) < self.workflow.limits.signals,
+            "exceeded workflow execution limit for signal events",
+        )?;
         self.note_request(&signal.request_id)?;
         self.notify(HistoryEvent { links, ..self.event(signal) });
         Ok(())

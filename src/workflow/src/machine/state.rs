@@ -13,6 +13,7 @@ use crate::api::sdk::UserMetadata;
 use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::update;
 use crate::keys::ObjectName;
+use crate::limits::WorkflowLimits;
 use crate::proto::Proto;
 
 /// The state of a workflow id. The default is the state of an id that is not in use.
@@ -20,6 +21,8 @@ use crate::proto::Proto;
 pub struct Workflow {
     pub name: ObjectName,
     pub head: WorkflowHead,
+    /// The limits of the namespace. They are not stored with the workflow.
+    pub limits: WorkflowLimits,
     /// By the id of the event that has scheduled the activity.
     pub(super) activities: TrackedMap<i64, PendingActivity>,
     pub(super) timers: TrackedMap<String, PendingTimer>,
@@ -93,6 +96,8 @@ pub struct WorkflowRun {
     pub previous_started_id: i64,
     /// The queue of the worker that has the workflow in its cache.
     pub sticky: Option<StickyQueue>,
+    /// Why the latest workflow task suggests continue-as-new. Its event must not change with the limits.
+    pub(super) continuation_reasons: Vec<i32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 
 use super::state::{PendingWorkflowTask, UpdateProgress, WorkflowTaskKind, WorkflowTaskStart};
 use super::transition::{WorkflowTransition, started_event};
-use crate::api::enums::{TimeoutType, WorkflowTaskFailedCause};
+use crate::api::enums::{SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
     History, HistoryEvent, WorkflowTaskFailedEventAttributes, WorkflowTaskTimedOutEventAttributes,
@@ -64,6 +64,7 @@ impl WorkflowTransition<'_> {
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
         let messages = self.update_messages(event_id - 1);
+        self.suggest_continuation(event_id);
         let start = WorkflowTaskStart {
             event_id,
             at_ms: self.now_ms,
@@ -74,7 +75,7 @@ impl WorkflowTransition<'_> {
             update_ids: messages.iter().map(|message| message.protocol_instance_id.clone()).collect(),
         };
         if is_recorded {
-            self.append(started_event(task.scheduled_id, &start));
+            self.append(started_event(self.run(), task.scheduled_id, &start));
         }
         let (workflow, run_id) = (self.workflow.name.clone(), self.run().id.clone());
         let token = WorkerToken { workflow, run_id, task: TokenTask::Workflow(start.number) };
@@ -96,6 +97,17 @@ impl WorkflowTransition<'_> {
             messages,
             ..Default::default()
         })
+    }
+
+    fn suggest_continuation(&mut self, event_id: i64) {
+        let limits = self.workflow.limits;
+        let run = self.run_mut();
+        let reasons = [
+            (run.history_bytes >= limits.suggested_history_bytes as u64)
+                .then_some(Reason::HistorySizeTooLarge),
+            (event_id >= limits.suggested_events as i64).then_some(Reason::TooManyHistoryEvents),
+        ];
+        run.continuation_reasons = reasons.into_iter().flatten().map(i32::from).collect();
     }
 
     /// Returns a message for each update that waits for a worker. The worker handles them after the event `after_id`.

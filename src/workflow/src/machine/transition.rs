@@ -13,7 +13,7 @@ use super::state::{
     WorkflowTaskStart,
 };
 use super::tracking::start_reference;
-use crate::api::enums::{SuggestContinueAsNewReason as Reason, TaskQueueKind};
+use crate::api::enums::TaskQueueKind;
 use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
@@ -23,7 +23,6 @@ use crate::api::normal_queue;
 use crate::api::queue::TaskQueue;
 use crate::error::{ApiError, ApiResult};
 use crate::keys::ObjectName;
-use crate::limits::{SUGGESTED_EVENTS, SUGGESTED_HISTORY_BYTES};
 use crate::proto::Proto;
 use crate::time::{duration, timestamp};
 use kvorum_types::{TxnWrite, codec};
@@ -291,7 +290,7 @@ impl WorkflowRun {
         let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
             return Vec::new();
         };
-        let started = task.started.as_ref().map(|started| started_event(task.scheduled_id, started));
+        let started = task.started.as_ref().map(|started| started_event(self, task.scheduled_id, started));
         [self.scheduled_event(task)].into_iter().chain(started).collect()
     }
 
@@ -310,18 +309,14 @@ impl WorkflowRun {
     }
 }
 
-pub fn started_event(scheduled_event_id: i64, start: &WorkflowTaskStart) -> HistoryEvent {
-    let reasons = [
-        (start.history_bytes >= SUGGESTED_HISTORY_BYTES).then_some(Reason::HistorySizeTooLarge as i32),
-        (start.event_id >= SUGGESTED_EVENTS).then_some(Reason::TooManyHistoryEvents as i32),
-    ];
+pub fn started_event(run: &WorkflowRun, scheduled_event_id: i64, start: &WorkflowTaskStart) -> HistoryEvent {
     let started = WorkflowTaskStartedEventAttributes {
         scheduled_event_id,
         identity: start.identity.clone(),
         request_id: start.number.to_string(),
         history_size_bytes: start.history_bytes.cast_signed(),
-        suggest_continue_as_new: reasons.iter().any(Option::is_some),
-        suggest_continue_as_new_reasons: reasons.into_iter().flatten().collect(),
+        suggest_continue_as_new: !run.continuation_reasons.is_empty(),
+        suggest_continue_as_new_reasons: run.continuation_reasons.clone(),
         ..Default::default()
     };
     event_at(start.event_id, start.at_ms, started.into())

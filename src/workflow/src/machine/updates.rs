@@ -17,7 +17,7 @@ use crate::api::failure::{ApplicationFailureInfo, Failure, failure::FailureInfo}
 use crate::api::service::UpdateWorkflowExecutionRequest;
 use crate::api::{history, protocol, unpack, update};
 use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::limits::{MAX_PENDING_BYTES, MAX_PENDING_UPDATES, MAX_UPDATES};
+use crate::limits::{MAX_PENDING_BYTES, WorkflowLimits};
 use crate::proto::Proto;
 
 pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
@@ -53,9 +53,10 @@ impl WorkflowTransition<'_> {
             );
             return Err(error.with_detail(&WorkflowNotReadyFailure {}));
         }
-        if updates.len() >= MAX_UPDATES {
+        let WorkflowLimits { updates: max_updates, pending_updates, .. } = self.workflow.limits;
+        if updates.len() >= max_updates {
             return Err(ApiError::precondition(format!(
-                "The limit on the total number of distinct updates in this workflow has been reached ({MAX_UPDATES}). Make \
+                "The limit on the total number of distinct updates in this workflow has been reached ({max_updates}). Make \
                  sure any duplicate updates share an Update ID so the server can deduplicate them, and consider rejecting \
                  updates that you aren't going to process. You can also Continue-as-New to avoid this."
             )));
@@ -67,10 +68,10 @@ impl WorkflowTransition<'_> {
         let is_full = waiting_bytes.sum::<usize>() + request.encoded_len() > MAX_PENDING_BYTES;
         if is_full
             || updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_))).count()
-                >= MAX_PENDING_UPDATES
+                >= pending_updates
         {
             let message = format!(
-                "limit on number of concurrent in-flight updates has been reached ({MAX_PENDING_UPDATES} updates, or {MAX_PENDING_BYTES} bytes)"
+                "limit on number of concurrent in-flight updates has been reached ({pending_updates} updates, or {MAX_PENDING_BYTES} bytes)"
             );
             let (cause, scope) =
                 (ResourceExhaustedCause::ConcurrentLimit.into(), ResourceExhaustedScope::Namespace.into());

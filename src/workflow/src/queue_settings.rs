@@ -1,0 +1,148 @@
+//! The rate limits and fairness weights that operators have set for the task queues of a namespace.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::api::enums::TaskQueueType;
+use crate::api::queue::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
+use crate::api::service::UpdateTaskQueueConfigRequest;
+use crate::checks::{self, require};
+use crate::error::{ApiError, ApiResult};
+use crate::proto::Proto;
+use crate::time::timestamp;
+
+const MAX_WEIGHTS: usize = 1_000;
+/// The limit for all queues of a namespace. Every node reads the settings every few seconds.
+const MAX_SETTINGS_BYTES: usize = 256 * 1024;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+/// By the name of the queue, and then by its `TaskQueueType`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct QueueSettings(BTreeMap<String, BTreeMap<i32, Proto<TaskQueueConfig>>>);
+
+/// An unspecified type stands for workflow tasks.
+fn type_number(kind: TaskQueueType) -> i32 {
+    kind.max(TaskQueueType::Workflow).into()
+}
+
+fn rate_in(config: &TaskQueueConfig) -> Option<f64> {
+    Some(config.queue_rate_limit.as_ref()?.rate_limit?.requests_per_second.into())
+}
+
+impl QueueSettings {
+    pub fn get(&self, queue: &str, kind: TaskQueueType) -> Option<&TaskQueueConfig> {
+        Some(&self.0.get(queue)?.get(&type_number(kind))?.0)
+    }
+
+    pub fn rate_per_s(&self, queue: &str, kind: TaskQueueType) -> Option<f64> {
+        rate_in(self.get(queue, kind)?)
+    }
+
+    pub fn weight(&self, queue: &str, kind: TaskQueueType, fairness_key: &str) -> Option<f32> {
+        self.get(queue, kind)?.fairness_weight_overrides.get(fairness_key).copied()
+    }
+
+    /// Applies a request that [`check_queue_update`] has accepted. After an error, discard the settings.
+    pub fn update(&mut self, request: &UpdateTaskQueueConfigRequest, now_ms: u64) -> ApiResult<()> {
+        let types = self.0.entry(request.task_queue.clone()).or_default();
+        let config = &mut types.entry(type_number(request.task_queue_type())).or_default().0;
+        if let Some(update) = &request.update_queue_rate_limit {
+            let metadata = ConfigMetadata {
+                reason: update.reason.clone(),
+                update_identity: request.identity.clone(),
+                update_time: timestamp(now_ms),
+            };
+            config.queue_rate_limit =
+                Some(RateLimitConfig { rate_limit: update.rate_limit, metadata: Some(metadata) });
+        }
+        let weights = &mut config.fairness_weight_overrides;
+        weights.retain(|key, _| !request.unset_fairness_weight_overrides.contains(key));
+        weights.extend(request.set_fairness_weight_overrides.clone());
+        check_weight_count(weights.len())?;
+        if self.size_bytes() > MAX_SETTINGS_BYTES {
+            // These entries only record who has removed a limit.
+            self.0.retain(|_, types| {
+                types.retain(|_, config| {
+                    rate_in(config).is_some() || !config.fairness_weight_overrides.is_empty()
+                });
+                !types.is_empty()
+            });
+        }
+        match self.size_bytes() {
+            ..=MAX_SETTINGS_BYTES => Ok(()),
+            bytes => Err(ApiError::invalid(format!(
+                "the settings of the namespace's task queues would have {bytes} bytes, over the limit of \
+                 {MAX_SETTINGS_BYTES}. Nothing was changed: remove unused rate limits or weights"
+            ))),
+        }
+    }
+
+    fn size_bytes(&self) -> usize {
+        let entries =
+            self.0.iter().flat_map(|(name, types)| types.values().map(move |config| (name, config)));
+        entries.map(|(name, config)| name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES).sum()
+    }
+}
+
+fn check_weight_count(count: usize) -> ApiResult<()> {
+    require(
+        count <= MAX_WEIGHTS,
+        &format!("too many fairness weight overrides: got {count}, maximum {MAX_WEIGHTS}"),
+    )
+}
+
+pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<()> {
+    checks::id("TaskQueue", &request.task_queue)?;
+    checks::length("Identity", &request.identity)?;
+    if let Some(update) = &request.update_queue_rate_limit {
+        checks::length("Reason", &update.reason)?;
+        if let Some(limit) = update.rate_limit {
+            let is_allowed = request.task_queue_type() > TaskQueueType::Workflow;
+            require(is_allowed, "Setting rate limit on workflow task queues is not allowed.")?;
+            let is_valid = (0.0..=f32::MAX).contains(&limit.requests_per_second);
+            require(is_valid, "RequestsPerSecond for UpdateQueueRateLimit rate limit must be non-negative.")?;
+        }
+    }
+    if request.update_fairness_key_rate_limit_default.as_ref().is_some_and(|it| it.rate_limit.is_some()) {
+        return Err(ApiError::unimplemented("rate limits for fairness keys"));
+    }
+    if request.update_queue_concurrency_limit.as_ref().is_some_and(|it| it.concurrency_limit.is_some()) {
+        return Err(ApiError::unimplemented("concurrency limits for task queues"));
+    }
+    let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
+    check_weight_count(set.len() + unset.len())?;
+    for key in set.keys().chain(unset) {
+        require(!key.is_empty(), "fairness weight override key must not be empty")?;
+        checks::fairness_key(key)?;
+    }
+    for (key, weight) in set.iter().collect::<BTreeMap<_, _>>() {
+        require(
+            *weight > 0.0,
+            &format!("invalid fairness weight for key {key:?}: must be greater than zero"),
+        )?;
+        let message = format!("fairness weight override key {key:?} present in both set and unset lists");
+        require(!unset.contains(key), &message)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_that_are_in_use_count_towards_the_size_limit() {
+        let request = |number: usize, weights: &[(String, f32)]| UpdateTaskQueueConfigRequest {
+            task_queue: format!("{number:1000}"),
+            set_fairness_weight_overrides: weights.iter().cloned().collect(),
+            ..Default::default()
+        };
+        let (mut settings, weights) = (QueueSettings::default(), [("a".to_owned(), 2.0)]);
+        settings.update(&request(0, &weights), 0).unwrap();
+        (1..500).try_for_each(|number| settings.update(&request(number, &[]), 0)).unwrap();
+        assert_eq!(settings.weight(&request(0, &[]).task_queue, TaskQueueType::Workflow, "a"), Some(2.0));
+        assert!((1..500).any(|number| settings.update(&request(number, &weights), 0).is_err()));
+    }
+}
