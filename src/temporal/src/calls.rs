@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::machine::{
-    ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage,
+    ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage, RunImport,
 };
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
@@ -93,6 +94,11 @@ pub enum WorkflowCall {
     ForgetStickyQueue(String),
     /// Returns the id of the run if the message starts a child.
     Receive(OutboxMessage),
+    /// Returns an `ImportProgress`.
+    Import(RunImport),
+    ImportProgress,
+    /// Lets an imported run continue.
+    Release,
     /// Returns a [`PreparedWrites`].
     Prepare(TxnOperations),
     /// Contains the run id.
@@ -225,6 +231,11 @@ pub enum ScheduleCall {
     Describe,
     MatchingTimes(Proto<rpc::ListScheduleMatchingTimesRequest>),
     Delete,
+    /// Stores a held schedule, or replaces one.
+    Import(Box<ScheduleRecord>),
+    /// Returns `bool`.
+    IsHeld,
+    Release,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

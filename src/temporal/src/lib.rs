@@ -27,9 +27,11 @@ mod methods;
 
 mod http;
 
+pub use calls::{ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
 pub use engine::WorkflowEngine;
 pub use feature::WorkflowFeature;
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
 pub use namespaces::NamespaceCache;
+pub use router::EngineRouter;
 pub use service::{NamespaceAccess, TemporalApi, add_to_commit};

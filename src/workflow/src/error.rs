@@ -33,6 +33,10 @@ pub struct ApiError {
 
 pub type ApiResult<T> = Result<T, ApiError>;
 
+pub fn ignore_not_found<T>(result: ApiResult<T>) -> ApiResult<Option<T>> {
+    result.map(Some).or_else(|error| if error.code == ApiCode::NotFound { Ok(None) } else { Err(error) })
+}
+
 impl ApiError {
     pub fn new(code: ApiCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), detail: None }

@@ -27,6 +27,6 @@ pub mod token;
 
 pub mod machine;
 
-pub use error::{ApiCode, ApiError, ApiResult};
+pub use error::{ApiCode, ApiError, ApiResult, ignore_not_found};
 pub use keys::{ExecutionKind, ObjectName};
 pub use proto::{Proto, unwrapped};

@@ -36,7 +36,7 @@ impl ScheduleRecord {
     /// workflow closes first.
     pub fn wake_ms(&self) -> Option<u64> {
         let can_start = |action| self.running.is_none() || self.overlap_policy(action) == AllowAll;
-        if self.backfill_room() > 0 || !self.starting.is_empty() || self.waiting.iter().any(can_start) {
+        if self.backfill_room() > 0 || !self.starting.is_empty() || self.eligible_actions().any(can_start) {
             return Some(0);
         }
         self.next_due_ms().filter(|_| self.is_active())
@@ -60,7 +60,8 @@ impl ScheduleRecord {
     /// Returns the time until the running workflow is polled again. It grows with the workflow's age.
     fn poll_delay_ms(&self, now_ms: u64) -> u64 {
         let age_ms = now_ms.saturating_sub(self.last_action_ms());
-        let is_awaited = !self.waiting.is_empty() || self.definition.policies.pause_on_failure;
+        let is_awaited =
+            self.eligible_actions().next().is_some() || self.definition.policies.pause_on_failure;
         if is_awaited { (age_ms / 4).clamp(100, 1_000) } else { age_ms.clamp(1_000, 60_000) }
     }
 
@@ -150,7 +151,13 @@ impl ScheduleRecord {
         let mut successor = None;
         let mut is_one_waiting = false;
         for action in take(&mut self.waiting) {
+            if self.is_suspended(&action) {
+                self.waiting.push(action);
+                continue;
+            }
+            // The schedule has used up its limited actions.
             if !action.is_manual && !self.is_active() {
+                self.counters.dropped += 1;
                 continue;
             }
             let policy = self.overlap_policy(&action);

@@ -15,7 +15,7 @@ use kvorum_workflow::limits::MAX_ID_BYTES;
 use kvorum_workflow::time::timestamp;
 use kvorum_workflow::{Proto, unwrapped};
 
-const MAX_RECENT_ACTIONS: usize = 10;
+pub(super) const MAX_RECENT_ACTIONS: usize = 10;
 
 const MAX_NOTE_CHARS: usize = 1000;
 
@@ -101,7 +101,8 @@ impl ScheduleRecord {
 
     /// Returns the policy for which the running workflow must be stopped, unless that has been done.
     fn stopping_policy(&self) -> Option<ScheduleOverlapPolicy> {
-        let is_wanted = |policy: &_| self.waiting.iter().any(|action| self.overlap_policy(action) == *policy);
+        let is_wanted =
+            |policy: &_| self.eligible_actions().any(|action| self.overlap_policy(action) == *policy);
         let policy = [ScheduleOverlapPolicy::TerminateOther, ScheduleOverlapPolicy::CancelOther]
             .into_iter()
             .find(is_wanted)?;

@@ -26,6 +26,8 @@ mod advance;
 mod describe;
 mod requests;
 
+mod import;
+
 #[cfg(test)]
 mod tests;
 

@@ -25,7 +25,7 @@ pub struct ScheduleRecord {
     pub(super) search_attributes: Option<Proto<SearchAttributes>>,
     pub(super) created_ms: u64,
     pub(super) updated_ms: Option<u64>,
-    /// Increases with every change of the definition. It is the conflict token.
+    /// Increases with every change of the definition. It is the conflict token. It is 0 while an import holds the schedule.
     pub(super) revision: u64,
     pub(super) create_request_id: String,
     /// The ids of the latest updates and patches, so that repeated requests have no effect.
@@ -126,6 +126,16 @@ impl ScheduleRecord {
     pub(super) fn is_active(&self) -> bool {
         let state = &self.definition.state;
         !state.paused && (!state.limited_actions || state.remaining_actions > 0)
+    }
+
+    /// Whether the action waits for the end of a pause. Temporal discards such an action.
+    pub(super) fn is_suspended(&self, action: &WaitingAction) -> bool {
+        self.definition.state.paused && !action.is_manual
+    }
+
+    /// Returns the waiting actions that are not suspended.
+    pub(super) fn eligible_actions(&self) -> impl Iterator<Item = &WaitingAction> {
+        self.waiting.iter().filter(|action| !self.is_suspended(action))
     }
 
     pub(super) fn overlap_policy(&self, action: &WaitingAction) -> ScheduleOverlapPolicy {

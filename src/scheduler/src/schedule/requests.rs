@@ -93,7 +93,7 @@ impl ScheduleRecord {
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
         let has_new_times = definition.spec != self.definition.spec || !self.is_active();
-        if has_new_times {
+        if has_new_times || definition.state.paused {
             // After an outage, actions can be overdue.
             self.enqueue_due_times(now_ms);
         }
@@ -138,6 +138,9 @@ impl ScheduleRecord {
             // Actions missed while the schedule was paused are skipped.
             if !self.is_active() {
                 self.skip_past_times(now_ms);
+            } else if paused {
+                // After an outage, actions can be overdue.
+                self.enqueue_due_times(now_ms);
             }
             self.definition.state.paused = paused;
             self.definition.state.notes = notes;

@@ -219,3 +219,41 @@ fn a_schedule_with_the_longest_id_starts_valid_workflows() {
     let Some(ScheduleEffect::Start(request)) = record.next_effect() else { panic!("no start") };
     assert_eq!(kvorum_workflow::checks::length("Identity", &request.identity), Ok(()));
 }
+
+#[test]
+fn a_pause_keeps_buffered_and_overdue_starts() {
+    let mut record = create(BufferAll);
+    assert_eq!(run(&mut record, 25), ["00:10"]);
+    record.patch(SchedulePatch { pause: "stop".to_owned(), ..Default::default() }, "", 35_000).unwrap();
+    record.observe(ScheduledRunProgress::Terminated);
+    assert_eq!(run(&mut record, 50), NOTHING);
+    assert_eq!((info(&record).buffer_size, record.due_ms(50_000)), (2, None));
+    record.patch(SchedulePatch { unpause: "go".to_owned(), ..Default::default() }, "", 55_000).unwrap();
+    assert_eq!(drain(&mut record, 55), ["00:20", "00:30"]);
+}
+
+/// Ends each workflow at once, and returns the starts.
+fn drain(record: &mut ScheduleRecord, now_s: u64) -> Vec<String> {
+    let next = || {
+        record.observe(ScheduledRunProgress::Terminated);
+        run(record, now_s).pop()
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[test]
+fn an_import_keeps_the_buffered_starts_and_those_that_become_due_before_the_release() {
+    let mut original = create(BufferAll);
+    original.definition.spec.jitter = duration(4_000);
+    run(&mut original, 35);
+    let trigger = SchedulePatch { trigger_immediately: Some(Default::default()), ..Default::default() };
+    original.patch(trigger, "", 36_000).unwrap();
+    let namespace = Namespace::default_namespace();
+    let mut copy = ScheduleRecord::import("s", original.describe(36_000), &namespace, 45_000).unwrap();
+    assert!(copy.is_held());
+    assert_eq!(info(&copy), info(&original));
+    copy.release();
+    let mut starts = drain(&mut copy, 55);
+    assert!(starts.remove(2).starts_with("00:1"), "the trigger has the time of the last action");
+    assert_eq!(starts, ["00:20", "00:30", "00:40", "00:50"]);
+}

@@ -32,6 +32,7 @@ mod namespaces;
 mod outbox;
 mod queries;
 mod reads;
+mod rebuild;
 mod removal;
 mod schedules;
 mod transactions;

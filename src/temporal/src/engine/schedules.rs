@@ -38,7 +38,23 @@ fn apply_call(
         (ScheduleCall::Create(request, namespace), None) => encode(
             &loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?).conflict_token(),
         ),
+        (ScheduleCall::Import(imported), stored) => {
+            let is_free = stored.as_ref().is_none_or(ScheduleRecord::is_held);
+            checks::require(is_free, "kvorum has another schedule with this id")?;
+            *stored = Some(*imported);
+            encode(&())
+        }
         (_, None) => return Err(schedule_not_found(&name.id)),
+        (ScheduleCall::IsHeld, Some(schedule)) => encode(&schedule.is_held()),
+        (ScheduleCall::Release, Some(schedule)) => {
+            schedule.release();
+            encode(&())
+        }
+        (ScheduleCall::Update(..) | ScheduleCall::Patch(_), Some(schedule)) if schedule.is_held() => {
+            let message =
+                "the schedule is being imported. Nothing was done: retry when the import has finished";
+            return Err(ApiError::new(ApiCode::ResourceExhausted, message));
+        }
         (ScheduleCall::Create(request, _), Some(schedule)) => {
             schedule.check_repeated_create(&request.request_id)?;
             encode(&schedule.conflict_token())
@@ -71,7 +87,7 @@ impl WorkflowEngine {
         if matches!(call, ScheduleCall::Describe) {
             return self.describe_schedule(name, loaded).await;
         }
-        let is_read = matches!(call, ScheduleCall::MatchingTimes(_));
+        let is_read = matches!(call, ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld);
         let reply = REQUEST_SEARCHES.run(|| apply_call(name, call, &mut loaded, now_ms)).await?;
         if !is_read {
             self.driver.save_record(&mut loaded).await?;
@@ -97,7 +113,7 @@ impl WorkflowEngine {
 
     async fn drive_schedule(&self, name: &ObjectName, loaded: &mut LoadedSchedule) -> ApiResult<()> {
         let began = Instant::now();
-        let Some(schedule) = &mut loaded.value else { return Ok(()) };
+        let Some(schedule) = loaded.value.as_mut().filter(|it| !it.is_held()) else { return Ok(()) };
         // The overlap policy needs the current state of the workflow, even if it has continued as new.
         while let Some(progress) = self.progress_of_run(schedule).await? {
             schedule.observe(progress);

@@ -165,9 +165,12 @@ impl WorkflowEngine {
             WorkflowCall::ForgetStickyQueue(run_id) => {
                 encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
             }
-            WorkflowCall::Receive(message) => {
-                encode(self.change_run(name, "", |run| run.receive(&message)).await)
+            WorkflowCall::Receive(message) => encode(self.receive(name, &message).await),
+            WorkflowCall::Import(part) => encode(self.change_run(name, "", |run| run.import(&part)).await),
+            WorkflowCall::ImportProgress => {
+                encode(self.change_run(name, "", |run| Ok(run.workflow().import_progress())).await)
             }
+            WorkflowCall::Release => encode(self.change_run(name, "", |run| run.release()).await),
             WorkflowCall::ControlActivities(run_id, selector, control) => encode(
                 self.change_run(name, &run_id, |run| run.control_activities(&run_id, &selector, control))
                     .await,

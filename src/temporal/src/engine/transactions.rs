@@ -49,6 +49,7 @@ impl WorkflowEngine {
                 }
             }
         }
+        transition.check_hold()?;
         transition.enforce_limits().map_or(Ok(()), Err)?;
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;

@@ -106,7 +106,8 @@ impl WorkflowEngine {
         operation: &mut WorkflowOperation<'_>,
     ) -> (ProcessChange, TransitionEffects) {
         let mut transition = cached.workflow.begin(self.clock.now_ms(), rand::random());
-        let mut effects = TransitionEffects { error: operation(&mut transition).err(), ..Default::default() };
+        let error = operation(&mut transition).and_then(|()| transition.check_hold()).err();
+        let mut effects = TransitionEffects { error, ..Default::default() };
         if effects.error.is_some() {
             return (ProcessChange { tasks: Some(Vec::new()), ..ProcessChange::default() }, effects);
         }

@@ -223,7 +223,7 @@ impl WorkflowTransition<'_> {
     ///
     /// If this terminates the run, the result is the error for the caller of the request.
     pub fn enforce_limits(&mut self) -> Option<ApiError> {
-        let run = Some(self.run()).filter(|run| run.is_running())?;
+        let run = Some(self.run()).filter(|run| run.is_running() && !self.workflow.is_held())?;
         let reason = if run.last_event_id > self.workflow.limits.events as i64 {
             "Workflow history count exceeds limit."
         } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {

@@ -19,9 +19,26 @@ use crate::api::execution;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::namespace::namespace_id;
+use crate::proto::Proto;
 
 /// The receiver's answer to a message. For a started child, it contains the id of the child's first run.
 pub type MessageReceipt = ApiResult<String>;
+
+impl OutboxMessage {
+    /// If the message asks for the result of a child, returns the child's first run. The engine answers such a message,
+    /// because the result is in a history.
+    pub fn asked_child(&self) -> Option<&str> {
+        if let MessageBody::AskChild { first_run_id } = &self.body { Some(first_run_id) } else { None }
+    }
+
+    /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.
+    pub fn child_result(&self, first_run_id: &str, run_id: String, event: HistoryEvent) -> Self {
+        let ParentRun { workflow_id: to, run_id: parent_run_id, initiated_id } = self.from.clone();
+        let (first_run_id, event) = (first_run_id.to_owned(), Box::new(Proto(event)));
+        let from = ParentRun { workflow_id: self.to.clone(), run_id, initiated_id };
+        Self { to, from, body: MessageBody::ChildClosed { parent_run_id, first_run_id, event } }
+    }
+}
 
 impl WorkflowTransition<'_> {
     pub fn receive(&mut self, message: &OutboxMessage) -> MessageReceipt {
@@ -62,6 +79,7 @@ impl WorkflowTransition<'_> {
             MessageBody::ChildClosed { parent_run_id, first_run_id, event } => {
                 self.close_child(from, (parent_run_id, first_run_id), event);
             }
+            MessageBody::AskChild { .. } => {}
         }
         Ok(String::new())
     }
@@ -218,6 +236,9 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
                 cause: CancelCause::ExternalWorkflowExecutionNotFound.into()
             })
         }
-        (MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. }, _) => None,
+        (
+            MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. } | MessageBody::AskChild { .. },
+            _,
+        ) => None,
     }
 }

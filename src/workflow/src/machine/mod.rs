@@ -34,7 +34,7 @@ mod updates;
 
 mod commands;
 mod messages;
-mod reset;
+mod rebuild;
 mod timers;
 
 mod completion;
@@ -45,8 +45,8 @@ mod tests;
 pub use activities::{ActivityControl, ActivityReport, ActivitySelector, ActivityStatus};
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
+pub use rebuild::{ImportProgress, ResetSource, RunImport, reset_run_id};
 pub use requests::run_id_in;
-pub use reset::reset_run_id;
 pub use rows::{ClosedRun, WorkflowChange, head_keys};
 pub use state::{
     MessageKey, OutboxMessage, ReadyWork, UpdateProgress, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId,

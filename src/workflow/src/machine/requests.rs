@@ -183,7 +183,7 @@ impl WorkflowTransition<'_> {
         self.workflow.request_ids.contains_key(&xxh3_128(request_id.as_bytes()))
     }
 
-    fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
+    pub(super) fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
         let has_room = self.workflow.request_ids.len() < self.workflow.limits.signals + 10_000;
         require(has_room, "exceeded workflow execution limit for request ids")?;

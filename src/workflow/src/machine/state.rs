@@ -38,6 +38,8 @@ pub struct Workflow {
     pub(super) details: TrackedMap<(), RunDetails>,
     /// Present if the run has a retry policy or a cron schedule, because its successor needs the same input.
     pub(super) restart: TrackedMap<(), RestartAttributes>,
+    /// Present until an imported run is released. Contains the id of its last event, or 0 while the run is incomplete.
+    pub(super) hold: TrackedMap<(), u64>,
 }
 
 /// The part of the state that every transition reads and writes.
@@ -141,7 +143,7 @@ pub enum WorkflowTaskKind {
     Speculative,
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct WorkflowTaskStart {
     pub event_id: i64,
     pub at_ms: u64,
@@ -276,6 +278,10 @@ pub enum MessageBody {
         first_run_id: String,
         event: Box<Proto<HistoryEvent>>,
     },
+    /// If the child has closed, it answers with `ChildClosed`.
+    AskChild {
+        first_run_id: String,
+    },
 }
 
 /// Identifies a task among those of a workflow.
@@ -378,7 +384,7 @@ impl Workflow {
     }
 
     /// The position of a map in this list is part of the keys of its rows.
-    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 9] {
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 10] {
         let Self {
             activities,
             timers,
@@ -389,9 +395,15 @@ impl Workflow {
             request_ids,
             details,
             restart,
+            hold,
             ..
         } = self;
-        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart]
+        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart, hold]
+    }
+
+    /// Whether the latest run is being imported, and must not act yet.
+    pub fn is_held(&self) -> bool {
+        !self.hold.is_empty()
     }
 
     /// Whether the workflow is running, or still has messages to deliver.
@@ -417,7 +429,7 @@ impl Workflow {
     }
 
     pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
-        self.outbox.iter()
+        self.outbox.iter().filter(|_| !self.is_held())
     }
 
     pub fn update(&self, id: &str) -> Option<&UpdateProgress> {
@@ -433,7 +445,7 @@ impl Workflow {
 
     /// Returns where a task waits for a worker, or `None` if it isn't ready.
     pub fn ready(&self, task: WorkflowTaskId) -> Option<ReadyWork<'_>> {
-        let run = self.run();
+        let run = Some(self.run()).filter(|_| !self.is_held())?;
         let key = |priority: &Option<Proto<Priority>>| {
             priority.as_ref().map(|it| it.priority_key).filter(|key| *key > 0)
         };
@@ -455,7 +467,7 @@ impl Workflow {
 
     /// Returns when the next timer fires, or the next timeout expires.
     pub fn due_ms(&self) -> Option<u64> {
-        let run = self.run();
+        let run = Some(self.run()).filter(|_| !self.is_held())?;
         let of_run = [run.run_expires_ms(), run.task_due_ms(), run.is_delayed.then_some(run.execution_ms)];
         let timers = self.timers.values().map(|timer| timer.due_ms);
         let activities = self.activities.values().filter_map(PendingActivity::due_ms);

@@ -78,6 +78,7 @@ pub trait StoredMap {
     fn flush(&mut self, prefix: &dyn Fn() -> Vec<u8>, writes: &mut Vec<TxnWrite>);
     /// Undoes all changes since the last `flush`.
     fn roll_back(&mut self);
+    fn has_changes(&self) -> bool;
 }
 
 impl<K, V> StoredMap for TrackedMap<K, V>
@@ -105,6 +106,10 @@ where
                 (None, None) => {}
             }
         }
+    }
+
+    fn has_changes(&self) -> bool {
+        !self.before.is_empty()
     }
 
     fn roll_back(&mut self) {

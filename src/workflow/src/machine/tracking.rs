@@ -1,6 +1,6 @@
 //! The effect of each event on the pending activities, timers, children, messages and updates.
 //!
-//! New events and the events that a reset copies take the same path. So a reset rebuilds the state from the history.
+//! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
 
 use std::collections::HashMap;
 
@@ -276,7 +276,8 @@ pub fn closed_child(event: &Event) -> Option<i64> {
     }
 }
 
-fn delivered_message(event: &Event) -> Option<i64> {
+/// If the event is the outcome of a message, returns the id of the event that has caused the message.
+pub fn delivered_message(event: &Event) -> Option<i64> {
     match event {
         Event::ChildWorkflowExecutionStartedEventAttributes(it) => Some(it.initiated_event_id),
         Event::StartChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),

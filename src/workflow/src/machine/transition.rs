@@ -93,6 +93,10 @@ impl WorkflowTransition<'_> {
         (self.events, self.rows, self.rejections, self.has_closed_run) = Default::default();
     }
 
+    pub(super) fn has_changes(&mut self) -> bool {
+        self.workflow.head != self.stored_head || self.workflow.maps().iter().any(|map| map.has_changes())
+    }
+
     /// Checks that a request is for the latest run, and that this run is running. Empty ids match any run.
     pub(super) fn check_running(&self, run_id: &str, first_run_id: &str) -> ApiResult<()> {
         let run = self.run();

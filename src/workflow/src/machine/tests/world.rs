@@ -168,10 +168,11 @@ impl WorkflowWorld {
             request_id,
             ..Default::default()
         };
-        let base = self.workflow.run().clone();
-        let mut events = self.history_of(&base.id);
-        events.retain(|event| WorkflowTransition::is_needed_for_reset(&request, event));
-        self.apply(|it| it.reset(&request, &base, &events))
+        let mut source = crate::machine::ResetSource::new(self.workflow.run().clone());
+        self.history_of(&self.workflow.run().id)
+            .into_iter()
+            .try_for_each(|event| source.add(&request, event))?;
+        self.apply(|it| it.reset(&request, &source))
     }
 }
 

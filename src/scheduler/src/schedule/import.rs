@@ -1,0 +1,105 @@
+//! Imports a schedule from the description that another server gives. The schedule is *held* until it is released: it
+//! starts nothing, and rejects changes.
+
+use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
+use super::record::{MAX_WAITING_ACTIONS, ScheduleCounters, ScheduleRecord, TrackedWorkflow, WaitingAction};
+use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{AllowAll, BufferAll, Skip};
+use kvorum_workflow::api::service::{CreateScheduleRequest, DescribeScheduleResponse};
+use kvorum_workflow::calendar::ActionTime;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::{duration_ms, unix_ms};
+use kvorum_workflow::{ApiError, ApiResult, Proto};
+
+impl ScheduleRecord {
+    /// Returns a held schedule. `now_ms` is the time of the description.
+    pub fn import(
+        id: &str,
+        original: DescribeScheduleResponse,
+        namespace: &Namespace,
+        now_ms: u64,
+    ) -> ApiResult<Self> {
+        let DescribeScheduleResponse { schedule, info, memo, search_attributes, .. } = original;
+        let (schedule_id, request_id, mut info) =
+            (id.to_owned(), "import".to_owned(), info.unwrap_or_default());
+        let request = CreateScheduleRequest {
+            schedule_id,
+            request_id,
+            schedule,
+            memo,
+            search_attributes,
+            ..Default::default()
+        };
+        let mut record = Self::create(request, namespace, now_ms)?;
+        record.revision = 0;
+        record.created_ms = unix_ms(&info.create_time);
+        record.updated_ms = info.update_time.map(|time| unix_ms(&Some(time)));
+        record.counters = ScheduleCounters {
+            started: info.action_count,
+            missed: info.missed_catchup_window,
+            skipped: info.overlap_skipped,
+            dropped: info.buffer_dropped,
+        };
+        if let Some(next) = info.future_action_times.first() {
+            record.handled_until_ms = record.nominal_ms(unix_ms(&Some(*next))).saturating_sub(1);
+        }
+        let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
+        record.recent_actions = info.recent_actions.into_iter().skip(older).map(Proto).collect();
+        record.running = info.running_workflows.pop().map(|run| TrackedWorkflow {
+            workflow_id: run.workflow_id,
+            first_run_id: run.run_id.clone(),
+            run_id: run.run_id,
+            stopped_for: None,
+        });
+        record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0))?;
+        Ok(record)
+    }
+
+    /// Removes the other server's jitter from a time. Jitter never reaches the next nominal time.
+    fn nominal_ms(&self, due_ms: u64) -> u64 {
+        let timetable = self.timetable();
+        let times = timetable.after(due_ms.saturating_sub(duration_ms(&self.definition.spec.jitter) + 1));
+        times.map(|time| time.nominal_ms).take_while(|ms| *ms <= due_ms).last().unwrap_or(due_ms)
+    }
+
+    /// A description has only the number of buffered starts. They get the times that follow the last action. If there are too
+    /// few of these, the other starts come from triggers or backfills, and get the time of the last action.
+    fn restore_buffer(&mut self, count: usize) -> ApiResult<()> {
+        if count > MAX_WAITING_ACTIONS {
+            return Err(ApiError::invalid(format!(
+                "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
+            )));
+        }
+        let times_ms = self.recent_actions.iter().map(|action| unix_ms(&action.schedule_time));
+        let last_ms = times_ms.fold(self.created_ms, u64::max);
+        let buffers = !matches!(self.definition.policies.overlap_policy(), Skip | AllowAll);
+        let timetable = self.timetable();
+        let missed =
+            timetable.after(last_ms).take_while(|time| buffers && time.nominal_ms <= self.handled_until_ms);
+        // With any other policy, a start could be skipped or replaced.
+        let action = |time| WaitingAction::manual(time, BufferAll.into());
+        let manual = std::iter::repeat(action(ActionTime { nominal_ms: last_ms, due_ms: last_ms }));
+        let actions = missed.map(|time| WaitingAction { is_manual: false, ..action(time) }).chain(manual);
+        self.waiting = actions.take(count).collect();
+        Ok(())
+    }
+
+    /// Adds what has become of one of the schedule's workflows. Call this from the oldest to the latest.
+    pub fn import_progress(&mut self, progress: ScheduledRunProgress) {
+        match (progress, &mut self.running) {
+            (ScheduledRunProgress::Continued(run_id), Some(running)) => running.run_id = run_id,
+            (ScheduledRunProgress::Completed(result), _) => {
+                (self.last_result, self.last_failure) = (result.map(Proto), None);
+            }
+            (ScheduledRunProgress::Failed(failure), _) => self.last_failure = failure.map(|it| Proto(*it)),
+            _ => {}
+        }
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.revision == 0
+    }
+
+    pub fn release(&mut self) {
+        self.revision = self.revision.max(1);
+    }
+}

@@ -1,0 +1,89 @@
+//! Resets, and the answers to rebuilt parents that ask for their children.
+
+use super::state::WorkflowEngine;
+use crate::calls::WorkflowCall;
+use kvorum_scheduler::schedule::ScheduledRunProgress;
+use kvorum_workflow::api::history::HistoryEvent;
+use kvorum_workflow::api::service::ResetWorkflowExecutionRequest;
+use kvorum_workflow::machine::{MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in};
+use kvorum_workflow::{ApiResult, ObjectName, checks, ignore_not_found};
+
+impl WorkflowEngine {
+    pub(super) async fn reset(
+        &self,
+        name: &ObjectName,
+        request: &ResetWorkflowExecutionRequest,
+    ) -> ApiResult<String> {
+        let new_run_id = reset_run_id(name, request);
+        loop {
+            let latest_id = self.change(name, |_| Ok(())).await?.1.run.id;
+            if ignore_not_found(self.find_run(name, &new_run_id).await)?.is_some() {
+                return Ok(new_run_id);
+            }
+            let source = self.reset_source(name, request).await?;
+            let reset = self.change(name, |transition| {
+                if transition.workflow().run().id == latest_id {
+                    transition.reset(request, &source)
+                } else {
+                    Ok(None)
+                }
+            });
+            // Otherwise, another run has begun, or a signal or an update has arrived in the meantime.
+            if let (Some(run_id), _) = reset.await? {
+                return Ok(run_id);
+            }
+        }
+    }
+
+    async fn reset_source(
+        &self,
+        name: &ObjectName,
+        request: &ResetWorkflowExecutionRequest,
+    ) -> ApiResult<ResetSource> {
+        let base = self.find_run(name, run_id_in(&request.workflow_execution)).await?;
+        let is_in_history = (2..=base.run.last_event_id).contains(&request.workflow_task_finish_event_id);
+        checks::require(is_in_history, "Workflow task finish ID must be > 1 && <= workflow last event ID.")?;
+        let mut source = ResetSource::new(base.run.clone());
+        self.visit_events(&base, &mut |event| source.add(request, event)).await?;
+        while let Some(run_id) = source.next_run(request)
+            && let Some(run) = ignore_not_found(self.find_run(name, &run_id).await)?
+        {
+            self.visit_events(&run, &mut |event| source.add(request, event)).await?;
+        }
+        Ok(source)
+    }
+
+    pub(super) async fn receive(&self, name: &ObjectName, message: &OutboxMessage) -> MessageReceipt {
+        let Some(first_run_id) = message.asked_child() else {
+            return Ok(self.change(name, |transition| transition.receive(message)).await?.0);
+        };
+        // The parent learns of a deleted child as if it had been terminated.
+        let deleted = || Some((first_run_id.to_owned(), HistoryEvent::default()));
+        let end = ignore_not_found(self.end_of_chain(name, first_run_id).await)?.unwrap_or_else(deleted);
+        let Some((run_id, event)) = end else { return Ok(String::new()) };
+        let answer = message.child_result(first_run_id, run_id, event);
+        self.router
+            .workflow(&ObjectName::new(&name.namespace, &answer.to), WorkflowCall::Receive(answer))
+            .await
+    }
+
+    /// Returns the id and the last event of the last run of a chain, or `None` if that run is still open.
+    async fn end_of_chain(
+        &self,
+        name: &ObjectName,
+        first_run_id: &str,
+    ) -> ApiResult<Option<(String, HistoryEvent)>> {
+        let mut run = self.change(name, |_| Ok(())).await?.1;
+        if run.run.first_id != first_run_id {
+            run = self.find_run(name, first_run_id).await?;
+        }
+        while !run.run.is_running() {
+            let event = self.event(&run, run.run.last_event_id).await?;
+            match ScheduledRunProgress::from_event(event.clone()) {
+                Some(ScheduledRunProgress::Continued(next_id)) => run = self.find_run(name, &next_id).await?,
+                _ => return Ok(Some((run.run.id, event))),
+            }
+        }
+        Ok(None)
+    }
+}

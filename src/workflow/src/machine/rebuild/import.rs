@@ -1,0 +1,275 @@
+//! Imports: runs that another server has executed so far.
+//!
+//! ```text
+//! import(events)  ...  import(events, description)         release
+//! |-------------------------- held ------------------------|---- running ---->
+//! ```
+//!
+//! A *held* run can be read, but has no timers and no tasks, sends no messages, and rejects all changes. Its history is
+//! therefore always a prefix of the original, and the import can continue it at any time. The runs of a workflow id are
+//! imported from the oldest to the latest. An event that closes a run also ends the hold.
+
+use serde::{Deserialize, Serialize};
+
+use super::RESET_IDENTITY;
+use crate::api::enums::WorkflowExecutionStatus as Status;
+use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
+use crate::api::service::DescribeWorkflowExecutionResponse;
+use crate::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
+use crate::checks::{self, require};
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::limits::{MAX_EVENTS, MAX_HISTORY_BYTES, MAX_PENDING_TIMERS};
+use crate::machine::state::{ActivityPhase, MessageBody, PendingActivity, Workflow, WorkflowTaskKind};
+use crate::machine::transition::WorkflowTransition;
+use crate::proto::Proto;
+use crate::time::unix_ms;
+
+/// A part of a run. Repeating it has no effect.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RunImport {
+    pub run_id: String,
+    /// The run that must be the latest one when this run begins. Empty if the workflow id must be unused.
+    pub previous_run_id: String,
+    /// The request that has started the run.
+    pub request_id: String,
+    /// After a reset, the start time and the execution time differ from those in the first event.
+    pub started_ms: u64,
+    pub execution_ms: u64,
+    /// Whether the run has closed so recently that the copies of its children may lack the effect of its close policy.
+    pub informs_children: bool,
+    pub events: Vec<Proto<HistoryEvent>>,
+    /// The state after the events. Only the last part of an open run has it.
+    pub description: Option<Box<Proto<DescribeWorkflowExecutionResponse>>>,
+}
+
+/// The state of the latest run of a workflow id.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImportProgress {
+    /// Empty if there is no run.
+    pub run_id: String,
+    pub last_event_id: i64,
+    pub is_running: bool,
+    pub is_held: bool,
+}
+
+impl Workflow {
+    pub fn import_progress(&self) -> ImportProgress {
+        let run = self.run();
+        let (run_id, last_event_id) = (run.id.clone(), run.last_event_id);
+        ImportProgress { run_id, last_event_id, is_running: run.is_running(), is_held: self.is_held() }
+    }
+}
+
+impl WorkflowTransition<'_> {
+    /// Adds a part to the latest run, or begins a new run with it.
+    ///
+    /// # Errors
+    ///
+    /// `Aborted` if the original is in the middle of a step, so that a later attempt may succeed. Other errors give the
+    /// reason why the run can't be imported.
+    pub fn import(&mut self, part: &RunImport) -> ApiResult<ImportProgress> {
+        if self.run().id != part.run_id {
+            self.begin_import(part)?;
+        } else if !self.workflow.is_held() {
+            return Ok(self.workflow.import_progress());
+        }
+        self.workflow.hold.insert((), 0);
+        self.run_mut().task.take_if(|task| task.kind != WorkflowTaskKind::Recorded);
+        let known_id = self.run().last_event_id;
+        for event in part.events.iter().filter(|event| event.event_id > known_id) {
+            self.import_event(part, event.0.clone())?;
+        }
+        if self.workflow.timers.len() > MAX_PENDING_TIMERS {
+            return Err(ApiError::invalid(format!("it has more than {MAX_PENDING_TIMERS} pending timers")));
+        }
+        if let Some(description) = &part.description {
+            self.restore(description)?;
+        }
+        Ok(self.workflow.import_progress())
+    }
+
+    fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
+        checks::id("WorkflowId", &self.workflow.name.id)?;
+        checks::id("RunId", &part.run_id).and(checks::run_id(&part.run_id))?;
+        require(part.events.first().is_some_and(|event| event.event_id == 1), "its first event is missing")?;
+        // The previous run may have reached the end of its retention period.
+        let run = self.run();
+        let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
+        require(is_free, "kvorum has another workflow with this id")?;
+        let previous = self.workflow.head.runs;
+        self.workflow.request_ids.retain(|run| *run == previous);
+        self.replace_run(part.run_id.clone(), part.request_id.clone());
+        Ok(())
+    }
+
+    fn import_event(&mut self, part: &RunImport, event: HistoryEvent) -> ApiResult<()> {
+        let id = event.event_id;
+        let is_first = matches!(event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(_)));
+        if id != self.run().last_event_id + 1 || is_first != (id == 1) || !self.workflow.is_held() {
+            return Err(ApiError::invalid(format!("its event {id} is out of order")));
+        }
+        let Some(attributes) = &event.attributes else {
+            return Err(ApiError::invalid(format!(
+                "its event {id} has the unknown type {}",
+                event.event_type
+            )));
+        };
+        if let Event::WorkflowExecutionSignaledEventAttributes(signal) = attributes {
+            self.note_request(&signal.request_id)?;
+        }
+        match status_after(attributes) {
+            Some(status) => self.import_close(status, event, part.informs_children),
+            None => self.replay(event),
+        }
+        if is_first {
+            (self.run_mut().started_ms, self.run_mut().execution_ms) = (part.started_ms, part.execution_ms);
+        }
+        Ok(())
+    }
+
+    fn import_close(&mut self, status: Status, event: HistoryEvent, informs_children: bool) {
+        let is_reset = matches!(
+            &event.attributes,
+            Some(Event::WorkflowExecutionTerminatedEventAttributes(it)) if it.identity == RESET_IDENTITY
+        );
+        let now_ms = std::mem::replace(&mut self.now_ms, unix_ms(&event.event_time));
+        self.end_run(status, event, &[]);
+        self.now_ms = now_ms;
+        let run_id = self.run().id.clone();
+        self.workflow.outbox.retain(|message| {
+            let is_policy = matches!(message.body, MessageBody::ParentClosed { .. });
+            message.from.run_id != run_id || (is_policy && informs_children && !is_reset)
+        });
+        self.workflow.hold.clear();
+    }
+
+    /// Adds the state that no event shows, and checks that the rebuilt state agrees with the description.
+    fn restore(&mut self, original: &DescribeWorkflowExecutionResponse) -> ApiResult<()> {
+        let info = original.workflow_execution_info.clone().unwrap_or_default();
+        self.check_rebuilt(original, &info)?;
+        let started_ms = self.run().started_ms;
+        for pending in &original.pending_activities {
+            let found = self.workflow.activities.iter().find(|(_, it)| it.id == pending.activity_id);
+            let id = *found.ok_or_else(|| disagreement("pending activities"))?.0;
+            self.change_activity(id, |activity| restore_activity(activity, pending, started_ms));
+        }
+        let extended = original.workflow_extended_info.as_ref();
+        let expires_ms = extended.map(|it| unix_ms(&it.execution_expiration_time)).filter(|ms| *ms > 0);
+        let run = self.run_mut();
+        run.expires_ms = expires_ms.or(run.expires_ms);
+        run.failed_tasks = 0;
+        if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
+            run.failed_tasks = task.attempt.max(1) - 1;
+            self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
+        }
+        self.workflow.hold.insert((), info.history_length.cast_unsigned());
+        Ok(())
+    }
+
+    fn check_rebuilt(
+        &self,
+        original: &DescribeWorkflowExecutionResponse,
+        info: &WorkflowExecutionInfo,
+    ) -> ApiResult<()> {
+        let (workflow, run) = (&*self.workflow, self.run());
+        if let Some(message) = workflow.outbox.values().find(|message| message.from.run_id == run.id) {
+            let reason = format!("its message to the workflow {:?} is still in transit", message.to);
+            return Err(ApiError::new(ApiCode::Aborted, reason));
+        }
+        let (max_events, max_bytes) = (MAX_EVENTS, MAX_HISTORY_BYTES);
+        if run.last_event_id > max_events || run.history_bytes > max_bytes {
+            return Err(ApiError::invalid(format!(
+                "its history has {} events and {} bytes, but the limits are {max_events} and {max_bytes}",
+                run.last_event_id, run.history_bytes
+            )));
+        }
+        let versioning = |info: &WorkflowExecutionInfo| {
+            let it = info.versioning_info.clone().unwrap_or_default();
+            (it.behavior, it.deployment_version, it.versioning_override.is_some())
+        };
+        let rebuilt = workflow.describe().workflow_execution_info.unwrap_or_default();
+        let agreements = [
+            ("number of events", run.last_event_id == info.history_length),
+            ("status", run.is_running() && rebuilt.status == info.status),
+            ("workflow task", !run.is_task_running()),
+            ("pending activities", workflow.activities.len() == original.pending_activities.len()),
+            ("pending children", workflow.children.len() == original.pending_children.len()),
+            ("worker version", versioning(&rebuilt) == versioning(info)),
+        ];
+        agreements.into_iter().find(|(_, agrees)| !agrees).map_or(Ok(()), |(what, _)| Err(disagreement(what)))
+    }
+
+    /// Lets a held run continue. Does nothing for other runs.
+    pub fn release(&mut self) -> ApiResult<()> {
+        let Some(described_id) = self.workflow.hold.remove(&()) else { return Ok(()) };
+        require(described_id > 0, "the run is only partly imported")?;
+        for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
+            // Only changed activities are added to their queues.
+            self.change_activity(id, |_| {});
+        }
+        self.ask_children();
+        Ok(())
+    }
+
+    /// Prepares the deletion of a held run, so that its termination affects no other workflow.
+    pub fn abandon_import(&mut self) {
+        if self.workflow.hold.remove(&()).is_some() {
+            self.workflow.children.clear();
+            self.workflow.outbox.clear();
+            self.run_mut().parent = None;
+        }
+    }
+
+    /// Fails if an operation other than the import has changed a held run. Call this after each operation.
+    pub fn check_hold(&mut self) -> ApiResult<()> {
+        if self.workflow.is_held() && self.workflow.hold.changed_keys().next().is_none() && self.has_changes()
+        {
+            let message =
+                "the workflow is being imported. Nothing was done: retry when the import has finished";
+            return Err(ApiError::new(ApiCode::ResourceExhausted, message));
+        }
+        Ok(())
+    }
+}
+
+fn disagreement(what: &str) -> ApiError {
+    ApiError::invalid(format!("its history doesn't explain the {what} in its description"))
+}
+
+/// Returns `None` if the event doesn't close its run.
+fn status_after(event: &Event) -> Option<Status> {
+    Some(match event {
+        Event::WorkflowExecutionCompletedEventAttributes(_) => Status::Completed,
+        Event::WorkflowExecutionFailedEventAttributes(_) => Status::Failed,
+        Event::WorkflowExecutionTimedOutEventAttributes(_) => Status::TimedOut,
+        Event::WorkflowExecutionCanceledEventAttributes(_) => Status::Canceled,
+        Event::WorkflowExecutionTerminatedEventAttributes(_) => Status::Terminated,
+        Event::WorkflowExecutionContinuedAsNewEventAttributes(_) => Status::ContinuedAsNew,
+        _ => return None,
+    })
+}
+
+fn restore_activity(activity: &mut PendingActivity, original: &PendingActivityInfo, run_started_ms: u64) {
+    use crate::api::enums::PendingActivityState::{Paused, Scheduled};
+    if let Some(options) = &original.activity_options {
+        activity.set_options(options);
+    }
+    // A reset restarts the timeouts.
+    activity.scheduled_ms = activity.scheduled_ms.max(run_started_ms);
+    let (started_ms, retry_ms) =
+        (unix_ms(&original.last_started_time), unix_ms(&original.next_attempt_schedule_time));
+    activity.ready_ms = unix_ms(&original.scheduled_time).max(retry_ms).max(activity.scheduled_ms);
+    activity.phase = if started_ms > 0 && !matches!(original.state(), Scheduled | Paused) {
+        ActivityPhase::Running(started_ms)
+    } else if original.paused || activity.ready_ms > activity.scheduled_ms {
+        ActivityPhase::BackingOff
+    } else {
+        ActivityPhase::Ready
+    };
+    (activity.attempt, activity.is_paused) = (original.attempt.max(1), original.paused);
+    activity.identity.clone_from(&original.last_worker_identity);
+    activity.heartbeat_ms = unix_ms(&original.last_heartbeat_time);
+    activity.heartbeat_details = original.heartbeat_details.clone().map(Proto);
+    activity.failed_ms = unix_ms(&original.last_attempt_complete_time);
+    activity.last_failure = original.last_failure.clone().map(Proto);
+}

@@ -1,0 +1,243 @@
+//! Resets: a new run that has the history of another run up to a workflow task.
+//!
+//! ```text
+//! base run   1 2 3 4 5 ... signal ...                  reset to the task that ends with event 4
+//! new run    1 2 3 WorkflowTaskFailed, signal, WorkflowTaskScheduled
+//! ```
+
+use prost::Message;
+
+use super::RESET_IDENTITY;
+use crate::api::enums::{
+    ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
+    WorkflowExecutionStatus as Status, WorkflowTaskFailedCause,
+};
+use crate::api::failure::{Failure, ResetWorkflowFailureInfo, failure::FailureInfo};
+use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
+use crate::api::service::ResetWorkflowExecutionRequest;
+use crate::error::{ApiError, ApiResult};
+use crate::keys::ObjectName;
+use crate::limits::MAX_RESET_BYTES;
+use crate::machine::requests::run_id_in;
+use crate::machine::state::WorkflowRun;
+use crate::machine::tasks::SERVER_IDENTITY;
+use crate::machine::tracking::{closed_child, delivered_message, start_reference};
+use crate::machine::transition::WorkflowTransition;
+use crate::namespace::derived_uuid;
+
+/// Returns the id of the run that a reset creates. If this run exists, the request has already been applied.
+pub fn reset_run_id(name: &ObjectName, request: &ResetWorkflowExecutionRequest) -> String {
+    let (base, event_id) = (run_id_in(&request.workflow_execution), request.workflow_task_finish_event_id);
+    derived_uuid(&format!("reset {} {base} {event_id} {:?} {}", name.namespace, name.id, request.request_id))
+}
+
+/// The events that a reset needs, from the base run and from the runs in which it has continued as new.
+#[derive(Default)]
+pub struct ResetSource {
+    base: WorkflowRun,
+    /// The events before the reset point.
+    kept: Vec<HistoryEvent>,
+    /// The later signals and updates, and the answers that the base run has received from other workflows.
+    later: Vec<HistoryEvent>,
+    size_bytes: usize,
+    /// The run whose events are being added.
+    run_id: String,
+    last_event_id: i64,
+    next_run_id: Option<String>,
+}
+
+impl ResetSource {
+    pub fn new(base: WorkflowRun) -> Self {
+        Self { run_id: base.id.clone(), base, ..Self::default() }
+    }
+
+    /// Takes the next event: first those of the base run, and then those of each [`next_run`](Self::next_run).
+    pub fn add(&mut self, request: &ResetWorkflowExecutionRequest, event: HistoryEvent) -> ApiResult<()> {
+        self.last_event_id = event.event_id;
+        if let Some(Event::WorkflowExecutionContinuedAsNewEventAttributes(it)) = &event.attributes {
+            self.next_run_id = Some(it.new_execution_run_id.clone());
+        }
+        let is_kept = self.run_id == self.base.id && event.event_id < request.workflow_task_finish_event_id;
+        if is_kept || self.needs_later(request, &event) {
+            self.size_bytes += event.encoded_len();
+            if is_kept { &mut self.kept } else { &mut self.later }.push(event);
+        }
+        if self.size_bytes > MAX_RESET_BYTES {
+            return Err(ApiError::precondition(format!(
+                "the reset would copy more than {MAX_RESET_BYTES} bytes of events. Nothing was done: choose an earlier \
+                 event, or exclude signals and updates"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the run whose events must be added next.
+    pub fn next_run(&mut self, request: &ResetWorkflowExecutionRequest) -> Option<String> {
+        self.run_id = self.next_run_id.take().filter(|_| reapplied_kinds(request) != (false, false))?;
+        Some(self.run_id.clone())
+    }
+
+    fn needs_later(&self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
+        let cause = event.attributes.as_ref().and_then(|it| delivered_message(it).or(closed_child(it)));
+        let is_answer = cause.is_some_and(|id| id < request.workflow_task_finish_event_id);
+        (is_answer && self.run_id == self.base.id) || reapplied(request, event).is_some()
+    }
+}
+
+impl WorkflowTransition<'_> {
+    /// Terminates the latest run if it is running, and creates a run from `source`. Returns the new run's id, or `None` if
+    /// `source` is outdated. The caller must check that the run [`reset_run_id`] doesn't exist.
+    pub fn reset(
+        &mut self,
+        request: &ResetWorkflowExecutionRequest,
+        source: &ResetSource,
+    ) -> ApiResult<Option<String>> {
+        if self.run().reset_request_id == request.request_id {
+            return Ok(Some(self.run().id.clone()));
+        }
+        let (base, is_latest) = (&source.base, self.run().id == source.run_id);
+        if is_latest && self.run().last_event_id != source.last_event_id {
+            return Ok(None);
+        }
+        let buffered =
+            self.workflow.buffered.values().filter(|event| is_latest && source.needs_later(request, event));
+        let buffered = Vec::from_iter(buffered.map(|event| event.0.clone()));
+        let later = source.later.iter().chain(&buffered);
+        if self.run().is_running() {
+            self.interrupt_task();
+            let (reason, identity) = (request.reason.clone(), RESET_IDENTITY.to_owned());
+            let terminated =
+                history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
+            if self.run().first_id == base.first_id {
+                // The new run takes over the parent, and the children that were initiated before the reset point.
+                let children = started_children(source.kept.iter().chain(later.clone()));
+                self.end_run(Status::Terminated, self.event(terminated), &children)
+            } else {
+                self.close(Status::Terminated, self.event(terminated), None)
+            }
+        }
+        let new_run_id = reset_run_id(&self.workflow.name, request);
+        self.replace_run(new_run_id.clone(), self.run().request_id.clone());
+        for event in &source.kept {
+            self.replay(event.clone());
+        }
+        self.restart_clocks(&request.request_id);
+        self.fail_reset_task(request, &base.id)?;
+        for event in later {
+            if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
+                && !self.is_known_update(&event)
+            {
+                self.record(event);
+            }
+        }
+        if !base.is_running() {
+            self.ask_children();
+        }
+        self.schedule_task();
+        Ok(Some(new_run_id))
+    }
+
+    /// Ends the workflow task that is pending at the reset point.
+    fn fail_reset_task(
+        &mut self,
+        request: &ResetWorkflowExecutionRequest,
+        base_run_id: &str,
+    ) -> ApiResult<()> {
+        let task = self.run_mut().task.take().ok_or_else(|| {
+            ApiError::invalid(format!(
+                "Can only reset workflow to event ID in range [WorkflowTaskScheduled +1, WorkflowTaskStarted + 1]: {}",
+                request.workflow_task_finish_event_id
+            ))
+        })?;
+        let scheduled_event_id = task.scheduled_id;
+        let started_event_id = task.started.map(|started| started.event_id).unwrap_or_else(|| {
+            let (identity, request_id) = (SERVER_IDENTITY.to_owned(), "emptyUuid".to_owned());
+            self.record(history::WorkflowTaskStartedEventAttributes {
+                scheduled_event_id,
+                identity,
+                request_id,
+                ..Default::default()
+            })
+        });
+        let failure_info = Some(FailureInfo::ResetWorkflowFailureInfo(ResetWorkflowFailureInfo::default()));
+        self.record(history::WorkflowTaskFailedEventAttributes {
+            scheduled_event_id,
+            started_event_id,
+            cause: WorkflowTaskFailedCause::ResetWorkflow.into(),
+            failure: Some(Failure { message: request.reason.clone(), failure_info, ..Failure::default() }),
+            identity: SERVER_IDENTITY.to_owned(),
+            base_run_id: base_run_id.to_owned(),
+            new_run_id: self.run().id.clone(),
+            ..Default::default()
+        });
+        Ok(())
+    }
+
+    /// Returns a copy of another workflow's answer if the new run waits for it. The run would otherwise start a child or
+    /// send a signal for the second time, or miss a child's result.
+    fn awaited_answer(&self, event: &HistoryEvent) -> Option<Event> {
+        let mut answer = event.attributes.clone()?;
+        if let Some(id) = delivered_message(&answer) {
+            return self.workflow.outbox.contains_key(&(self.workflow.head.runs, id)).then_some(answer);
+        }
+        let (initiated_id, started_id) = start_reference(&mut answer)?;
+        *started_id =
+            self.workflow.children.get(&initiated_id).filter(|child| child.started_id > 0)?.started_id;
+        Some(answer)
+    }
+
+    /// Several runs can have used the same update id, but one run can't.
+    fn is_known_update(&self, event: &Event) -> bool {
+        let Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) = event else { return false };
+        let meta = admitted.request.as_ref().and_then(|request| request.meta.as_ref());
+        meta.is_some_and(|meta| self.workflow.updates.contains_key(&meta.update_id))
+    }
+
+    /// Restarts the timeouts of the run and its activities from the current time.
+    fn restart_clocks(&mut self, request_id: &str) {
+        let now_ms = self.now_ms;
+        let run = self.run_mut();
+        run.reset_request_id = request_id.to_owned();
+        (run.started_ms, run.execution_ms, run.is_delayed) = (now_ms, now_ms, false);
+        run.expires_ms = run.expires_ms.map(|_| now_ms + run.execution_timeout_ms);
+        for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
+            self.change_activity(id, |it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
+        }
+    }
+}
+
+/// Returns whether signals are reapplied, and whether updates are.
+fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
+    let (kind, is_allowed) =
+        (request.reset_reapply_type(), |it| request.reset_reapply_exclude_types().all(|other| other != it));
+    let has_signals = kind != ResetReapplyType::None && is_allowed(Exclude::Signal);
+    let has_updates =
+        !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal) && is_allowed(Exclude::Update);
+    (has_signals, has_updates)
+}
+
+/// Returns the event with which the new run receives a signal or an update from after the reset point.
+fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> Option<Event> {
+    let (has_signals, has_updates) = reapplied_kinds(request);
+    match event.attributes.as_ref()? {
+        signal @ Event::WorkflowExecutionSignaledEventAttributes(_) if has_signals => Some(signal.clone()),
+        update @ Event::WorkflowExecutionUpdateAdmittedEventAttributes(_) if has_updates => {
+            Some(update.clone())
+        }
+        Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) if has_updates => {
+            let (request, origin) =
+                (Some(accepted.accepted_request.clone()?), UpdateAdmittedEventOrigin::Reapply.into());
+            Some(history::WorkflowExecutionUpdateAdmittedEventAttributes { request, origin }.into())
+        }
+        _ => None,
+    }
+}
+
+/// Returns the first run of each child that the events start.
+fn started_children<'e>(events: impl Iterator<Item = &'e HistoryEvent>) -> Vec<&'e str> {
+    let children = events.filter_map(|event| match event.attributes.as_ref()? {
+        Event::ChildWorkflowExecutionStartedEventAttributes(it) => it.workflow_execution.as_ref(),
+        _ => None,
+    });
+    children.map(|child| &*child.run_id).collect()
+}
