@@ -4,6 +4,7 @@
 //! 03 PARTITION HEAD  NAME                                            the head of a process
 //! 03 PARTITION TIMER | TIME NAME                                     its next timer
 //! 03 PARTITION TASK  LENGTH QUEUE | !PRIORITY TIME NAME NUMBER       a ready task; the value is its size
+//! 03 PARTITION TASK  LENGTH+2^15 QUEUE | !PRIORITY TURN TIME KEY NAME NUMBER       the same with a fairness key
 //! ```
 //!
 //! The part after the bar is the row's *position*. The rows are in the partition of their process, so they stay with it
@@ -12,15 +13,17 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
-use kvorum_types::TxnWrite;
 use kvorum_types::codec::keyspace::SAGA;
+use kvorum_types::{KeyRange, TxnWrite};
 
 /// The time in the timer row that marks a restored process. Its other rows may be missing.
 pub const RESTORED_MS: u64 = 0;
 /// The stored time of a timeout is rounded down to a multiple of this, so that most steps don't move the row.
 const TIMEOUT_PRECISION_MS: u64 = 8_192;
+/// Added to the length of a queue's name in the rows of tasks with a fairness key.
+const KEYED_FLAG: u16 = 1 << 15;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProcessTimer {
@@ -42,6 +45,13 @@ impl ProcessTimer {
     }
 }
 
+/// The place of a task among those with a fairness key. Its process must store it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TaskTurn {
+    pub key_hash: u64,
+    pub number: u64,
+}
+
 /// A task that can be dispatched to a worker.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadyTask {
@@ -52,6 +62,8 @@ pub struct ReadyTask {
     pub priority: u8,
     /// Among tasks with the same priority, the one with the earliest time is dispatched first.
     pub ready_ms: u64,
+    /// Orders the tasks that have a fairness key. It takes precedence over the time.
+    pub turn: Option<TaskTurn>,
     /// The estimated size of the message that the worker receives.
     pub size_bytes: u64,
 }
@@ -61,17 +73,62 @@ impl ReadyTask {
         self.preferred_queue.as_deref().into_iter().chain([&*self.queue])
     }
 
+    pub(crate) fn lane(&self) -> TaskLane {
+        if self.turn.is_some() { TaskLane::Keyed } else { TaskLane::Unkeyed }
+    }
+
     pub(crate) fn position(&self, process: &[u8], number: u64) -> Bytes {
-        [&[!self.priority][..], &self.ready_ms.to_be_bytes(), name(process), &number.to_be_bytes()]
-            .concat()
-            .into()
+        let keyed = self.turn.map(|turn| [turn.number, self.ready_ms, turn.key_hash].map(u64::to_be_bytes));
+        let unkeyed = self.ready_ms.to_be_bytes();
+        let order = keyed.as_ref().map_or(&unkeyed[..], |fields| fields.as_flattened());
+        [&[!self.priority][..], order, name(process), &number.to_be_bytes()].concat().into()
     }
 }
 
-/// Returns the name of the process and the number of the task at a position.
-pub fn parse_task(position: &[u8]) -> Option<(&[u8], u64)> {
-    let (name, number) = position.get(1 + size_of::<u64>()..)?.split_last_chunk()?;
-    Some((name, u64::from_be_bytes(*number)))
+/// Each queue has separate lists for the tasks with and without a fairness key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TaskLane {
+    Unkeyed,
+    Keyed,
+}
+
+/// The decoded position of a task.
+pub struct TaskPosition<'p> {
+    pub priority: u8,
+    pub turn: Option<TaskTurn>,
+    pub ready_ms: u64,
+    /// The name of the process.
+    pub name: &'p [u8],
+    pub number: u64,
+}
+
+impl TaskLane {
+    pub const ALL: [Self; 2] = [Self::Unkeyed, Self::Keyed];
+
+    pub fn parse(self, position: &[u8]) -> Option<TaskPosition<'_>> {
+        let (priority, mut rest) = position.split_first()?;
+        let mut field = || rest.try_get_u64().ok();
+        let (ready_ms, turn) = match (self, field()?) {
+            (Self::Unkeyed, ready_ms) => (ready_ms, None),
+            (Self::Keyed, number) => (field()?, Some(TaskTurn { number, key_hash: field()? })),
+        };
+        let (name, number) = rest.split_last_chunk()?;
+        Some(TaskPosition { priority: !priority, turn, ready_ms, name, number: u64::from_be_bytes(*number) })
+    }
+
+    /// Narrows the range of all tasks of a partition to those with a fairness key.
+    pub fn keyed_part(tasks: KeyRange) -> KeyRange {
+        KeyRange::new([&tasks.start[..], &KEYED_FLAG.to_be_bytes()].concat(), tasks.end)
+    }
+}
+
+/// Returns the queue and the position in the key of a task's row.
+pub fn parse_task_key(key: &[u8]) -> Option<(&str, TaskPosition<'_>)> {
+    let mut rest = key.get(3..)?;
+    let length = rest.try_get_u16().ok()?;
+    let lane = if length < KEYED_FLAG { TaskLane::Unkeyed } else { TaskLane::Keyed };
+    let (queue, position) = rest.split_at_checked(usize::from(length & !KEYED_FLAG))?;
+    Some((str::from_utf8(queue).ok()?, lane.parse(position)?))
 }
 
 pub fn timer_position(process: &[u8], at_ms: u64) -> Bytes {
@@ -121,9 +178,10 @@ impl ProcessRows {
         row_key(partition(process), &[self.timer], &timer_position(process, at_ms))
     }
 
-    pub(crate) fn queue_list(self, queue: &str) -> Vec<u8> {
+    pub(crate) fn queue_list(self, queue: &str, lane: TaskLane) -> Vec<u8> {
         // Requests with names of more than 1,000 bytes are rejected.
-        [&[self.task][..], &(queue.len() as u16).to_be_bytes(), queue.as_bytes()].concat()
+        let length = queue.len() as u16 | if lane == TaskLane::Keyed { KEYED_FLAG } else { 0 };
+        [&[self.task][..], &length.to_be_bytes(), queue.as_bytes()].concat()
     }
 
     /// Marks the open processes that a transaction restores from a backup. Older backups have no agendas, so the driver
@@ -154,8 +212,11 @@ impl ProcessRows {
         }
         for (number, task) in own.tasks.iter().filter(|(number, task)| other.tasks.get(number) != Some(task))
         {
-            let key =
-                row_key(partition(process), &self.queue_list(&task.queue), &task.position(process, *number));
+            let key = row_key(
+                partition(process),
+                &self.queue_list(&task.queue, task.lane()),
+                &task.position(process, *number),
+            );
             rows.insert(key, Bytes::copy_from_slice(&task.size_bytes.to_be_bytes()));
         }
         rows

@@ -60,6 +60,8 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     const RECORD_KINDS: &[u8] = &[];
     /// Whether a clock that skips waiting times also jumps to the timers of records.
     const SKIPS_TO_RECORDS: bool = false;
+    /// Whether tasks can have turns. A new leader then reads the rows of all such tasks in the background.
+    const HAS_FAIRNESS: bool = false;
     const RETENTION_INTERVAL: Duration;
 
     // Pure functions of the state.

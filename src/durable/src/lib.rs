@@ -47,14 +47,14 @@ mod host;
 #[cfg(test)]
 mod tests;
 
-pub use agenda::{Agenda, ProcessRows, ProcessTimer, ReadyTask};
+pub use agenda::{Agenda, ProcessRows, ProcessTimer, ReadyTask, TaskTurn};
 pub use background::spawn;
 pub use cache_budget::CacheBudget;
 pub use clock::EngineClock;
 pub use driver::{CachedProcess, Driver, LoadedRecord, LockedProcess};
 pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::EngineHost;
-pub use queues::TaskOffer;
+pub use queues::{QueueFigures, TaskFigures, TaskFlow, TaskOffer};
 pub use store::{EngineShard, ShardStore, StoredRows};
 pub use timers::Timers;
 pub use waiters::{ChangeSubscription, ChangeWaiters, WaitLimit, stopped};

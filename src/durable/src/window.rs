@@ -132,6 +132,10 @@ impl ListWindow {
         self.entries.len()
     }
 
+    pub fn stored_positions(&self) -> impl Iterator<Item = &Bytes> {
+        self.entries.iter().filter(|(_, entry)| entry.is_stored).map(|(position, _)| position)
+    }
+
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }

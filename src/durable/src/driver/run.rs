@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep};
 
 use super::cache::MAX_CACHE_AGE;
 use super::state::Driver;
-use crate::agenda::{RESTORED_MS, row_key};
+use crate::agenda::{RESTORED_MS, TaskLane, parse_task_key, partition, row_key};
 use crate::engine::{CachePolicy, Freshness, ProcessEngine};
 use crate::timers::TICK;
+use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_types::codec::keyspace::saga_range;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result};
@@ -19,6 +20,7 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Records can be large, and the takeover only needs their keys.
 const ROWS_PER_READ: usize = 100;
+const CONCURRENT_TICKS: usize = 32;
 
 impl<E: ProcessEngine> Driver<E> {
     /// Takes over the shard's processes, and drives them until the driver is stopped. The driver stops itself if it has
@@ -42,6 +44,10 @@ impl<E: ProcessEngine> Driver<E> {
                         .boxed(),
                 );
             }
+            if has_rows && E::HAS_FAIRNESS {
+                let recover = || self.queues.recover_turns();
+                loops.push(Backoff::BACKGROUND.until_ok("read the turns of tasks", recover).boxed());
+            }
             tokio::select! {
                 () = self.receive_changes() => {}
                 _ = join_all(loops) => {}
@@ -64,7 +70,10 @@ impl<E: ProcessEngine> Driver<E> {
         let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());
         if !has_rows {
             self.timers.skip_initial_read();
-            self.queues.skip_initial_read();
+            self.queues.skip_initial_read(TaskLane::Unkeyed);
+        }
+        if !(has_rows && E::HAS_FAIRNESS) {
+            self.queues.skip_initial_read(TaskLane::Keyed);
         }
         self.starting.cancel();
         Ok(has_rows)
@@ -126,6 +135,25 @@ impl<E: ProcessEngine> Driver<E> {
             // A failed transition sets the timer again.
             tracing::debug!(%error, ?key, "can't process a timer now");
         }
+    }
+
+    /// Wakes each process that has a stored task in a queue, and waits for its transition. A transition that fails is
+    /// repeated in the background.
+    pub async fn tick_queue(self: &Arc<Self>, queue: &str) -> Result<()> {
+        let mut pages = self.queues.scan_queue(queue);
+        while let Some(rows) = pages.try_next().await? {
+            let process =
+                |row: &Bytes| Some(row_key(partition(row), &[E::ROWS.open], parse_task_key(row)?.1.name));
+            let mut keys: Vec<_> = rows.iter().filter_map(process).collect();
+            keys.dedup();
+            for keys in keys.chunks(CONCURRENT_TICKS) {
+                if self.stopping.is_cancelled() {
+                    return Err(stopped());
+                }
+                join_all(keys.iter().map(|key| self.clone().tick(key.clone(), Freshness::Cached))).await;
+            }
+        }
+        Ok(())
     }
 
     async fn adopt(self: Arc<Self>, key: Bytes) {

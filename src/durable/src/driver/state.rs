@@ -1,6 +1,6 @@
 //! The fields of a driver.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use crate::clock::EngineClock;
 use crate::engine::ProcessEngine;
 use crate::locks::ObjectLocks;
 use crate::own_writes::OwnWrites;
-use crate::queues::TaskQueues;
+use crate::queues::{QueueFigures, TaskQueues};
 use crate::store::{EngineShard, ShardStore};
 use crate::timers::Timers;
 use crate::waiters::stopped;
@@ -114,6 +114,12 @@ impl<E: ProcessEngine> Driver<E> {
             self.timers.count() + self.records.timers.count(),
             self.queues.counts().iter().sum(),
         ]
+    }
+
+    /// Returns the known backlogs by queue. Those that don't fit into memory are counted in the background, so call this
+    /// regularly. The empty name stands for the queues beyond a limit.
+    pub fn backlogs(&self) -> HashMap<String, QueueFigures> {
+        if self.starting.is_cancelled() { self.queues.backlogs(&self.stopping) } else { HashMap::new() }
     }
 
     pub fn store(&self) -> &(dyn ShardStore + 'static) {

@@ -18,10 +18,13 @@ use super::state::Driver;
 use crate::agenda::{Agenda, RESTORED_MS, ReadyTask};
 use crate::background::spawn;
 use crate::engine::{Freshness, ProcessChange, ProcessEngine};
+use crate::queues::TaskFlow;
 use crate::work_memory::WorkKind;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, TxnWrite};
 
 const MAX_ATTEMPTS: usize = 20;
+/// An older task that enters the memory is only being read again, and doesn't count as added.
+const MAX_NEW_TASK_AGE_MS: u64 = 5_000;
 
 type ProcessOperation<'o, S, T> = dyn FnMut(&mut S) -> (ProcessChange, T) + Send + 'o;
 
@@ -223,11 +226,14 @@ impl<E: ProcessEngine> Driver<E> {
             Some(numbers) => numbers.iter().filter_map(|number| agenda.tasks.get_key_value(number)).collect(),
             None => agenda.tasks.iter().collect(),
         };
+        let now_ms = self.clock.now_ms();
         for (number, task) in tasks {
             let queue = self.queue_of(task);
-            self.queues.push(queue, key, *number, task, queue == task.queue);
+            let is_new = self.queues.push(queue, key, *number, task, queue == task.queue);
+            if is_new && now_ms < task.ready_ms.saturating_add(MAX_NEW_TASK_AGE_MS) {
+                self.queues.note_flow(task, TaskFlow::Added, now_ms);
+            }
         }
-        let now_ms = self.clock.now_ms();
         let has_passed = agenda.timer_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
         if !was_published || old_timer_ms != agenda.timer_ms {
             self.timers.move_stored(key, old_timer_ms, agenda.timer_ms.filter(|_| !has_passed));

@@ -46,7 +46,7 @@ async fn a_new_leader_serves_tasks_by_priority_and_then_oldest_first() {
     let store = store_with(COUNT, |n| Job { priority: n % 2, ..Job::ready(1 + n) });
     let jobs = Jobs::lead(&store).await;
     jobs.change(&key("newest"), |job| *job = Job::ready(NOW_MS)).await.expect("started");
-    assert_eq!(jobs.driver.queues.count_backlog("q").await.expect("counted"), COUNT as usize + 1);
+    assert_eq!(jobs.driver.queues.backlog("q").await.expect("counted").total().count, COUNT + 1);
     for number in (1..COUNT).step_by(2).chain((0..COUNT).step_by(2)) {
         assert_eq!(jobs.poll(Duration::ZERO).await, Some(key(&number.to_string())));
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::support::{Job, Jobs, TestStore, key};
+use crate::agenda::TaskLane;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller};
 use crate::queues::{MAX_POLLERS, PollResult, SWEEP_QUEUES, TaskQueues};
 use crate::{EngineShard, ProcessEngine, ReadyTask};
@@ -12,7 +13,7 @@ use kvorum_types::codec::keyspace::saga_range;
 fn queues() -> Arc<TaskQueues<()>> {
     let queues =
         TaskQueues::new(EngineShard { store: Arc::<TestStore>::default(), keys: saga_range() }, Jobs::ROWS);
-    queues.skip_initial_read();
+    TaskLane::ALL.into_iter().for_each(|lane| queues.skip_initial_read(lane));
     queues
 }
 

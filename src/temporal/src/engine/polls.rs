@@ -72,7 +72,7 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn describe_queue(&self, queue: &QueueName) -> ApiResult<QueueReport> {
-        let backlog = self.driver.queues.count_backlog(&key_of(queue)).await?;
+        let backlog = self.driver.queues.backlog(&key_of(queue)).await?.total().count as usize;
         let (key, now_ms) = (key_of(queue), self.clock.now_ms());
         let workers = self
             .workers

@@ -41,6 +41,7 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
+        turn: None,
     })
 }
 

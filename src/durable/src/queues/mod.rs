@@ -1,7 +1,7 @@
 //! Task queues: ready tasks that wait for workers, and workers that wait for tasks.
 //!
-//! Tasks with a higher priority are dispatched first, and then the oldest ones. A queue may have a rate limit. Its
-//! stored tasks are only read when a worker asks for them.
+//! Tasks with a higher priority are dispatched first, and then the oldest ones, unless they have fairness keys. A queue
+//! may have a rate limit. Its stored tasks are only read when a worker asks for them.
 //!
 //! ```text
 //!  push(a, 0)  push(b, 5)        poll(worker 1)         poll(worker 2)    poll(worker 3)
@@ -12,30 +12,39 @@
 //!  push(c, 0) ------------------------- match_pollers pairs them ----------------+
 //! ```
 
-use std::collections::{HashMap, VecDeque};
+mod fairness;
+mod figures;
+mod ready;
+mod scans;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
 use tokio::time::{Duration, Instant, timeout};
 
-use crate::agenda::{ProcessRows, ReadyTask, parse_task, partition, row_key};
+use crate::agenda::{ProcessRows, ReadyTask, TaskLane, TaskTurn, partition};
 use crate::background::spawn;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
 use crate::store::EngineShard;
 use crate::window::{ListWindow, MAX_WINDOW_BYTES, WindowEntry, read_pages};
+use fairness::TurnLedger;
+use figures::FlowMeter;
 use kvorum_memory::CallMemory;
 use kvorum_pacing::{Backoff, RateLimiter};
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{Error, Result};
+use ready::ReadyLanes;
+use scans::QueueCensus;
+
+pub use figures::{QueueFigures, TaskFigures, TaskFlow};
+pub use ready::QueuedTask;
 
 pub const MAX_POLLERS: usize = 4_096;
 /// Unused queues are removed when there are this many queues, and twice as many as after the last time.
 pub const SWEEP_QUEUES: usize = 1_024;
-const MAX_COUNTED_TASKS: usize = 100_000;
-
-/// The key of a process, and the number of its task.
-pub type QueuedTask = (Bytes, u64);
+/// With more fairness keys, those with the smallest backlogs are forgotten. Their next tasks may overtake earlier ones.
+const MAX_FAIRNESS_KEYS: usize = 65_536;
 
 /// The immediate result of a poll. A poll takes no task if none is ready, or if the rate limit is reached.
 pub enum PollResult<M> {
@@ -83,7 +92,9 @@ impl<M> Drop for TaskOffer<M> {
 }
 
 struct TaskQueue<M> {
-    ready: ListWindow,
+    ready: ReadyLanes,
+    /// By priority.
+    flows: BTreeMap<u8, Box<FlowMeter>>,
     /// Locked while stored tasks are being read.
     reading: Arc<AsyncMutex<()>>,
     pollers: Pollers<M>,
@@ -118,13 +129,8 @@ impl<M> TaskQueue<M> {
         None
     }
 
-    fn pop(&mut self, rows: ProcessRows) -> Option<QueuedTask> {
-        let (position, entry) = self.ready.pop()?;
-        parse_task(&position).map(|(name, number)| (row_key(entry.partition, &[rows.open], name), number))
-    }
-
     fn may_have_tasks(&self) -> bool {
-        self.ready.lower_bound().is_some()
+        self.ready.may_have_tasks()
     }
 
     fn has_waiters(&self) -> bool {
@@ -134,7 +140,7 @@ impl<M> TaskQueue<M> {
     fn is_used(&mut self) -> bool {
         self.pollers.remove_closed();
         self.watchers.retain(|watcher| !watcher.is_closed());
-        self.ready.count() > 0
+        self.ready.is_used()
             || self.has_waiters()
             || self.limit.is_some()
             || Arc::strong_count(&self.reading) > 1
@@ -152,9 +158,15 @@ pub struct TaskQueues<M> {
 
 struct QueuesState<M> {
     queues: HashMap<String, TaskQueue<M>>,
-    /// The window of a queue that is not in memory.
-    initial: ListWindow,
-    has_dropped_tasks: bool,
+    /// The windows of a queue that is not in memory.
+    initial: ReadyLanes,
+    /// By lane.
+    has_dropped_tasks: [bool; 2],
+    /// Whether the ledgers include the turns of all stored tasks.
+    knows_turns: bool,
+    /// At least the number of keys in all ledgers.
+    fairness_keys: usize,
+    census: QueueCensus,
     /// The total size of all windows.
     size_bytes: usize,
     sweep_count: usize,
@@ -174,8 +186,11 @@ impl<M> TaskQueues<M> {
     pub(crate) fn new(shard: EngineShard, rows: ProcessRows) -> Arc<Self> {
         let state = QueuesState {
             queues: HashMap::new(),
-            initial: ListWindow::unread(shard.partitions()),
-            has_dropped_tasks: false,
+            initial: ReadyLanes::new(ListWindow::unread(shard.partitions())),
+            has_dropped_tasks: [false; 2],
+            knows_turns: false,
+            fairness_keys: 0,
+            census: QueueCensus::default(),
             size_bytes: 0,
             sweep_count: SWEEP_QUEUES,
             is_closed: false,
@@ -186,13 +201,17 @@ impl<M> TaskQueues<M> {
     /// Changes a queue, which is created if necessary.
     fn change<T>(&self, name: &str, change: impl FnOnce(&mut TaskQueue<M>) -> T) -> T {
         let inner = &mut *self.inner.lock();
-        let queue = inner.queues.entry(name.to_owned()).or_insert_with(|| TaskQueue {
-            ready: inner.initial.clone(),
-            reading: Arc::default(),
-            pollers: Pollers::default(),
-            watchers: VecDeque::new(),
-            limit: None,
-        });
+        let queue = match inner.queues.get_mut(name) {
+            Some(queue) => queue,
+            None => inner.queues.entry(name.to_owned()).or_insert(TaskQueue {
+                flows: BTreeMap::new(),
+                ready: inner.initial.clone(),
+                reading: Arc::default(),
+                pollers: Pollers::default(),
+                watchers: VecDeque::new(),
+                limit: None,
+            }),
+        };
         inner.size_bytes -= queue.ready.size_bytes();
         let result = change(queue);
         inner.size_bytes += queue.ready.size_bytes();
@@ -209,53 +228,105 @@ impl<M> TaskQueues<M> {
 
     fn limit_memory(&self, inner: &mut QueuesState<M>) {
         if inner.size_bytes > MAX_WINDOW_BYTES {
-            inner.size_bytes = 0;
-            for queue in inner.queues.values_mut() {
-                queue.ready.halve();
-                inner.size_bytes += queue.ready.size_bytes();
+            (inner.size_bytes, inner.census.is_current) = (0, false);
+            for lane in TaskLane::ALL {
+                for window in inner.queues.values_mut().map(|queue| queue.ready.lane(lane)) {
+                    inner.has_dropped_tasks[lane as usize] |= window.size_bytes() > 0;
+                    window.halve();
+                    inner.size_bytes += window.size_bytes();
+                }
+                if inner.has_dropped_tasks[lane as usize] {
+                    *inner.initial.lane(lane) = ListWindow::unread(self.shard.partitions());
+                }
             }
-            (inner.initial, inner.has_dropped_tasks) = (ListWindow::unread(self.shard.partitions()), true);
+        }
+        if inner.fairness_keys > MAX_FAIRNESS_KEYS {
+            let mut ledgers: Vec<_> =
+                inner.queues.values_mut().flat_map(|queue| queue.ready.turns.values_mut()).collect();
+            let mut leads: Vec<_> = ledgers.iter().flat_map(|turns| turns.leads()).collect();
+            leads.sort_unstable();
+            let max_lead = leads.iter().nth_back(MAX_FAIRNESS_KEYS / 2).copied().unwrap_or(0);
+            ledgers.iter_mut().for_each(|turns| turns.forget(max_lead));
+            inner.fairness_keys = ledgers.iter().map(|turns| turns.key_count()).sum();
         }
         if inner.queues.len() >= inner.sweep_count {
             inner.queues.retain(|_, queue| queue.is_used());
-            inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
+            (inner.sweep_count, inner.census.is_current) = (SWEEP_QUEUES.max(2 * inner.queues.len()), false);
         }
     }
 
-    pub(crate) fn skip_initial_read(&self) {
+    /// Notes that a lane had no rows when the driver started.
+    pub(crate) fn skip_initial_read(&self, lane: TaskLane) {
         let mut inner = self.inner.lock();
-        if !inner.has_dropped_tasks {
-            inner.initial.skip_initial_read();
+        inner.knows_turns |= lane == TaskLane::Keyed;
+        if !inner.has_dropped_tasks[lane as usize] {
+            inner.initial.lane(lane).skip_initial_read();
             for queue in inner.queues.values_mut() {
-                queue.ready.skip_initial_read();
+                queue.ready.lane(lane).skip_initial_read();
             }
         }
     }
 
-    /// Adds a task to one of its queues. `is_stored` says whether it has a row in this queue.
-    pub fn push(&self, queue: &str, process: &[u8], number: u64, task: &ReadyTask, is_stored: bool) {
+    /// Adds or removes tasks. Returns whether the number of tasks in memory has changed.
+    fn change_tasks(&self, name: &str, is_stored: bool, change: impl FnOnce(&mut ReadyLanes)) -> bool {
+        let (has_changed, is_complete) = self.change(name, |queue| {
+            let count = queue.ready.count();
+            change(&mut queue.ready);
+            (count != queue.ready.count(), queue.ready.is_complete())
+        });
+        if is_stored && !is_complete {
+            self.inner.lock().census.is_current = false;
+        }
+        has_changed
+    }
+
+    /// Adds a task to one of its queues, and returns false if it was in memory already. `is_stored` says whether it has
+    /// a row in this queue.
+    pub fn push(&self, queue: &str, process: &[u8], number: u64, task: &ReadyTask, is_stored: bool) -> bool {
         let entry = WindowEntry { partition: partition(process), size_bytes: task.size_bytes, is_stored };
-        self.change(queue, |queue| queue.ready.insert(task.position(process, number), entry));
+        self.change_tasks(queue, is_stored, |ready| {
+            ready.lane(task.lane()).insert(task.position(process, number), entry)
+        })
     }
 
     pub fn remove(&self, process: &[u8], number: u64, task: &ReadyTask) {
+        let position = task.position(process, number);
         for queue in task.queues() {
-            self.change(queue, |queue| queue.ready.remove(&task.position(process, number)));
+            self.change_tasks(queue, queue == task.queue, |ready| ready.remove(task.lane(), &position));
         }
+    }
+
+    fn change_turns<T>(&self, name: &str, priority: u8, change: impl FnOnce(&mut TurnLedger) -> T) -> T {
+        let (result, new_keys) = self.change(name, |queue| {
+            let turns = queue.ready.turns.entry(priority).or_default();
+            let keys = turns.key_count();
+            (change(turns), turns.key_count() - keys)
+        });
+        self.inner.lock().fairness_keys += new_keys;
+        result
+    }
+
+    /// Returns the turn for a task with a fairness key. `None` while a new driver still reads the stored turns.
+    pub fn assign_turn(&self, task: &ReadyTask, key_hash: u64, weight: f32) -> Option<TaskTurn> {
+        let knows_turns = self.inner.lock().knows_turns;
+        knows_turns
+            .then(|| self.change_turns(&task.queue, task.priority, |turns| turns.assign(key_hash, weight)))
     }
 
     /// Reads stored tasks until the first task of a queue is known.
     pub(crate) async fn read_next(&self, name: &str) -> Result<()> {
-        let Some(reading) = self.change(name, |queue| queue.ready.must_read().then(|| queue.reading.clone()))
+        let Some(reading) =
+            self.change(name, |queue| queue.ready.unread_lane().map(|_| queue.reading.clone()))
         else {
             return Ok(());
         };
         let _turn = reading.lock().await;
-        while let Some(cursors) =
-            self.change(name, |queue| queue.ready.must_read().then(|| queue.ready.begin_read(|_| true)))
-        {
-            let pages = read_pages(&*self.shard.store, &self.rows.queue_list(name), cursors, None).await?;
-            self.change(name, |queue| queue.ready.finish_read(pages));
+        while let Some((lane, cursors)) = self.change(name, |queue| {
+            queue.ready.unread_lane().map(|lane| (lane, queue.ready.lane(lane).begin_read(|_| true)))
+        }) {
+            let pages =
+                read_pages(&*self.shard.store, &self.rows.queue_list(name, lane), cursors, None).await?;
+            self.change(name, |queue| queue.ready.lane(lane).finish_read(pages));
         }
         Ok(())
     }
@@ -272,7 +343,7 @@ impl<M> TaskQueues<M> {
                     break;
                 }
                 match charge_tasks(&CallMemory::current(), size_bytes).inspect_err(|_| queue.refund()) {
-                    Ok(()) => taken.extend(queue.pop(self.rows)),
+                    Ok(()) => taken.extend(queue.ready.pop(self.rows)),
                     Err(error) if taken.is_empty() => return Err(error),
                     Err(_) => break,
                 }
@@ -353,14 +424,14 @@ impl<M> TaskQueues<M> {
                 && let Some((_, first)) = queue.ready.first()
                 && let Some(poller) = queue.take_poller(name, first.size_bytes)
             {
-                matches.pairs.extend(queue.pop(self.rows).map(|task| (task, poller)));
+                matches.pairs.extend(queue.ready.pop(self.rows).map(|task| (task, poller)));
                 delay = queue.delay();
             }
             inner.size_bytes += queue.ready.size_bytes();
             if !queue.may_have_tasks() {
                 continue;
             }
-            if queue.ready.must_read() {
+            if queue.ready.unread_lane().is_some() {
                 if Arc::strong_count(&queue.reading) == 1 {
                     matches.unread.push((name.clone(), queue.reading.clone()));
                 }
@@ -410,23 +481,16 @@ impl<M> TaskQueues<M> {
         self.inner.lock().queues.get(queue).map_or(0, |queue| queue.ready.count())
     }
 
-    /// Counts the ready tasks of a queue, up to about 100,000.
-    pub async fn count_backlog(&self, name: &str) -> Result<usize> {
-        if let Some(count) = self.change(name, |queue| queue.ready.is_complete().then(|| queue.ready.count()))
-        {
-            return Ok(count);
-        }
-        let (at, mut count) = (self.shard.store.now().await?, 0);
-        for partition in self.shard.partitions() {
-            let mut range =
-                Some(KeyRange::prefix(row_key(partition as u8, &self.rows.queue_list(name), &[])));
-            while count < MAX_COUNTED_TASKS
-                && let Some(rows) = self.shard.store.next_page(&mut range, at, 1_000).await?
-            {
-                count += rows.len();
-            }
-        }
-        Ok(count)
+    /// Counts a task for the [`rates`](Self::rates) of its queue. The driver reports only [`TaskFlow::Added`].
+    pub fn note_flow(&self, task: &ReadyTask, flow: TaskFlow, now_ms: u64) {
+        self.change(&task.queue, |queue| queue.flows.entry(task.priority).or_default().note(flow, now_ms));
+    }
+
+    /// Returns the rates of a queue, without its backlog.
+    pub fn rates(&self, queue: &str, now_ms: u64) -> QueueFigures {
+        let inner = self.inner.lock();
+        let flows = inner.queues.get(queue).into_iter().flat_map(|queue| &queue.flows);
+        QueueFigures(flows.map(|(priority, meter)| (*priority, meter.rates(now_ms))).collect())
     }
 
     /// Sets the maximum number of tasks that are dispatched per second. `None` removes the limit.

@@ -1,0 +1,72 @@
+//! Weighted fair queuing for the tasks of one queue and priority.
+//!
+//! A task with a fairness key gets a *turn* when it becomes ready: one stride after the previous turn of its key, or
+//! after the turn that is being served. The stride is inversely proportional to the weight. The rows are sorted by turn,
+//! so the order doesn't depend on which tasks are in memory.
+//!
+//! ```text
+//! a, weight 1, a large backlog    1000  2000        3000        4000  5000 ...
+//! b, weight 2, arrives at 2000                2500  3000  3500
+//! ```
+//!
+//! Tasks without a key store no turn. Together, they take turns like one key with the weight 1.
+
+use std::collections::HashMap;
+
+use crate::agenda::TaskTurn;
+
+const STRIDE: u64 = 1_000_000;
+
+#[derive(Clone, Default)]
+pub struct TurnLedger {
+    /// The turn that is being served.
+    current: u64,
+    /// The latest turn of a task without a key.
+    last_unkeyed: u64,
+    /// The latest turn of each key. A key that is missing continues at `current`.
+    last: HashMap<u64, u64>,
+}
+
+impl TurnLedger {
+    /// Returns the next turn of a key. Weights are clamped to the range from 0.001 to 1,000.
+    pub fn assign(&mut self, key_hash: u64, weight: f32) -> TaskTurn {
+        let stride = ((STRIDE as f64 / f64::from(weight)) as u64).clamp(STRIDE / 1_000, STRIDE * 1_000);
+        let last = self.last.entry(key_hash).or_default();
+        *last = self.current.max(*last).saturating_add(stride);
+        TaskTurn { key_hash, number: *last }
+    }
+
+    /// Adds a turn that a previous leader has assigned.
+    pub fn recover(&mut self, turn: TaskTurn) {
+        self.current = if self.current == 0 { turn.number } else { self.current.min(turn.number) };
+        let last = self.last.entry(turn.key_hash).or_default();
+        *last = turn.number.max(*last);
+    }
+
+    pub fn next_unkeyed(&self) -> u64 {
+        self.current.max(self.last_unkeyed.saturating_add(STRIDE))
+    }
+
+    /// Notes that a task was taken from the queue.
+    pub fn serve(&mut self, turn: Option<TaskTurn>) {
+        if turn.is_none() {
+            self.last_unkeyed = self.next_unkeyed();
+        }
+        self.current = self.current.max(turn.map_or(self.last_unkeyed, |turn| turn.number));
+    }
+
+    pub fn key_count(&self) -> usize {
+        self.last.len()
+    }
+
+    /// Returns how far the latest turn of each key is ahead of the one being served.
+    pub fn leads(&self) -> impl Iterator<Item = u64> {
+        self.last.values().map(|last| last.saturating_sub(self.current))
+    }
+
+    /// Forgets the keys that are at most `max_lead` ahead.
+    pub fn forget(&mut self, max_lead: u64) {
+        self.last.retain(|_, last| last.saturating_sub(self.current) > max_lead);
+        self.last.shrink_to_fit();
+    }
+}

@@ -1,0 +1,152 @@
+//! The work that reads all rows of queues: counting backlogs, and recovering the turns of fairness keys.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::TaskQueues;
+use super::figures::QueueFigures;
+use crate::agenda::{TaskLane, parse_task_key, row_key};
+use crate::background::spawn;
+use kvorum_types::{KeyRange, Result};
+
+const PAGE_ROWS: usize = 1_000;
+/// A request doesn't count a queue again that had more tasks in the last census.
+const MAX_RECOUNTED_TASKS: u64 = 100_000;
+/// Further queues are counted together, under the empty name.
+const MAX_CENSUS_QUEUES: usize = 1_024;
+const MIN_CENSUS_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a census is at least this many times as long as the census.
+const CENSUS_PAUSE_FACTOR: u32 = 50;
+
+/// The backlogs according to the last scan of all rows. They are used for the queues that are only partly in memory.
+#[derive(Default)]
+pub struct QueueCensus {
+    /// `None` before the first scan, and after a failed one.
+    backlogs: Option<HashMap<String, QueueFigures>>,
+    /// Whether none of these queues has changed since the scan began.
+    pub is_current: bool,
+    is_running: bool,
+    next_at: Option<Instant>,
+}
+
+impl<M> TaskQueues<M> {
+    /// Returns pages with the keys in `ranges`. Each has its own timestamp, so that a scan may take any time.
+    fn scan(&self, mut ranges: Vec<KeyRange>) -> BoxStream<'static, Result<Vec<Bytes>>> {
+        ranges.reverse();
+        let pages =
+            stream::try_unfold((self.shard.store.clone(), ranges), |(store, mut ranges)| async move {
+                let (at, mut keys) = (store.now().await?, Vec::new());
+                while keys.len() < PAGE_ROWS && !ranges.is_empty() {
+                    let mut range = ranges.pop();
+                    let rows = store.next_page(&mut range, at, PAGE_ROWS).await?;
+                    keys.extend(rows.into_iter().flatten().map(|(key, _)| key));
+                    ranges.extend(range);
+                }
+                Result::Ok((!keys.is_empty()).then_some((keys, (store, ranges))))
+            });
+        pages.boxed()
+    }
+
+    fn ranges(&self, list: &[u8]) -> Vec<KeyRange> {
+        self.shard
+            .partitions()
+            .map(|partition| KeyRange::prefix(row_key(partition as u8, list, &[])))
+            .collect()
+    }
+
+    /// Returns pages with the keys of a queue's rows.
+    pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
+        let is_empty = |lane| self.change(name, |queue| queue.ready.lane(lane).lower_bound().is_none());
+        // The tasks that wait in a preferred queue have unkeyed rows here.
+        let lanes = TaskLane::ALL.into_iter().filter(|lane| *lane == TaskLane::Unkeyed || !is_empty(*lane));
+        self.scan(lanes.flat_map(|lane| self.ranges(&self.rows.queue_list(name, lane))).collect())
+    }
+
+    /// Reads the turns of all stored tasks. Until then, new tasks get no turns.
+    pub(crate) async fn recover_turns(&self) -> Result<()> {
+        let keyed = self.ranges(&[self.rows.task]).into_iter().map(TaskLane::keyed_part);
+        let (mut pages, mut is_empty) = (self.scan(keyed.collect()), true);
+        while let Some(keys) = pages.try_next().await? {
+            is_empty = false;
+            for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
+                if let Some(turn) = task.turn {
+                    self.change_turns(name, task.priority, |turns| turns.recover(turn));
+                }
+            }
+        }
+        if is_empty {
+            self.skip_initial_read(TaskLane::Keyed);
+        }
+        self.inner.lock().knows_turns = true;
+        Ok(())
+    }
+
+    /// Returns the backlog of a queue, without its rates.
+    pub async fn backlog(&self, name: &str) -> Result<QueueFigures> {
+        let large = || {
+            let counted = self.inner.lock().census.backlogs.as_ref()?.get(name).cloned();
+            counted.filter(|figures| figures.total().count > MAX_RECOUNTED_TASKS)
+        };
+        if let Some(figures) = self.change(name, |queue| queue.ready.backlog()).or_else(large) {
+            return Ok(figures);
+        }
+        let (mut pages, mut figures) = (self.scan_queue(name), QueueFigures::default());
+        while let Some(keys) = pages.try_next().await? {
+            keys.iter().filter_map(|key| parse_task_key(key)).for_each(|(_, task)| figures.count(&task));
+        }
+        Ok(figures)
+    }
+
+    async fn count_all(&self) -> Result<HashMap<String, QueueFigures>> {
+        let mut pages = self.scan(self.ranges(&[self.rows.task]));
+        let mut backlogs = HashMap::<String, QueueFigures>::new();
+        while let Some(keys) = pages.try_next().await? {
+            for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
+                let has_room = backlogs.len() < MAX_CENSUS_QUEUES || backlogs.contains_key(name);
+                backlogs.entry(if has_room { name } else { "" }.to_owned()).or_default().count(&task);
+            }
+        }
+        Ok(backlogs)
+    }
+}
+
+impl<M: Send + 'static> TaskQueues<M> {
+    /// Returns the known backlogs, without waiting. Starts a census if they are incomplete or outdated.
+    pub(crate) fn backlogs(self: &Arc<Self>, stopping: &CancellationToken) -> HashMap<String, QueueFigures> {
+        let inner = &mut *self.inner.lock();
+        let census = &mut inner.census;
+        let is_needed = !(census.is_current || census.is_running || inner.initial.is_complete());
+        if is_needed && census.next_at.is_none_or(|at| at <= Instant::now()) {
+            (census.is_current, census.is_running) = (true, true);
+            let (queues, stopping) = (self.clone(), stopping.clone());
+            spawn(async move {
+                stopping.run_until_cancelled(queues.take_census()).await;
+            });
+        }
+        let mut backlogs = census.backlogs.clone().unwrap_or_default();
+        // The queues that were counted together may be in memory by now, where their changes go unnoticed.
+        census.is_current &= !backlogs.contains_key("");
+        backlogs.extend(
+            inner.queues.iter().filter_map(|(name, queue)| Some((name.clone(), queue.ready.backlog()?))),
+        );
+        backlogs
+    }
+
+    async fn take_census(&self) {
+        let began = Instant::now();
+        let counted = self.count_all().await;
+        let census = &mut self.inner.lock().census;
+        census.backlogs =
+            counted.inspect_err(|error| tracing::debug!(%error, "can't count the ready tasks")).ok();
+        census.is_current &= census.backlogs.is_some();
+        census.is_running = false;
+        let factor = if census.backlogs.is_some() { CENSUS_PAUSE_FACTOR } else { 0 };
+        census.next_at = Some(Instant::now() + MIN_CENSUS_PAUSE.max(began.elapsed() * factor));
+    }
+}
