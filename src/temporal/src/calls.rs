@@ -201,6 +201,8 @@ pub enum ListKind {
     Schedules,
     /// The entries are `BatchOperationInfo` messages.
     Batches,
+    /// The entries are `WorkflowExecutionInfo` messages with stored ids.
+    Standalone(kvorum_workflow::ExecutionKind),
 }
 
 /// The request for one page of a list.

@@ -71,6 +71,8 @@ impl Feature for WorkflowFeature {
     }
 
     async fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
+        // Older backups have no index. The host sorts the writes again.
+        kvorum_visibility::index::mark_buckets(&mut commit.part.writes);
         self.host.before_restore(&mut commit.part.writes)?;
         Ok(commit)
     }

@@ -13,10 +13,10 @@ use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
 use kvorum_types::Error;
 use kvorum_visibility::{ListPage, RunCounts};
-use kvorum_workflow::ApiResult;
 use kvorum_workflow::checks::require;
 use kvorum_workflow::limits::MAX_ID_BYTES;
 use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiResult, ExecutionKind};
 
 /// If few entries match, a page is returned after this time, even if it is not full.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);
@@ -31,6 +31,12 @@ pub fn page_entries(requested: i32) -> usize {
 pub fn check_page_token(token: &[u8]) -> ApiResult<()> {
     // A position contains at most a time, an id and a run id.
     require(token.len() <= MAX_ID_BYTES + 64, "Invalid NextPageToken.")
+}
+
+impl ListKind {
+    pub fn of(kind: ExecutionKind) -> Self {
+        if kind == ExecutionKind::Workflow { Self::Runs } else { Self::Standalone(kind) }
+    }
 }
 
 impl ListScan {
@@ -70,9 +76,18 @@ impl EngineRouter {
     }
 
     pub async fn count_runs(&self, namespace: &Namespace, query: &str) -> ApiResult<RunCounts> {
+        self.count(ExecutionKind::Workflow, namespace, query).await
+    }
+
+    pub async fn count(
+        &self,
+        kind: ExecutionKind,
+        namespace: &Namespace,
+        query: &str,
+    ) -> ApiResult<RunCounts> {
         let (mut counts, mut next) = (RunCounts::default(), Some((0, Bytes::new())));
         while let Some((partition, after)) = next {
-            let scan = ListScan { after, ..ListScan::new(ListKind::Runs, namespace, query) };
+            let scan = ListScan { after, ..ListScan::new(ListKind::of(kind), namespace, query) };
             let progress: CountProgress =
                 self.call(partition, &ShardCall::CountRuns(partition, Box::new(scan))).await?;
             counts.merge(progress.counts);

@@ -1,11 +1,12 @@
 //! Reads the search attributes of listed runs and schedules.
 
+use kvorum_workflow::ExecutionKind;
 use kvorum_workflow::api::Timestamp;
-use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
+use kvorum_workflow::api::common::{Payload, SearchAttributes, WorkflowExecution};
 use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
 use kvorum_workflow::api::schedule::ScheduleListEntry;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::attributes::{AttributeValue, SCHEDULE_PAUSED};
+use kvorum_workflow::attributes::{AttributeValue, SCHEDULE_PAUSED, type_name};
 
 pub(crate) const EXECUTION_STATUS: &str = "ExecutionStatus";
 pub(crate) const SCHEDULE_ID: &str = "ScheduleId";
@@ -29,15 +30,20 @@ pub(crate) fn all_statuses() -> impl Iterator<Item = WorkflowExecutionStatus> {
     (0..).map_while(|number| WorkflowExecutionStatus::try_from(number).ok())
 }
 
+pub(crate) fn is_open(status: WorkflowExecutionStatus) -> bool {
+    matches!(status, WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
+}
+
 /// An entry of a list that queries can filter.
-pub(crate) trait Searchable {
+pub trait Searchable {
     /// Returns the values of an attribute. The result is empty if the attribute is not set.
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue>;
 }
 
 impl Searchable for WorkflowExecutionInfo {
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue> {
-        let workflow_id = |run: &Option<WorkflowExecution>| string(&run.as_ref()?.workflow_id);
+        let workflow_id =
+            |run: &Option<WorkflowExecution>| string(ExecutionKind::split(&run.as_ref()?.workflow_id).1);
         let run_id = |run: &Option<WorkflowExecution>| string(&run.as_ref()?.run_id);
         let time =
             |time: Option<Timestamp>| time.map(|time| AttributeValue::nanoseconds(time.seconds, time.nanos));
@@ -90,5 +96,13 @@ fn stored_values(
     value_type: IndexedValueType,
 ) -> Vec<AttributeValue> {
     let payload = attributes.as_ref().and_then(|attributes| attributes.indexed_fields.get(name));
+    let payload = payload.filter(|payload| stored_types(payload).any(|stored| stored == value_type));
     payload.and_then(|payload| AttributeValue::decode(payload, value_type)).unwrap_or_default()
+}
+
+/// Returns the type in the metadata of a value, or all types if it has none.
+pub(crate) fn stored_types(payload: &Payload) -> impl Iterator<Item = IndexedValueType> {
+    let (declared, all) =
+        (payload.metadata.get("type"), (1..).map_while(|it| IndexedValueType::try_from(it).ok()));
+    all.filter(move |value_type| declared.is_none_or(|name| name == type_name(*value_type).as_bytes()))
 }

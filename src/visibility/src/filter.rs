@@ -26,9 +26,9 @@ pub(crate) enum ListFilter {
 
 pub(crate) struct AttributeTest {
     pub(crate) name: String,
-    value_type: IndexedValueType,
-    operator: QueryOperator,
-    operands: Vec<AttributeValue>,
+    pub(crate) value_type: IndexedValueType,
+    pub(crate) operator: QueryOperator,
+    pub(crate) operands: Vec<AttributeValue>,
 }
 
 impl ListFilter {
@@ -48,6 +48,28 @@ impl ListFilter {
                 test.check_operator(is_negated)?;
                 Ok(if is_negated { Self::Not(Box::new(Self::Test(test))) } else { Self::Test(test) })
             }
+        }
+    }
+
+    pub(crate) fn as_test(&self) -> Option<&AttributeTest> {
+        if let Self::Test(test) = self { Some(test) } else { None }
+    }
+
+    /// Returns all comparisons.
+    pub(crate) fn tests(&self) -> Vec<&AttributeTest> {
+        match self {
+            Self::And(parts) | Self::Or(parts) => parts.iter().flat_map(Self::tests).collect(),
+            Self::Not(inner) => inner.tests(),
+            Self::Test(test) => vec![test],
+        }
+    }
+
+    pub(crate) fn rename(&mut self, from: &str, to: &str) {
+        match self {
+            Self::And(parts) | Self::Or(parts) => parts.iter_mut().for_each(|part| part.rename(from, to)),
+            Self::Not(inner) => inner.rename(from, to),
+            Self::Test(test) if test.name == from => test.name = to.to_owned(),
+            Self::Test(_) => {}
         }
     }
 
@@ -130,7 +152,7 @@ impl AttributeTest {
         }
     }
 
-    fn accepts(&self, value: &AttributeValue) -> bool {
+    pub(crate) fn accepts(&self, value: &AttributeValue) -> bool {
         let is = |index: usize, expected: fn(Ordering) -> bool| {
             self.operands.get(index).and_then(|operand| value.compare(operand)).is_some_and(expected)
         };
@@ -161,7 +183,7 @@ fn as_str(value: &AttributeValue) -> Option<&str> {
     }
 }
 
-fn words(text: &str) -> impl Iterator<Item = String> {
+pub(crate) fn words(text: &str) -> impl Iterator<Item = String> {
     text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase)
 }
 

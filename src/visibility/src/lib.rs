@@ -5,7 +5,7 @@
 //! ```
 //!
 //! `syntax` parses the text. `filter` checks the names and values against the namespace's search attributes,
-//! and evaluates the result for one entry at a time.
+//! and evaluates the result for one entry at a time. [`index`] finds the runs that may match.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -18,9 +18,11 @@ mod syntax;
 mod filter;
 mod query;
 
+pub mod index;
+
 #[cfg(test)]
 mod tests;
 
-pub use entries::status_name;
+pub use entries::{Searchable, status_name};
 pub use page::ListPage;
 pub use query::{ListQuery, RunCounts};

@@ -110,26 +110,16 @@ fn invalid_queries_are_explained() {
 }
 
 #[test]
-fn only_rows_that_can_match_are_read() {
+fn only_the_partitions_of_the_named_workflows_are_read() {
     for (text, expected) in [
-        ("", "a A b B"),
+        ("", "ab"),
         ("WorkflowId = 'a' and ExecutionStatus = 'Running'", "a"),
-        ("(WorkflowId in ('a', 'c') or WorkflowId = 'b') and I = 1", "a A b B"),
-        ("WorkflowId != 'a' and ExecutionStatus != 'Running'", "A B"),
-        ("WorkflowId = 'a' or ExecutionStatus = 'Failed'", "a A b B"),
-        ("ExecutionStatus = 'Running' and ExecutionStatus = 'Failed'", ""),
+        ("(WorkflowId in ('a', 'c') or WorkflowId = 'b') and I = 1", "ab"),
+        ("WorkflowId != 'a'", "ab"),
+        ("WorkflowId = 'a' or ExecutionStatus = 'Failed'", "ab"),
     ] {
-        // Capital letters are closed runs.
-        let is_read = |run: &&str| {
-            let name = ObjectName::new("default", &run.to_lowercase());
-            let range = query(text).unwrap().listing_range(name.partition(), "default", &[]);
-            range.is_some_and(|range| range.contains(&name.listing_key("1", name.id != *run, 5000)))
-        };
-        assert_eq!(
-            Vec::from_iter(["a", "A", "b", "B"].into_iter().filter(is_read)).join(" "),
-            expected,
-            "{text}"
-        );
+        let is_read = |id: &&str| query(text).unwrap().includes(ObjectName::new("default", id).partition());
+        assert_eq!(String::from_iter(["a", "b"].into_iter().filter(is_read)), expected, "{text}");
     }
 }
 
@@ -137,7 +127,7 @@ fn only_rows_that_can_match_are_read() {
 fn counts_are_grouped_only_on_request() {
     let mut counts = RunCounts::default();
     for run in &runs() {
-        counts.add(run);
+        counts.add(run.status, 1);
     }
     assert!(counts.response(&query("").unwrap()).groups.is_empty());
     let response = counts.response(&query("group by ExecutionStatus").unwrap());

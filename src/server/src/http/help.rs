@@ -63,6 +63,10 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
 
 const GAUGES: &[(&str, &str)] = &[
     ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
+    (
+        "kvorum_workflow_list_rows_read_total",
+        "Number of rows that lists and counts of workflows, and their indexer, have read. A read that finds nothing counts as one row.",
+    ),
     ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
     ("kvorum_workflow_timers", "Number of timers of workflows and schedules in memory. More may be on disk."),
     (

@@ -4,24 +4,28 @@
 //! changes the run's listing row also writes this key. So subscribers, consumers and indexes need nothing new.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use prost::Message;
 
 use super::state::WorkflowEngine;
 use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_LISTING};
 use kvorum_types::{Error, TxnWrite};
+use kvorum_visibility::index::{mark_buckets, unshare_marks};
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::keys::listed_run_id;
 use kvorum_workflow::summary::{CHANGELOG_PREFIX, summary_json};
 use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
 
 impl WorkflowEngine {
-    /// Adds the writes of user keys that correspond to the listing rows in `writes`.
+    /// Adds the marks of the index, and the writes of user keys, for the listing rows in `writes`. Each transaction that
+    /// changes a listing row must call this.
     pub(super) async fn add_summaries(&self, name: &ObjectName, writes: &mut Vec<TxnWrite>) -> ApiResult<()> {
         let is_listing = |write: &&TxnWrite| matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
-        if !writes.iter().any(|write| is_listing(&write)) {
+        if !mark_buckets(writes) {
             return Ok(());
         }
+        self.unindexed_changes[usize::from(name.partition())].fetch_add(1, Ordering::Relaxed);
         let namespace = match self.namespaces.get(&self.router, &name.namespace).await {
             // The remaining workflows of a deleted namespace must still be able to close.
             Err(error) if error.code == ApiCode::NotFound => return Ok(()),
@@ -30,6 +34,8 @@ impl WorkflowEngine {
         let Some(prefix) = namespace.data.get(CHANGELOG_PREFIX).filter(|prefix| !prefix.is_empty()) else {
             return Ok(());
         };
+        // With a user key, the transaction spans several shards.
+        unshare_marks(writes, &name.id);
         let mut summaries = BTreeMap::new();
         for write in writes.iter().filter(is_listing) {
             let key =

@@ -1,4 +1,4 @@
-//! Reads this shard's part of a list. There is no index: a query is evaluated for each row in turn.
+//! Reads this shard's part of a list. Runs have an index. Schedules and batch operations are scanned.
 //!
 //! The position of a run or a schedule in its list is the part of its key after the namespace.
 
@@ -8,25 +8,26 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes};
 use prost::Message;
 
+use super::indexer::CountedSnapshot;
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
 use kvorum_memory::ComputeTurns;
 use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_scheduler::batch::BatchOperationRecord;
 use kvorum_scheduler::schedule::ScheduleRecord;
-use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
-use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
+use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_SCHEDULE};
+use kvorum_types::{Result, Timestamp, codec};
+use kvorum_visibility::index::{ListPlan, ListRows, ListSnapshot, ListWalk, decode_listing};
 use kvorum_visibility::{ListPage, ListQuery, RunCounts};
-use kvorum_workflow::ApiResult;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::keys::{listed_range, namespace_prefix};
+use kvorum_workflow::{ApiResult, ExecutionKind};
 
-/// The number of rows after which a list leaves the rest of a partition to the next call.
-const MAX_ROWS_PER_PARTITION: usize = 256;
-/// The number of rows after which a count leaves the rest of the shard to the next call.
-const MAX_COUNTED_ROWS: usize = 50_000;
-/// Most partitions contribute only a few entries to a page, so the first read is small.
-const FIRST_READ_ROWS: usize = 16;
+/// Most partitions contribute only a few schedules to a page.
+const SCHEDULES_PER_READ: usize = 16;
+/// A call takes at least this number of steps, so that it makes progress on a busy node.
+const MIN_STEPS: usize = 16;
+/// With a longer query, even a single row may take long.
+const MAX_QUICK_QUERY_BYTES: usize = 2 * 1024;
 const READ_ROWS: usize = 256;
 
 /// Rows are evaluated on a thread of the async runtime only for this time after each read.
@@ -41,9 +42,9 @@ static SCANS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 /// Calls `visit` for each row, until it returns false. Returns whether it has always returned true. If `is_slow` is
 /// true, even a single row may take long.
 async fn visit_rows(
-    rows: Vec<(Bytes, Record)>,
+    rows: ListRows,
     is_slow: bool,
-    mut visit: impl FnMut(Bytes, Record) -> Result<bool> + Send,
+    mut visit: impl FnMut(Bytes, Bytes) -> Result<bool> + Send,
 ) -> Result<bool> {
     let began = Instant::now();
     for (key, row) in rows {
@@ -59,85 +60,115 @@ async fn visit_rows(
     Ok(true)
 }
 
-/// Converts a row to an entry of a list. Returns `None` if the row doesn't match the query.
-type EntryReader<'a> = dyn Fn(&[u8]) -> Result<Option<Vec<u8>>> + Sync + 'a;
+fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
+    let kind = if let ListKind::Standalone(kind) = scan.kind { kind } else { ExecutionKind::Workflow };
+    ListQuery::for_kind(kind, &scan.query, &scan.namespace)
+}
 
-pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
-    let mut run = WorkflowExecutionInfo::decode(row)
-        .map_err(|error| Error::corrupt(format!("the listing row of a run is damaged: {error}")))?;
-    if run.close_time.is_none() {
-        // The row of an open run is not updated for each event.
-        (run.history_length, run.history_size_bytes, run.state_transition_count) = (0, 0, 0);
+/// Decides when a call leaves the remaining rows to the next call.
+struct ListBudget {
+    until: Instant,
+    steps: usize,
+}
+
+impl ListBudget {
+    fn new() -> Self {
+        Self { until: Instant::now() + MAX_CALL_TIME, steps: 0 }
     }
-    Ok(run)
+
+    /// Counts a step that the next call would not have to repeat.
+    fn is_spent(&mut self) -> bool {
+        self.steps += 1;
+        self.steps > MIN_STEPS && Instant::now() > self.until
+    }
 }
 
 impl WorkflowEngine {
     pub(super) async fn list(&self, first_partition: u8, scan: &ListScan) -> ApiResult<ListPage> {
         let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (at, mut page) = (self.store.now().await?, ListPage::new(scan.max_entries));
-        let (namespace, until) = (&scan.namespace.name, Instant::now() + MAX_CALL_TIME);
+        let (snapshot, mut page) = (self.list_snapshot("list").await?, ListPage::new(scan.max_entries));
         match scan.kind {
-            ListKind::Runs => {
-                let query = ListQuery::for_runs(&scan.query, &scan.namespace)?;
-                let read = |row: &[u8]| {
-                    decode_listing(row).map(|run| query.matches_run(&run).then(|| run.encode_to_vec()))
-                };
-                for partition in self.partitions_from(first_partition) {
-                    let range = query.listing_range(partition, namespace, &scan.after);
-                    self.fill_page(&mut page, range, scan, (at, until), &read).await?;
-                }
+            ListKind::Runs | ListKind::Standalone(_) => {
+                self.add_runs(&mut page, first_partition, scan, &snapshot).await?
             }
-            ListKind::Schedules => {
-                let query = ListQuery::for_schedules(&scan.query, &scan.namespace)?;
-                let read = |row: &[u8]| {
-                    let entry =
-                        codec::decode::<ScheduleRecord>(row, "a schedule")?.list_entry(self.clock.now_ms());
-                    Ok(query.matches_schedule(&entry).then(|| entry.encode_to_vec()))
-                };
-                for partition in self.partitions_from(first_partition) {
-                    let range = listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after);
-                    self.fill_page(&mut page, Some(range), scan, (at, until), &read).await?;
-                }
-            }
+            ListKind::Schedules => self.add_schedules(&mut page, first_partition, scan, &snapshot).await?,
             ListKind::Batches => {
                 for partition in self.partitions_from(first_partition) {
-                    self.add_batches(&mut page, partition, scan, at).await?;
+                    self.add_batches(&mut page, partition, scan, snapshot.at).await?;
                 }
             }
         }
         Ok(page)
     }
 
-    /// Adds the entries of one partition. Stops reading once further rows would fall beyond the end of the page.
-    async fn fill_page(
+    async fn add_runs(
         &self,
         page: &mut ListPage,
-        mut range: Option<KeyRange>,
+        first_partition: u8,
         scan: &ListScan,
-        (at, until): (Timestamp, Instant),
-        read: &EntryReader<'_>,
-    ) -> Result<()> {
-        let (prefix_bytes, mut rows_read) = (namespace_prefix(0, 0, &scan.namespace.name).len(), 0);
-        while let Some(rows) =
-            self.store.next_page(&mut range, at, (2 * rows_read).max(FIRST_READ_ROWS)).await?
-        {
-            let visit = |key: Bytes, row: Record| {
-                let position = key.slice(prefix_bytes..);
-                if !page.covers(&position) {
-                    return Ok(false);
+        snapshot: &CountedSnapshot<'_>,
+    ) -> ApiResult<()> {
+        let query = run_query(scan)?;
+        let plan = ListPlan::new(&query, &scan.namespace.name);
+        let mut walk = ListWalk::new(&plan, snapshot, false);
+        for partition in self.partitions_from(first_partition) {
+            walk.open(partition, &scan.after).await?;
+        }
+        self.index_soon(std::mem::take(&mut walk.marked));
+        let mut budget = ListBudget::new();
+        while let Some(position) = walk.position().filter(|position| page.covers(position)) {
+            if position > scan.after && budget.is_spent() {
+                page.end_at(position);
+                break;
+            }
+            let visit = |position: Bytes, row: Bytes| {
+                let (run, is_covered) = (decode_listing(&row)?, page.covers(&position));
+                if is_covered && query.matches_run(&run) {
+                    page.insert(position.clone(), run.encode_to_vec().into());
                 }
-                read(&row.value)?.into_iter().for_each(|entry| page.insert(position.clone(), entry.into()));
-                rows_read += 1;
-                let is_last = rows_read == MAX_ROWS_PER_PARTITION
-                    || (rows_read >= FIRST_READ_ROWS && Instant::now() > until);
+                let is_last = budget.is_spent();
                 if is_last {
                     page.end_at(position);
                 }
-                Ok(!is_last)
+                Ok(is_covered && !is_last)
             };
-            if !visit_rows(rows, matches!(scan.kind, ListKind::Schedules), visit).await? {
-                break;
+            visit_rows(walk.step().await?.rows, scan.query.len() > MAX_QUICK_QUERY_BYTES, visit).await?;
+        }
+        Ok(())
+    }
+
+    /// Stops reading a partition once further rows would fall beyond the end of the page.
+    async fn add_schedules(
+        &self,
+        page: &mut ListPage,
+        first_partition: u8,
+        scan: &ListScan,
+        snapshot: &CountedSnapshot<'_>,
+    ) -> ApiResult<()> {
+        let (query, namespace) =
+            (ListQuery::for_schedules(&scan.query, &scan.namespace)?, &scan.namespace.name);
+        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), ListBudget::new());
+        for partition in self.partitions_from(first_partition) {
+            let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
+            budget.steps = 0;
+            while let Some(range) = rest {
+                let (rows, next) = snapshot.page(range, SCHEDULES_PER_READ).await?;
+                let visit = |key: Bytes, row: Bytes| {
+                    let position = key.slice(prefix_bytes..);
+                    if !page.covers(&position) {
+                        return Ok(false);
+                    }
+                    let entry =
+                        codec::decode::<ScheduleRecord>(&row, "a schedule")?.list_entry(self.clock.now_ms());
+                    if query.matches_schedule(&entry) {
+                        page.insert(position.clone(), entry.encode_to_vec().into());
+                    }
+                    if budget.is_spent() {
+                        page.end_at(position);
+                    }
+                    Ok(true)
+                };
+                rest = if visit_rows(rows, true, visit).await? { next } else { None };
             }
         }
         Ok(())
@@ -169,25 +200,32 @@ impl WorkflowEngine {
     /// Counts matching runs. `scan.after` only applies to the first partition.
     pub(super) async fn count_runs(&self, first_partition: u8, scan: &ListScan) -> ApiResult<CountProgress> {
         let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (query, at) = (ListQuery::for_runs(&scan.query, &scan.namespace)?, self.store.now().await?);
-        let prefix_bytes = namespace_prefix(0, WORKFLOW_LISTING, &scan.namespace.name).len();
-        let (mut counts, mut rows_read) = (RunCounts::default(), 0);
-        let until = Instant::now() + MAX_CALL_TIME;
+        let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count").await?);
+        let plan = ListPlan::new(&query, &scan.namespace.name);
+        let mut walk = ListWalk::new(&plan, &snapshot, true);
+        let (mut counts, mut budget) = (RunCounts::default(), ListBudget::new());
         for partition in self.partitions_from(first_partition) {
-            let after = if partition == first_partition { &scan.after[..] } else { &[] };
-            let mut range = query.listing_range(partition, &scan.namespace.name, after);
-            while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
-                let mut last = Bytes::new();
-                let visit = |key: Bytes, row: Record| {
-                    let run = decode_listing(&row.value)?;
-                    if query.matches_run(&run) {
-                        counts.add(&run);
-                    }
-                    (rows_read, last) = (rows_read + 1, key);
-                    Ok(rows_read < MAX_COUNTED_ROWS && Instant::now() < until)
+            if partition != first_partition && Instant::now() > budget.until {
+                return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });
+            }
+            // All runs up to this position have been counted.
+            let mut last = if partition == first_partition { scan.after.clone() } else { Bytes::new() };
+            counts.merge(walk.open(partition, &last).await?);
+            self.index_soon(std::mem::take(&mut walk.marked));
+            while let Some(position) = walk.position() {
+                if position > last && budget.is_spent() {
+                    return Ok(CountProgress { counts, next: Some((partition, position)) });
+                }
+                let found = walk.step().await?;
+                counts.merge(found.counted);
+                let visit = |position: Bytes, row: Bytes| {
+                    let run = decode_listing(&row)?;
+                    counts.add(run.status, query.matches_run(&run).into());
+                    last = position;
+                    Ok(!budget.is_spent())
                 };
-                if !visit_rows(rows, false, visit).await? {
-                    return Ok(CountProgress { counts, next: Some((partition, last.slice(prefix_bytes..))) });
+                if !visit_rows(found.rows, scan.query.len() > MAX_QUICK_QUERY_BYTES, visit).await? {
+                    return Ok(CountProgress { counts, next: Some((partition, last)) });
                 }
             }
         }

@@ -11,7 +11,7 @@
 //! | `outbox` | messages between workflows |
 //! | `changelog` | copies of the listing rows in users' keys |
 //! | `schedules`, `batches`, `namespaces` | the driver's records |
-//! | `listing`, `retention` | lists and counts; deleting old runs |
+//! | `listing`, `indexer`, `retention` | lists and counts, and their index; deleting old runs |
 //! | `process` | the calls from the driver |
 //! | `serve` | the calls from the API |
 
@@ -23,6 +23,7 @@ mod state;
 
 mod changelog;
 mod history;
+mod indexer;
 
 mod transition;
 

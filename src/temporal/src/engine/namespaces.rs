@@ -20,7 +20,7 @@ use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.
 const DELETION_DELAY_MS: u64 = 3_000;
@@ -116,11 +116,16 @@ impl WorkflowEngine {
         let batches =
             batches.iter().map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchOperationCall::Delete)));
         count += self.send_deletions(batches.collect()).await?;
-        let (runs, _) = self.router.list::<WorkflowExecutionInfo>(scan(ListKind::Runs)).await?;
-        let runs = runs.into_iter().filter_map(|run| run.execution);
-        let runs = runs
-            .map(|it| ShardCall::Workflow(name(&it.workflow_id), Box::new(WorkflowCall::Delete(it.run_id))));
-        Ok(count + self.send_deletions(runs.collect()).await?)
+        for kind in [ExecutionKind::Workflow, ExecutionKind::Activity, ExecutionKind::NexusOperation] {
+            let (runs, token) = self.router.list::<WorkflowExecutionInfo>(scan(ListKind::of(kind))).await?;
+            let runs = runs.into_iter().filter_map(|run| run.execution);
+            let runs = runs.map(|it| {
+                ShardCall::Workflow(name(&it.workflow_id), Box::new(WorkflowCall::Delete(it.run_id)))
+            });
+            // A page can be empty although more runs follow.
+            count += self.send_deletions(runs.collect()).await? + usize::from(!token.is_empty());
+        }
+        Ok(count)
     }
 
     /// Returns the number of calls.

@@ -166,10 +166,14 @@ impl ProcessEngine for WorkflowEngine {
         for partition in self.partitions_from(0) {
             result = result.and(self.expire_partition(partition).await);
         }
+        self.index_soon(self.partitions_from(0));
         result.map_err(for_driver)
     }
 
     fn sweep(&self) {
+        if let Ok(engine) = self.driver.engine() {
+            kvorum_durable::spawn(engine.index_lists());
+        }
         for queue in self.workers.sweep() {
             self.driver.queues.set_limit(&queue, None);
         }

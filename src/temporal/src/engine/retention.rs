@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::listing::decode_listing;
 use super::state::WorkflowEngine;
 use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
 use kvorum_types::{Error, KeyRange};
+use kvorum_visibility::index::decode_listing;
 use kvorum_workflow::keys::{listing_start, namespace_prefix};
 use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -105,6 +106,9 @@ pub struct WorkflowEngine {
     pub(super) store: Arc<dyn ShardStore>,
     pub(super) clock: EngineClock,
     pub(super) partitions: Partitions,
+    /// For each partition, the changes of listing rows since it was last indexed.
+    pub(super) unindexed_changes: [AtomicU32; codec::keyspace::SAGA_PARTITIONS],
+    pub(super) indexer: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
     pub(super) namespaces: Arc<NamespaceCache>,
     pub(super) waiters: ChangeWaiters<ChangeNotice>,
@@ -120,6 +124,8 @@ impl WorkflowEngine {
             store: driver.shard.store.clone(),
             clock: driver.clock.clone(),
             partitions: driver.shard.partitions(),
+            unindexed_changes: std::array::from_fn(|_| AtomicU32::new(0)),
+            indexer: tokio::sync::Mutex::default(),
             driver,
             router: EngineRouter::new(client),
             namespaces,

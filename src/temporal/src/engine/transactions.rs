@@ -8,6 +8,7 @@ use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
 use kvorum_durable::{CachedProcess, Driver, ProcessEngine};
 use kvorum_types::ReadAt;
+use kvorum_visibility::index::unshare_marks;
 use kvorum_workflow::machine::head_keys;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
@@ -56,6 +57,7 @@ impl WorkflowEngine {
         let agenda = Driver::<Self>::agenda(&stored.state);
         WORKFLOW_ROWS.write_agenda(&workflow_key(name), &stored.agenda, &agenda, &mut writes);
         self.add_summaries(name, &mut writes).await?;
+        unshare_marks(&mut writes, &name.id);
         Ok(PreparedWrites { reads: head_keys(name).into(), writes })
     }
 }

@@ -6,7 +6,6 @@ use super::call::TemporalCall;
 use crate::calls::{ListKind, ListScan};
 use crate::listing::page_entries;
 use kvorum_visibility::ListQuery;
-use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::enums::WorkflowExecutionStatus as Status;
 use kvorum_workflow::api::filter::StartTimeFilter;
 use kvorum_workflow::api::service::{
@@ -16,6 +15,7 @@ use kvorum_workflow::api::service::{
 use kvorum_workflow::checks::require;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::unix_ms;
+use kvorum_workflow::{ApiResult, ExecutionKind};
 
 /// The responses of all calls that list workflows have the same encoding.
 type RunPage = rpc::ListWorkflowExecutionsResponse;
@@ -24,30 +24,40 @@ type RunPage = rpc::ListWorkflowExecutionsResponse;
 /// because a search attribute may have just been added.
 async fn check_query(
     call: &TemporalCall,
+    kind: ExecutionKind,
     namespace: &str,
     query: &str,
 ) -> ApiResult<(Arc<Namespace>, ListQuery)> {
     let cached = call.namespace(namespace).await?;
-    if let Ok(query) = ListQuery::for_runs(query, &cached) {
+    if let Ok(query) = ListQuery::for_kind(kind, query, &cached) {
         return Ok((cached, query));
     }
     let current = call.current_namespace(namespace).await?;
-    ListQuery::for_runs(query, &current).map(|query| (current, query))
+    ListQuery::for_kind(kind, query, &current).map(|query| (current, query))
 }
 
 pub async fn list(call: &TemporalCall, request: rpc::ListWorkflowExecutionsRequest) -> ApiResult<RunPage> {
-    page(call, &request.namespace, &request.query, request.next_page_token, request.page_size).await
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &request.query,
+        request.next_page_token,
+        request.page_size,
+    )
+    .await
 }
 
-async fn page(
+pub async fn page(
     call: &TemporalCall,
+    kind: ExecutionKind,
     namespace: &str,
     query: &str,
     token: Vec<u8>,
     size: i32,
 ) -> ApiResult<RunPage> {
-    let (namespace, _) = check_query(call, namespace, query).await?;
-    let scan = ListScan::new(ListKind::Runs, &namespace, query).page(token, page_entries(size));
+    let (namespace, _) = check_query(call, kind, namespace, query).await?;
+    let scan = ListScan::new(ListKind::of(kind), &namespace, query).page(token, page_entries(size));
     let (executions, next_page_token) = call.router.list(scan).await?;
     Ok(RunPage { executions, next_page_token })
 }
@@ -56,8 +66,17 @@ pub async fn count(
     call: &TemporalCall,
     request: rpc::CountWorkflowExecutionsRequest,
 ) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
-    let (namespace, query) = check_query(call, &request.namespace, &request.query).await?;
-    Ok(call.router.count_runs(&namespace, &request.query).await?.response(&query))
+    count_kind(call, ExecutionKind::Workflow, &request.namespace, &request.query).await
+}
+
+pub async fn count_kind(
+    call: &TemporalCall,
+    kind: ExecutionKind,
+    namespace: &str,
+    query: &str,
+) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
+    let (namespace, checked) = check_query(call, kind, namespace, query).await?;
+    Ok(call.router.count(kind, &namespace, query).await?.response(&checked))
 }
 
 pub async fn list_open(
@@ -70,11 +89,16 @@ pub async fn list_open(
         Some(OpenFilter::ExecutionFilter(filter)) => and_equals("WorkflowId", &filter.workflow_id),
         Some(OpenFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
     };
-    let query = format!(
-        "ExecutionStatus = 'Running'{filter}{}",
-        and_between("StartTime", request.start_time_filter)?
-    );
-    page(call, &request.namespace, &query, request.next_page_token, request.maximum_page_size).await
+    let query = format!("CloseTime IS NULL{filter}{}", and_between("StartTime", request.start_time_filter)?);
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &query,
+        request.next_page_token,
+        request.maximum_page_size,
+    )
+    .await
 }
 
 pub async fn list_closed(
@@ -93,11 +117,17 @@ pub async fn list_closed(
         }
     };
     // Despite its name, the filter applies to the close time.
-    let query = format!(
-        "ExecutionStatus != 'Running'{filter}{}",
-        and_between("CloseTime", request.start_time_filter)?
-    );
-    page(call, &request.namespace, &query, request.next_page_token, request.maximum_page_size).await
+    let query =
+        format!("CloseTime IS NOT NULL{filter}{}", and_between("CloseTime", request.start_time_filter)?);
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &query,
+        request.next_page_token,
+        request.maximum_page_size,
+    )
+    .await
 }
 
 fn and_equals(attribute: &str, value: &str) -> String {

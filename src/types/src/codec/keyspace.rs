@@ -298,6 +298,8 @@ pub const WORKFLOW_HISTORY: u8 = 0x23;
 pub const WORKFLOW_RUN: u8 = 0x24;
 /// The kind of rows that list runs, sorted by time.
 pub const WORKFLOW_LISTING: u8 = 0x25;
+/// The kind of rows that index the listing rows.
+pub const WORKFLOW_LIST_INDEX: u8 = 0x2f;
 /// The kind of rows that store the schedules of workflows.
 pub const WORKFLOW_SCHEDULE: u8 = 0x26;
 /// The kind of rows that store batch operations on workflows.

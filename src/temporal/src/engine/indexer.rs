@@ -1,0 +1,102 @@
+//! Keeps the index of the listing rows up to date. [`kvorum_visibility::index`] describes it.
+//!
+//! Lists are exact without this work, so it waits until it can cover many changes with one commit. A partition is indexed
+//! by the next sweep if it has had many changes or a reader has found a mark, and otherwise after the retention pass.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+
+use super::state::WorkflowEngine;
+use kvorum_durable::ShardStore;
+use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp};
+use kvorum_visibility::index::{ListRows, ListSnapshot, is_mark, marks_range, update_index};
+
+const MANY_CHANGES: u32 = 64;
+/// A bucket that has changed more recently is likely to change again.
+const MIN_MARK_AGE_MS: u64 = 3_000;
+const MARKS_PER_READ: usize = 64;
+
+/// Counts the rows that it reads in a metric.
+pub struct CountedSnapshot<'s> {
+    store: &'s (dyn ShardStore + 'static),
+    pub at: Timestamp,
+    rows_read: metrics::Counter,
+}
+
+impl ListSnapshot for CountedSnapshot<'_> {
+    async fn page(&self, range: KeyRange, max_rows: usize) -> Result<(ListRows, Option<KeyRange>)> {
+        tokio::task::coop::consume_budget().await;
+        let mut rest = Some(range);
+        let rows = self.store.next_page(&mut rest, self.at, max_rows).await?.unwrap_or_default();
+        self.rows_read.increment(rows.len().max(1) as u64);
+        Ok((rows.into_iter().map(|(key, row)| (key, row.value)).collect(), rest))
+    }
+
+    async fn get(&self, key: Bytes) -> Result<Option<Bytes>> {
+        self.rows_read.increment(1);
+        let (_, rows) = self.store.read(&[key], ReadAt::Snapshot(self.at)).await?;
+        Ok(rows.into_iter().flatten().next().map(|row| row.value))
+    }
+}
+
+impl WorkflowEngine {
+    /// Returns a snapshot that contains all acknowledged changes.
+    pub(super) async fn list_snapshot(&self, reader: &'static str) -> Result<CountedSnapshot<'_>> {
+        let rows_read = metrics::counter!("kvorum_workflow_list_rows_read_total", "reader" => reader);
+        Ok(CountedSnapshot { store: &*self.store, at: self.store.now().await?, rows_read })
+    }
+
+    /// Lets the next sweep index some partitions.
+    pub(super) fn index_soon(&self, partitions: impl IntoIterator<Item = u8>) {
+        for partition in partitions {
+            self.unindexed_changes[usize::from(partition)].store(MANY_CHANGES, Relaxed);
+        }
+    }
+
+    /// Indexes the partitions that are due, one after the other. Does nothing while an earlier call is still at work.
+    pub(super) async fn index_lists(self: Arc<Self>) {
+        let Ok(_running) = self.indexer.try_lock() else { return };
+        for partition in self.partitions_from(0) {
+            let changes = &self.unindexed_changes[usize::from(partition)];
+            if changes.load(Relaxed) < MANY_CHANGES {
+                continue;
+            }
+            changes.store(0, Relaxed);
+            match self.driver.stopping.run_until_cancelled(self.index_partition(partition)).await {
+                None => return,
+                Some(Ok(())) => {}
+                Some(Err(error)) if error.kind == ErrorKind::Corrupt => {
+                    tracing::error!(%error, partition, "the index of workflows is damaged")
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(%error, partition, "can't index workflows now; a later pass retries")
+                }
+            }
+        }
+    }
+
+    async fn index_partition(&self, partition: u8) -> Result<()> {
+        let mut rest = Some(marks_range(partition));
+        while rest.is_some() {
+            let snapshot = self.list_snapshot("indexer").await?;
+            let mut rows =
+                self.store.next_page(&mut rest, snapshot.at, MARKS_PER_READ).await?.unwrap_or_default();
+            rows.retain(|(key, row)| {
+                is_mark(key) && row.commit_ts.ms() + MIN_MARK_AGE_MS <= snapshot.at.ms()
+            });
+            let marks: Vec<Bytes> = rows.into_iter().map(|(key, _)| key).collect();
+            let update = update_index(&snapshot, &marks).await?;
+            rest = update.next_mark.map(|mark| KeyRange::new(mark, marks_range(partition).end)).or(rest);
+            // After a conflict, the buckets keep their marks.
+            if !update.writes.is_empty()
+                && let Err(error) = self.store.commit(snapshot.at, update.reads, update.writes).await
+                && error.kind != ErrorKind::Conflict
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}

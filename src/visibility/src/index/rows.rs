@@ -1,0 +1,236 @@
+//! The keys and values of the index.
+//!
+//! ```text
+//! 03 PARTITION 2f 00 LIST                 the totals of the list
+//! 03 PARTITION 2f 00 LIST BUCKET [HASH]   a mark, without a value
+//! 03 PARTITION 2f 01 LIST BUCKET          the summary of a bucket
+//! 03 PARTITION 2f 02 LIST TERM BUCKET     a posting
+//!
+//! LIST = EXECUTION-KIND NAMESPACE 00
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use kvorum_types::codec::keyspace::{SAGA, WORKFLOW_LIST_INDEX, WORKFLOW_LISTING};
+use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
+use kvorum_workflow::ExecutionKind;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::keys::namespace_prefix;
+
+/// The first bytes of a position in a list, as a number: whether the run is closed, and its inverted time in milliseconds.
+/// A bucket is identified by its first moment.
+pub type ListMoment = u128;
+
+pub const MOMENT_BYTES: usize = 9;
+pub const BUCKET_MS: ListMoment = 1 << 14;
+pub const ALL_MOMENTS: Range<ListMoment> = 0..2 << 64;
+
+const HEADS: u8 = 0;
+const SUMMARIES: u8 = 1;
+const POSTINGS: u8 = 2;
+const KINDS: [ExecutionKind; 3] =
+    [ExecutionKind::Workflow, ExecutionKind::Activity, ExecutionKind::NexusOperation];
+
+pub fn moment(is_closed: bool, time_ms: u64) -> ListMoment {
+    (ListMoment::from(is_closed) << 64) | ListMoment::from(!time_ms)
+}
+
+/// The inverse of [`moment`].
+pub fn split_moment(moment: ListMoment) -> (bool, u64) {
+    (moment >> 64 > 0, !(moment as u64))
+}
+
+/// Reads the moment that follows a prefix. Missing bytes count as zero.
+pub fn moment_in(key: &[u8], prefix_bytes: usize) -> ListMoment {
+    let bytes = key.iter().skip(prefix_bytes).chain(std::iter::repeat(&0)).take(MOMENT_BYTES);
+    bytes.fold(0, |moment, byte| (moment << 8) | ListMoment::from(*byte))
+}
+
+pub fn bucket_of(moment: ListMoment) -> ListMoment {
+    moment - moment % BUCKET_MS
+}
+
+pub fn key_at(prefix: &[u8], moment: ListMoment) -> Bytes {
+    [prefix, &moment.to_be_bytes()[size_of::<ListMoment>() - MOMENT_BYTES..]].concat().into()
+}
+
+pub fn keys_in(prefix: &[u8], span: Range<ListMoment>) -> KeyRange {
+    KeyRange::new(key_at(prefix, span.start), Some(key_at(prefix, span.end)))
+}
+
+/// The number of runs in each group, such as the runs with one status. Empty groups are omitted.
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct ListTotals(pub BTreeMap<u8, i64>);
+
+impl ListTotals {
+    pub fn of(&self, group: u8) -> i64 {
+        self.0.get(&group).copied().unwrap_or(0)
+    }
+
+    pub fn add(&mut self, other: &Self, factor: i64) {
+        for (group, count) in &other.0 {
+            *self.0.entry(*group).or_default() += factor * count;
+        }
+        self.0.retain(|_, count| *count != 0);
+    }
+}
+
+/// What the index contains about a bucket.
+#[derive(PartialEq, Default, Serialize, Deserialize)]
+pub struct BucketSummary {
+    pub totals: ListTotals,
+    /// The hash of the posting of each term.
+    pub postings: BTreeMap<Bytes, u64>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct ListPosting(pub Vec<PostedRun>);
+
+/// Where a run is listed, and the attributes that queries most often combine with others.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct PostedRun {
+    /// The distance from the first moment of the bucket.
+    pub offset_ms: u16,
+    /// Distinguishes the runs of one moment.
+    pub ordinal: u32,
+    pub status: i32,
+    /// The time in the position minus the start time, and minus the execution time.
+    pub ages_ms: (i64, i64),
+}
+
+kvorum_types::stored!(ListTotals, BucketSummary, ListPosting);
+
+/// Keys and their values.
+pub type ListRows = Vec<(Bytes, Bytes)>;
+
+/// The rows of a shard at one timestamp.
+pub trait ListSnapshot: Sync {
+    /// Reads the first rows of a range, and returns the rest of the range. A page can be empty even if rows remain.
+    fn page(
+        &self,
+        range: KeyRange,
+        max_rows: usize,
+    ) -> impl Future<Output = Result<(ListRows, Option<KeyRange>)>> + Send;
+
+    fn get(&self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>>> + Send;
+}
+
+pub fn decode_index_row<T: codec::Stored>(value: &[u8]) -> Result<T> {
+    codec::decode(value, "a row of the index of workflows")
+}
+
+pub async fn read_or_default<T: codec::Stored + Default>(
+    snapshot: &impl ListSnapshot,
+    key: Bytes,
+) -> Result<T> {
+    snapshot.get(key).await?.map_or_else(|| Ok(T::default()), |value| decode_index_row(&value))
+}
+
+pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
+    let mut run = WorkflowExecutionInfo::decode(row)
+        .map_err(|error| Error::corrupt(format!("the listing row of a run is damaged: {error}")))?;
+    if run.close_time.is_none() {
+        // The row of an open run is not updated for each event.
+        (run.history_length, run.history_size_bytes, run.state_transition_count) = (0, 0, 0);
+    }
+    Ok(run)
+}
+
+/// The part of a list that one partition stores.
+#[derive(Clone, Copy, PartialEq)]
+pub struct ListPart<'n> {
+    pub partition: u8,
+    pub kind: ExecutionKind,
+    pub namespace: &'n str,
+}
+
+impl<'n> ListPart<'n> {
+    pub fn of_listing(key: &'n [u8]) -> Option<(Self, ListMoment)> {
+        let [SAGA, partition, WORKFLOW_LISTING, rest @ ..] = key else { return None };
+        let (namespace, position) = split_namespace(rest)?;
+        let (length, ids) = position.get(MOMENT_BYTES..)?.split_first_chunk()?;
+        let id = str::from_utf8(ids.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
+        Some((
+            Self { partition: *partition, kind: ExecutionKind::split(id).0, namespace },
+            moment_in(position, 0),
+        ))
+    }
+
+    pub fn of_mark(key: &'n [u8]) -> Option<(Self, ListMoment)> {
+        let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else { return None };
+        let (namespace, bucket) = split_namespace(rest).filter(|(_, bucket)| !bucket.is_empty())?;
+        let kind = KINDS.into_iter().find(|known| *known as u8 == *kind)?;
+        Some((Self { partition: *partition, kind, namespace }, moment_in(bucket, 0)))
+    }
+
+    fn prefix(&self, table: u8, rest: &[u8]) -> Bytes {
+        let header = [SAGA, self.partition, WORKFLOW_LIST_INDEX, table, self.kind as u8];
+        [&header[..], self.namespace.as_bytes(), &[0], rest].concat().into()
+    }
+
+    /// Returns the key of the totals. It is also the prefix of the marks, so one read finds both.
+    pub fn head(&self) -> Bytes {
+        self.prefix(HEADS, &[])
+    }
+
+    pub fn summary(&self, bucket: ListMoment) -> Bytes {
+        key_at(&self.prefix(SUMMARIES, &[]), bucket)
+    }
+
+    pub fn postings(&self, term: &[u8]) -> Bytes {
+        self.prefix(POSTINGS, term)
+    }
+
+    /// Returns the prefix of the listing rows. All kinds of executions share it.
+    pub fn listing(&self) -> Bytes {
+        namespace_prefix(self.partition, WORKFLOW_LISTING, self.namespace).freeze()
+    }
+
+    pub fn owns(&self, listing_key: &[u8]) -> bool {
+        ListPart::of_listing(listing_key).is_some_and(|(part, _)| part.kind == self.kind)
+    }
+}
+
+fn split_namespace(key: &[u8]) -> Option<(&str, &[u8])> {
+    let end = key.iter().position(|byte| *byte == 0)?;
+    Some((str::from_utf8(&key[..end]).ok()?, &key[end + 1..]))
+}
+
+pub fn is_mark(key: &[u8]) -> bool {
+    ListPart::of_mark(key).is_some()
+}
+
+/// Returns the range with the marks and totals of all lists in a partition.
+pub fn marks_range(partition: u8) -> KeyRange {
+    KeyRange::prefix(vec![SAGA, partition, WORKFLOW_LIST_INDEX, HEADS])
+}
+
+/// Adds the marks for the listing rows that a transaction changes. Returns whether it changes any.
+pub fn mark_buckets(writes: &mut Vec<TxnWrite>) -> bool {
+    let changed = writes.iter().filter_map(|write| ListPart::of_listing(write.key()));
+    let marks: BTreeSet<Bytes> =
+        changed.map(|(part, moment)| key_at(&part.head(), bucket_of(moment))).collect();
+    if marks.is_empty() {
+        return false;
+    }
+    writes.retain(|write| !marks.contains(write.key()));
+    writes.extend(marks.into_iter().map(|key| TxnWrite::Put { key, value: Bytes::new() }));
+    true
+}
+
+/// Gives a workflow its own marks. A transaction across shards locks its keys, and would otherwise delay other workflows.
+pub fn unshare_marks(writes: &mut [TxnWrite], workflow_id: &str) {
+    for write in writes {
+        if let TxnWrite::Put { key, .. } = write
+            && is_mark(key)
+        {
+            *key = [&key[..], &xxh3_128(workflow_id.as_bytes()).to_be_bytes()].concat().into();
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The terms under which runs are indexed. They are part of the stored format. No term is a prefix of another.
+//!
+//! ```text
+//! 00 GROUP                          the totals count the runs of each group
+//! 01 HASH-OF-NAME-AND-TYPE VALUE    the terms of an attribute are sorted by value
+//! ```
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
+
+use crate::entries::{Searchable, stored_types};
+use crate::filter::words;
+use kvorum_workflow::api::enums::IndexedValueType::{self, Keyword, Text};
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::attributes::{AttributeValue, SYSTEM_ATTRIBUTES};
+
+pub const ALL_RUNS: u8 = 0;
+/// The runs whose attributes are not indexed, because they have too many values. Each search by attribute reads them.
+pub const UNINDEXED_RUNS: u8 = 1;
+const FIRST_STATUS: u8 = 0x10;
+const FIRST_AGE: u8 = 0x80;
+/// The runs of the first age group have ages of up to this number of bits. Each further group has two more.
+const FIRST_AGE_BITS: u32 = 10;
+
+const MAX_RUN_TERMS: usize = 128;
+/// The rest of a longer string is replaced with a hash.
+const MAX_STRING_BYTES: usize = 64;
+
+pub const ID_FIELDS: [&str; 6] =
+    ["WorkflowId", "RunId", "RootWorkflowId", "RootRunId", "ParentWorkflowId", "ParentRunId"];
+pub const NAME_FIELDS: [&str; 2] = ["WorkflowType", "TaskQueue"];
+
+pub fn group_term(group: u8) -> Bytes {
+    vec![0, group].into()
+}
+
+pub fn status_group(status: i32) -> u8 {
+    FIRST_STATUS + status.clamp(0, 0x3f) as u8
+}
+
+/// Closed runs are sorted by close time. Within an age group, the start time is never far from it.
+pub fn age_group((first_ms, second_ms): (i64, i64)) -> u8 {
+    let bits = u64::BITS - first_ms.unsigned_abs().max(second_ms.unsigned_abs()).leading_zeros();
+    FIRST_AGE + bits.saturating_sub(FIRST_AGE_BITS).div_ceil(2) as u8
+}
+
+/// Returns the upper bound of the ages in a group, or `None` if it is not an age group.
+pub fn max_age_ms(group: u8) -> Option<u64> {
+    Some(2_u64.saturating_pow(FIRST_AGE_BITS + 2 * u32::from(group.checked_sub(FIRST_AGE)?)))
+}
+
+pub fn is_indexed(name: &str) -> bool {
+    ID_FIELDS.contains(&name)
+        || NAME_FIELDS.contains(&name)
+        || SYSTEM_ATTRIBUTES.iter().all(|it| it.0 != name)
+}
+
+/// Most runs are their own root, and most parents are roots. So these attributes share their terms, which saves rows.
+pub fn attribute_prefix(name: &str, value_type: IndexedValueType) -> Vec<u8> {
+    let shared = match name {
+        "RootWorkflowId" | "ParentWorkflowId" => "WorkflowId",
+        "RootRunId" | "ParentRunId" => "RunId",
+        _ => name,
+    };
+    [&[1][..], &xxh3_64_with_seed(shared.as_bytes(), value_type as u64).to_be_bytes()].concat()
+}
+
+/// Encodes a value so that a larger value never sorts before it. Different values can have the same encoding.
+pub fn sortable(value: &AttributeValue) -> Vec<u8> {
+    let number = match value {
+        AttributeValue::String(text) => {
+            return text.bytes().take(MAX_STRING_BYTES).take_while(|byte| *byte != 0).collect();
+        }
+        AttributeValue::Boolean(value) => return vec![u8::from(*value)],
+        AttributeValue::Integer(number) => *number as f64,
+        // The addition turns -0 into 0.
+        AttributeValue::Float(number) => number + 0.0,
+    };
+    let bits = if number.is_sign_negative() { !number.to_bits() } else { number.to_bits() | (1 << 63) };
+    bits.to_be_bytes().into()
+}
+
+/// Whether only equal values have the same term. Large integers are rounded.
+pub fn has_own_term(value: &AttributeValue) -> bool {
+    !matches!(value, AttributeValue::Integer(number) if number.unsigned_abs() >= 1 << f64::MANTISSA_DIGITS)
+}
+
+/// Returns the term of a value, or a term for each word of a text.
+pub fn value_terms(name: &str, value_type: IndexedValueType, value: &AttributeValue) -> Vec<Bytes> {
+    let term = |value: &AttributeValue| {
+        let (mut term, sortable) = (attribute_prefix(name, value_type), sortable(value));
+        term.extend(&sortable);
+        match value {
+            AttributeValue::String(text) if text.len() == sortable.len() => term.extend([0, 0]),
+            AttributeValue::String(text) => {
+                term.extend([0, 1]);
+                term.extend(xxh3_128(text.as_bytes()).to_be_bytes());
+            }
+            _ => {}
+        }
+        Bytes::from(term)
+    };
+    match value {
+        AttributeValue::String(text) if value_type == Text => {
+            words(text).map(|word| term(&AttributeValue::String(word))).collect()
+        }
+        _ => vec![term(value)],
+    }
+}
+
+/// Returns the terms of all attributes of a run, or `None` if there are too many.
+pub fn run_terms(run: &WorkflowExecutionInfo) -> Option<BTreeSet<Bytes>> {
+    let mut attributes = Vec::from_iter(ID_FIELDS.into_iter().chain(NAME_FIELDS).map(|name| (name, Keyword)));
+    for (name, payload) in run.search_attributes.iter().flat_map(|stored| &stored.indexed_fields) {
+        attributes.extend(stored_types(payload).map(|value_type| (name.as_str(), value_type)));
+    }
+    let mut terms = BTreeSet::new();
+    for (name, value_type) in attributes {
+        terms.extend(
+            run.values(name, value_type).iter().flat_map(|value| value_terms(name, value_type, value)),
+        );
+        if terms.len() > MAX_RUN_TERMS {
+            return None;
+        }
+    }
+    Some(terms)
+}

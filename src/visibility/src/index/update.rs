@@ -1,0 +1,153 @@
+//! Computes the transaction that indexes marked buckets.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::rows::{
+    BUCKET_MS, BucketSummary, ListMoment, ListPart, ListPosting, ListSnapshot, ListTotals, PostedRun,
+    decode_listing, key_at, keys_in, moment_in, read_or_default, split_moment,
+};
+use super::terms::{ALL_RUNS, UNINDEXED_RUNS, age_group, group_term, run_terms, status_group};
+use kvorum_types::{Result, TxnWrite, codec};
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::time::unix_ms;
+
+/// A transaction takes no further bucket once it has this number of writes, or has read this number of runs.
+const ENOUGH_ROWS: usize = 1_000;
+/// Beyond one of these limits, the attributes of a bucket's remaining runs are not indexed.
+const MAX_BUCKET_TERMS: usize = 4_000;
+const MAX_BUCKET_ENTRIES: usize = 40_000;
+/// A bucket with more runs keeps its mark.
+const MAX_BUCKET_RUNS: i64 = 20_000;
+const READ_ROWS: usize = 64;
+
+#[derive(Default)]
+pub struct ListUpdate {
+    /// The transaction must fail if one of these keys has changed since the snapshot.
+    pub reads: Vec<Bytes>,
+    pub writes: Vec<TxnWrite>,
+    /// The first mark that is left to the next transaction.
+    pub next_mark: Option<Bytes>,
+}
+
+/// Indexes the buckets of the first marks. The marks must be sorted, and must exist in the snapshot.
+pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Result<ListUpdate> {
+    let mut update = ListUpdate::default();
+    let Some((part, _)) = marks.first().and_then(|mark| ListPart::of_mark(mark)) else { return Ok(update) };
+    let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
+    let (mut totals, mut runs) = (stored.clone(), 0);
+    let buckets: Vec<&[Bytes]> =
+        marks.chunk_by(|a, b| ListPart::of_mark(a) == ListPart::of_mark(b)).collect();
+    for marks in buckets {
+        let has_room = update.writes.len().max(runs) < ENOUGH_ROWS;
+        let Some((_, bucket)) = ListPart::of_mark(&marks[0]).filter(|(own, _)| has_room && *own == part)
+        else {
+            update.next_mark = Some(marks[0].clone());
+            break;
+        };
+        let Some(new) = BucketPostings::read(snapshot, part, bucket).await? else { continue };
+        let old: BucketSummary = read_or_default(snapshot, part.summary(bucket)).await?;
+        totals.add(&old.totals, -1);
+        totals.add(&new.totals, 1);
+        runs += new.totals.of(ALL_RUNS) as usize;
+        new.replace(&old, part, bucket, &mut update.writes);
+        update.reads.extend(marks.iter().cloned().chain([part.summary(bucket)]));
+        update.writes.extend(marks.iter().map(|mark| TxnWrite::Delete { key: mark.clone() }));
+    }
+    if totals != stored {
+        update.reads.push(part.head());
+        update.writes.push(put_or_delete(part.head(), &totals));
+    }
+    Ok(update)
+}
+
+fn put_or_delete<T: codec::Stored + Default + PartialEq>(key: Bytes, value: &T) -> TxnWrite {
+    if *value == T::default() {
+        TxnWrite::Delete { key }
+    } else {
+        TxnWrite::Put { key, value: codec::encode(value).into() }
+    }
+}
+
+#[derive(Default)]
+struct BucketPostings {
+    totals: ListTotals,
+    postings: BTreeMap<Bytes, ListPosting>,
+    entries: usize,
+    previous: Option<PostedRun>,
+}
+
+impl BucketPostings {
+    /// Returns `None` if the bucket is too large, or has a damaged row. Readers then report the damage.
+    async fn read(
+        snapshot: &impl ListSnapshot,
+        part: ListPart<'_>,
+        bucket: ListMoment,
+    ) -> Result<Option<Self>> {
+        let (mut postings, prefix) = (Self::default(), part.listing());
+        let mut rest = Some(keys_in(&prefix, bucket..bucket + BUCKET_MS));
+        while let Some(range) = rest {
+            let (rows, next) = snapshot.page(range, READ_ROWS).await?;
+            for (key, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
+                match decode_listing(row) {
+                    Ok(run) if postings.totals.of(ALL_RUNS) < MAX_BUCKET_RUNS => {
+                        postings.add(moment_in(key, prefix.len()), &run)
+                    }
+                    _ => return Ok(None),
+                }
+            }
+            rest = next;
+        }
+        Ok(Some(postings))
+    }
+
+    fn add(&mut self, moment: ListMoment, run: &WorkflowExecutionInfo) {
+        let offset_ms = (moment % BUCKET_MS) as u16;
+        let age_ms = |time| split_moment(moment).1.wrapping_sub(unix_ms(time)).cast_signed();
+        let posted = PostedRun {
+            offset_ms,
+            ordinal: self.previous.filter(|it| it.offset_ms == offset_ms).map_or(0, |it| it.ordinal + 1),
+            status: run.status,
+            ages_ms: (age_ms(&run.start_time), age_ms(&run.execution_time)),
+        };
+        let has_room = self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
+        let terms = Some(run).filter(|_| has_room).and_then(run_terms);
+        let mut groups = vec![ALL_RUNS, status_group(run.status), age_group(posted.ages_ms)];
+        groups.extend(terms.is_none().then_some(UNINDEXED_RUNS));
+        for group in &groups {
+            *self.totals.0.entry(*group).or_default() += 1;
+        }
+        for term in groups.into_iter().map(group_term).chain(terms.unwrap_or_default()) {
+            self.postings.entry(term).or_default().0.push(posted);
+            self.entries += 1;
+        }
+        self.previous = Some(posted);
+    }
+
+    /// Adds the writes for the rows that differ.
+    fn replace(
+        self,
+        old: &BucketSummary,
+        part: ListPart<'_>,
+        bucket: ListMoment,
+        writes: &mut Vec<TxnWrite>,
+    ) {
+        let key = |term: &Bytes| key_at(&part.postings(term), bucket);
+        let gone = old.postings.keys().filter(|term| !self.postings.contains_key(*term));
+        writes.extend(gone.map(|term| TxnWrite::Delete { key: key(term) }));
+        let mut new = BucketSummary { totals: self.totals, postings: BTreeMap::new() };
+        for (term, posting) in self.postings {
+            let value = Bytes::from(codec::encode(&posting));
+            let hash = xxh3_64(&value);
+            if old.postings.get(&term) != Some(&hash) {
+                writes.push(TxnWrite::Put { key: key(&term), value });
+            }
+            new.postings.insert(term, hash);
+        }
+        if new != *old {
+            writes.push(put_or_delete(part.summary(bucket), &new));
+        }
+    }
+}

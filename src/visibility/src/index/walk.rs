@@ -1,0 +1,369 @@
+//! Finds the runs that may match a query, in the order of the list.
+//!
+//! A walk has a queue of steps, sorted by the earliest moment that each can lead to. So the first page of a list reads
+//! little more than the first posting of each partition.
+//!
+//! ```text
+//! read marks ──────> read the listing rows of a marked bucket
+//! read postings ───> visit a moment: read its listing rows, or count its runs
+//! ```
+//!
+//! A partition never returns to positions that it has passed. A marked bucket is read before its moments are visited, so
+//! its outdated postings have no effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::plan::{ListPlan, TermLookup};
+use super::rows::{
+    ALL_MOMENTS, BUCKET_MS, ListMoment, ListPart, ListPosting, ListRows, ListSnapshot, ListTotals,
+    MOMENT_BYTES, bucket_of, decode_index_row, decode_listing, key_at, keys_in, moment_in, read_or_default,
+};
+use super::terms::{ALL_RUNS, UNINDEXED_RUNS, group_term, max_age_ms, status_group};
+use crate::filter::AttributeTest;
+use crate::query::RunCounts;
+use kvorum_types::{KeyRange, Result};
+
+const MAX_READ_ROWS: usize = 256;
+/// A posting can have thousands of runs.
+const MAX_READ_POSTINGS: usize = 32;
+/// The size of the first read of a count, which needs all rows. A list begins with one row.
+const COUNT_ROWS: usize = 32;
+const FIRST_MARKS: usize = 16;
+/// The postings of a range of values are not sorted by time, so all must be read at once. With more postings or runs in a
+/// partition, the range is not used.
+const MAX_RANGE_POSTINGS: usize = 64;
+const MAX_RANGE_RUNS: usize = 256;
+/// After this number of reads for single moments of a partition, each read also takes some of the following rows.
+const MANY_VISITS: usize = 32;
+const READ_AHEAD_ROWS: usize = 16;
+/// A status is preferred to the terms of attributes if fewer than one in this number of runs have it.
+const VERY_RARE: i64 = 256;
+
+enum WalkStep<'q> {
+    Marks(KeyRange),
+    Postings(PostingCursor<'q>),
+    /// Reads the listing rows before a moment, with a number of rows for the next read.
+    Listing(ListMoment, usize),
+    /// The runs of a moment by ordinal. A run has its status if it is known to match.
+    Visit(BTreeMap<u32, Option<i32>>),
+}
+
+struct PostingCursor<'q> {
+    keys: KeyRange,
+    prefix_bytes: usize,
+    span: Range<ListMoment>,
+    holds: Option<&'q AttributeTest>,
+    max_rows: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WalkOrder {
+    Index(usize),
+    Listing(usize),
+    Visit,
+}
+
+#[derive(Default)]
+struct WalkedPartition {
+    /// The first listing key that has not been passed.
+    next_key: Bytes,
+    visits: usize,
+}
+
+/// The result of a step.
+#[derive(Default)]
+pub struct ListCandidates {
+    /// The positions and listing rows of runs, for which the caller must evaluate the query.
+    pub rows: ListRows,
+    /// Further runs, which match. Only counts have them.
+    pub counted: RunCounts,
+}
+
+pub struct ListWalk<'q, S> {
+    plan: &'q ListPlan<'q>,
+    snapshot: &'q S,
+    is_count: bool,
+    steps: BTreeMap<(ListMoment, WalkOrder, u8), WalkStep<'q>>,
+    added_steps: usize,
+    partitions: BTreeMap<u8, WalkedPartition>,
+    /// The moment at which the walk begins.
+    first: ListMoment,
+    /// False once a range of values has turned out to be too large. Partitions resemble each other.
+    uses_lookups: bool,
+    /// The partitions in which marks were found.
+    pub marked: BTreeSet<u8>,
+}
+
+impl<'q, S: ListSnapshot> ListWalk<'q, S> {
+    /// Creates a walk without partitions. A count must finish each partition before it opens the next.
+    pub fn new(plan: &'q ListPlan<'q>, snapshot: &'q S, is_count: bool) -> Self {
+        Self {
+            plan,
+            snapshot,
+            is_count,
+            steps: BTreeMap::new(),
+            added_steps: 0,
+            partitions: BTreeMap::new(),
+            first: 0,
+            uses_lookups: !plan.lookups.is_empty(),
+            marked: BTreeSet::new(),
+        }
+    }
+
+    /// Returns a position up to which all runs have been returned, or `None` if the walk has ended.
+    pub fn position(&self) -> Option<Bytes> {
+        self.steps.keys().next().map(|(moment, ..)| key_at(&[], *moment))
+    }
+
+    fn part(&self, partition: u8) -> ListPart<'q> {
+        ListPart { partition, kind: self.plan.query.kind, namespace: self.plan.namespace }
+    }
+
+    fn first_read_rows(&self) -> usize {
+        if self.is_count { COUNT_ROWS } else { 1 }
+    }
+
+    fn add(&mut self, partition: u8, moment: ListMoment, step: WalkStep<'q>) {
+        self.added_steps += 1;
+        let order = match step {
+            WalkStep::Listing(..) => WalkOrder::Listing(self.added_steps),
+            _ => WalkOrder::Index(self.added_steps),
+        };
+        self.steps.insert((moment, order, partition), step);
+    }
+
+    /// Adds the runs of a partition that follow a position. If they can be counted at once, returns their numbers instead.
+    pub async fn open(&mut self, partition: u8, after: &[u8]) -> Result<RunCounts> {
+        let (plan, part) = (self.plan, self.part(partition));
+        if !plan.query.includes(partition) {
+            return Ok(RunCounts::default());
+        }
+        let (mut marks, rest) = self.snapshot.page(KeyRange::prefix(part.head()), FIRST_MARKS).await?;
+        let has_totals = marks.first().is_some_and(|(key, _)| *key == part.head());
+        let totals = if has_totals { decode_index_row(&marks.remove(0).1)? } else { ListTotals::default() };
+        self.marked.extend((!marks.is_empty()).then_some(partition));
+        if self.is_count
+            && after.is_empty()
+            && rest.is_none()
+            && plan.statuses.values().all(|matches| *matches)
+        {
+            return self.count_by_status(part, &totals, &marks).await;
+        }
+        self.first = moment_in(after, 0);
+        let next_key = [&part.listing()[..], after, &[0]].concat().into();
+        self.partitions.insert(partition, WalkedPartition { next_key, visits: 0 });
+        if !has_totals || self.add_index(part, &totals).await? {
+            self.add_marks(part, &marks, rest);
+        } else {
+            self.add_listing(partition, ALL_MOMENTS);
+        }
+        Ok(RunCounts::default())
+    }
+
+    async fn count_by_status(
+        &self,
+        part: ListPart<'_>,
+        totals: &ListTotals,
+        marks: &ListRows,
+    ) -> Result<RunCounts> {
+        let mut counts = RunCounts::default();
+        let mut add = |status: i32, count: i64| {
+            if self.plan.statuses.contains_key(&status) {
+                counts.add(status, count);
+            }
+        };
+        for status in self.plan.statuses.keys() {
+            add(*status, totals.of(status_group(*status)));
+        }
+        let buckets = BTreeSet::from_iter(marks.iter().map(|(key, _)| moment_in(key, part.head().len())));
+        for bucket in buckets {
+            let key = key_at(&part.postings(&group_term(ALL_RUNS)), bucket);
+            for outdated in read_or_default::<ListPosting>(self.snapshot, key).await?.0 {
+                add(outdated.status, -1);
+            }
+            let mut rest = Some(keys_in(&part.listing(), bucket..bucket + BUCKET_MS));
+            while let Some(range) = rest {
+                let (rows, next) = self.snapshot.page(range, MAX_READ_ROWS).await?;
+                for (_, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
+                    add(decode_listing(row)?.status, 1);
+                }
+                rest = next;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Adds the steps that read postings. Returns false if the index doesn't help.
+    async fn add_index(&mut self, part: ListPart<'_>, totals: &ListTotals) -> Result<bool> {
+        let oldest_ms = totals.0.keys().copied().filter_map(max_age_ms).max().unwrap_or(0);
+        let mut groups = self.plan.rare_statuses(totals, VERY_RARE).filter(|_| !self.is_count);
+        if groups.is_none() && self.uses_lookups {
+            self.uses_lookups = self.add_lookups(part, oldest_ms).await?;
+            let unindexed = Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0);
+            groups = self.uses_lookups.then(|| Vec::from_iter(unindexed));
+        }
+        let Some(groups) = groups.or_else(|| self.plan.groups(totals)) else { return Ok(false) };
+        for group in groups {
+            self.add_term(part, &group_term(group), max_age_ms(group).unwrap_or(oldest_ms), None);
+        }
+        Ok(true)
+    }
+
+    /// Returns false, and adds nothing, if the ranges of values have too many runs.
+    async fn add_lookups(&mut self, part: ListPart<'_>, max_age_ms: u64) -> Result<bool> {
+        let (plan, mut found) = (self.plan, Vec::new());
+        for lookup in &plan.lookups {
+            let TermLookup::Between(first, last) = lookup else { continue };
+            let keys = KeyRange::new(part.postings(first), KeyRange::prefix(part.postings(last)).end);
+            if keys.is_empty() {
+                continue;
+            }
+            let (rows, rest) = self.snapshot.page(keys, MAX_RANGE_POSTINGS).await?;
+            found.extend(decode_postings(&rows)?);
+            if rest.is_some() || found.iter().map(|(_, runs)| runs.0.len()).sum::<usize>() > MAX_RANGE_RUNS {
+                return Ok(false);
+            }
+        }
+        for span in plan.spans(self.first, max_age_ms) {
+            self.add_visits(part.partition, &found, &span, None);
+        }
+        for lookup in &plan.lookups {
+            if let TermLookup::One(term, holds) = lookup {
+                self.add_term(part, term, max_age_ms, *holds);
+            }
+        }
+        Ok(true)
+    }
+
+    fn add_term(
+        &mut self,
+        part: ListPart<'_>,
+        term: &[u8],
+        max_age_ms: u64,
+        holds: Option<&'q AttributeTest>,
+    ) {
+        let (prefix, max_rows) = (part.postings(term), self.first_read_rows());
+        for span in self.plan.spans(self.first, max_age_ms) {
+            let keys = keys_in(&prefix, bucket_of(span.start)..span.end);
+            let cursor = PostingCursor { keys, prefix_bytes: prefix.len(), span, holds, max_rows };
+            self.add(part.partition, cursor.span.start, WalkStep::Postings(cursor));
+        }
+    }
+
+    fn add_visits(
+        &mut self,
+        partition: u8,
+        postings: &[(ListMoment, ListPosting)],
+        span: &Range<ListMoment>,
+        holds: Option<&AttributeTest>,
+    ) {
+        for (bucket, run) in
+            postings.iter().flat_map(|(bucket, runs)| runs.0.iter().map(move |run| (bucket, run)))
+        {
+            let moment = bucket + ListMoment::from(run.offset_ms);
+            let matches =
+                if span.contains(&moment) { self.plan.evaluate(moment, run, holds) } else { Some(false) };
+            if matches == Some(false) {
+                continue;
+            }
+            let step = self.steps.entry((moment, WalkOrder::Visit, partition));
+            if let WalkStep::Visit(runs) = step.or_insert(WalkStep::Visit(BTreeMap::new())) {
+                let status = runs.entry(run.ordinal).or_default();
+                *status = status.or(matches.map(|_| run.status));
+            }
+        }
+    }
+
+    fn add_marks(&mut self, part: ListPart<'_>, marks: &ListRows, rest: Option<KeyRange>) {
+        let (prefix, spans) = (part.head(), self.plan.spans(self.first, u64::MAX));
+        for (key, _) in marks {
+            let bucket = moment_in(key, prefix.len());
+            self.add_listing(part.partition, bucket..bucket + BUCKET_MS);
+        }
+        if let (Some(rest), Some(first), Some(last)) = (rest, spans.first(), spans.last())
+            && let Some(rest) = rest.intersect(&keys_in(&prefix, bucket_of(first.start)..last.end))
+        {
+            self.add(part.partition, moment_in(&rest.start, prefix.len()), WalkStep::Marks(rest));
+        }
+    }
+
+    fn add_listing(&mut self, partition: u8, within: Range<ListMoment>) {
+        for span in self.plan.spans(self.first.max(within.start), u64::MAX) {
+            if span.start < within.end {
+                self.add(
+                    partition,
+                    span.start,
+                    WalkStep::Listing(span.end.min(within.end), self.first_read_rows()),
+                );
+            }
+        }
+    }
+
+    /// Takes the next step, which makes at most one read.
+    pub async fn step(&mut self) -> Result<ListCandidates> {
+        let mut found = ListCandidates::default();
+        let Some(((moment, _, partition), step)) = self.steps.pop_first() else { return Ok(found) };
+        let part = self.part(partition);
+        match step {
+            WalkStep::Marks(keys) => {
+                let (marks, rest) = self.snapshot.page(keys, FIRST_MARKS).await?;
+                self.add_marks(part, &marks, rest);
+            }
+            WalkStep::Postings(cursor) => {
+                let (rows, rest) = self.snapshot.page(cursor.keys.clone(), cursor.max_rows).await?;
+                self.add_visits(partition, &decode_postings(&rows)?, &cursor.span, cursor.holds);
+                if let Some(keys) = rest {
+                    let next = moment_in(&keys.start, cursor.prefix_bytes).max(moment);
+                    let max_rows = (2 * cursor.max_rows).min(MAX_READ_POSTINGS);
+                    self.add(partition, next, WalkStep::Postings(PostingCursor { keys, max_rows, ..cursor }));
+                }
+            }
+            WalkStep::Listing(end, max_rows) => {
+                found.rows = self.read_listing(part, moment..end, end, max_rows).await?
+            }
+            WalkStep::Visit(runs) => {
+                let walked = self.partitions.entry(partition).or_default();
+                let is_known = self.is_count && runs.values().all(Option::is_some);
+                if is_known && walked.next_key <= key_at(&part.listing(), moment) {
+                    runs.into_values().flatten().for_each(|status| found.counted.add(status, 1));
+                } else {
+                    walked.visits += usize::from(!is_known);
+                    let limit = if walked.visits > MANY_VISITS { ALL_MOMENTS.end } else { moment + 1 };
+                    found.rows = self.read_listing(part, moment..moment + 1, limit, READ_AHEAD_ROWS).await?;
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads the first rows of a span, and adds a step for its rest. The read may continue up to `limit`.
+    async fn read_listing(
+        &mut self,
+        part: ListPart<'_>,
+        span: Range<ListMoment>,
+        limit: ListMoment,
+        max_rows: usize,
+    ) -> Result<ListRows> {
+        let (prefix, walked) = (part.listing(), self.partitions.entry(part.partition).or_default());
+        let (start, end) = (key_at(&prefix, span.start).max(walked.next_key.clone()), key_at(&prefix, limit));
+        if start >= key_at(&prefix, span.end) {
+            return Ok(Vec::new());
+        }
+        let (rows, rest) = self.snapshot.page(KeyRange::new(start, Some(end.clone())), max_rows).await?;
+        walked.next_key = rest.map_or(end, |rest| rest.start);
+        let next = moment_in(&walked.next_key, prefix.len());
+        if next < span.end {
+            self.add(part.partition, next, WalkStep::Listing(span.end, (2 * max_rows).min(MAX_READ_ROWS)));
+        }
+        let own = rows.into_iter().filter(|(key, _)| part.owns(key));
+        Ok(own.map(|(key, row)| (key.slice(prefix.len()..), row)).collect())
+    }
+}
+
+fn decode_postings(rows: &ListRows) -> Result<Vec<(ListMoment, ListPosting)>> {
+    let bucket = |key: &Bytes| moment_in(key, key.len().saturating_sub(MOMENT_BYTES));
+    rows.iter().map(|(key, row)| Ok((bucket(key), decode_index_row(row)?))).collect()
+}
