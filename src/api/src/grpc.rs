@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::ServiceExt;
@@ -15,6 +14,7 @@ use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
     CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, KVORUM_DIALECT, PortHandler, PortSettings, admit,
 };
+use kvorum_platform::net::TcpListener;
 use kvorum_rpc::internal::v1::node_server::NodeServer;
 use kvorum_types::Result;
 

@@ -3,12 +3,11 @@
 //! The file is replaced atomically. It never changes after the node has joined a cluster, because a node
 //! keeps its ID forever.
 
-use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use kvorum_platform::fs::{OpenMode, file_system};
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
 pub const DATA_FORMAT: u32 = 10;
@@ -48,9 +47,9 @@ struct IdentityFile {
 pub fn open(data_dir: &Path) -> Result<Identity> {
     create_dir_durably(data_dir).map_err(|error| io_error("create the data directory", data_dir, &error))?;
     let path = data_dir.join(FILE_NAME);
-    let store_exists = store_dir(data_dir).exists();
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
+    let store_exists = file_system().contains(&store_dir(data_dir));
+    let text = match file_system().read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             if store_exists {
                 return Err(Error::corrupt(format!(
@@ -80,7 +79,7 @@ pub fn open(data_dir: &Path) -> Result<Identity> {
 #[cfg(feature = "rocksdb")]
 pub fn read(data_dir: &Path) -> Result<Option<Identity>> {
     let path = data_dir.join(FILE_NAME);
-    match fs::read(&path) {
+    match file_system().read(&path) {
         Ok(bytes) => parse(&String::from_utf8_lossy(&bytes), &path).map(Some),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::invalid(format!("can't read {}: {error}", path.display()))),
@@ -149,12 +148,11 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
     let path = directory.join(name);
     let temporary = directory.join(format!("{name}.new"));
     let written = || -> std::io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        serde_json::to_writer_pretty(&mut file, content)?;
-        file.write_all(b"\n")?;
+        let file = file_system().open(&temporary, OpenMode::Truncate)?;
+        file.write_all_at((serde_json::to_string_pretty(content)? + "\n").as_bytes(), 0)?;
         file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(directory)?.sync_all()
+        file_system().rename(&temporary, &path)?;
+        file_system().sync_dir(directory)
     };
     written().map_err(|error| io_error("write", &path, &error))
 }
@@ -162,14 +160,17 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
 /// Creates a directory if it does not exist, and then syncs its parents. Without the sync, a power failure
 /// could delete the new directory with everything in it.
 pub fn create_dir_durably(directory: &Path) -> std::io::Result<()> {
-    let created =
-        directory.ancestors().take_while(|part| !part.as_os_str().is_empty() && !part.exists()).count();
-    fs::create_dir_all(directory)?;
-    fs::canonicalize(directory)?
+    let created = directory
+        .ancestors()
+        .take_while(|part| !part.as_os_str().is_empty() && !file_system().contains(part))
+        .count();
+    file_system().create_dir_all(directory)?;
+    file_system()
+        .canonicalize(directory)?
         .ancestors()
         .skip(1)
         .take(created)
-        .try_for_each(|parent| File::open(parent)?.sync_all())
+        .try_for_each(|parent| file_system().sync_dir(parent))
 }
 
 fn io_error(what: &str, path: &Path, error: &std::io::Error) -> Error {
@@ -178,6 +179,8 @@ fn io_error(what: &str, path: &Path, error: &std::io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn member() -> Membership {

@@ -33,6 +33,7 @@ use kvorum_node::memory_plan::MemoryPlan;
 use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::security::NodeSecurity;
 use kvorum_pacing::Backoff;
+use kvorum_platform::reached;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_routing::GrpcDialer;
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
@@ -213,7 +214,7 @@ impl NodeLifecycle {
                 ..status
             },
         };
-        let warnings = self.security.problems(std::time::SystemTime::now());
+        let warnings = self.security.problems(kvorum_platform::wall_time());
         status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
         status
     }
@@ -333,6 +334,7 @@ impl NodeLifecycle {
             Some(_) => {}
             None => {
                 self.create_replicas(&assignment)?;
+                reached("first_replicas_created");
                 let identity = Identity { store_id: self.own.store, membership: Some(new) };
                 identity::write(&self.config.data_dir, &identity)?;
                 *self.identity.lock() = identity;

@@ -7,7 +7,7 @@ use crate::identity;
 use kvorum_node::config::NodeConfig;
 use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 /// The open data of a node.
 pub struct OpenStore {
@@ -31,10 +31,20 @@ pub async fn open(config: &NodeConfig, max_open_files: u32) -> Result<OpenStore>
     }
     kvorum_node::disk_space::check_writable(&config.data_dir)?;
     // The engine locks the data directory, so open the engine first.
-    let (engine, is_open) =
-        open_engine(config, &identity::store_dir(&config.data_dir), max_open_files).await?;
+    let directory = identity::store_dir(&config.data_dir);
+    let (engine, is_open) = match kvorum_platform::simulator() {
+        Some(simulator) => (open_simulated(simulator, &directory)?, Weak::new()),
+        None => open_engine(config, &directory, max_open_files).await?,
+    };
     let log = Arc::new(DiskSegments::open(&identity::log_dir(&config.data_dir))?);
     Ok(OpenStore { engine, log, is_open })
+}
+
+fn open_simulated(simulator: &dyn kvorum_platform::Simulator, directory: &Path) -> Result<SharedEngine> {
+    let engine = simulator
+        .open_engine(directory)
+        .map_err(|error| Error::unavailable(format!("can't open the store: {error}")))?;
+    Ok(*engine.downcast().expect("the simulator returns an engine"))
 }
 
 #[cfg(feature = "rocksdb")]
@@ -58,17 +68,16 @@ async fn open_engine(
         ..RocksOptions::default()
     };
     let directory = directory.to_owned();
-    let engine =
-        task::spawn_blocking(move || RocksEngine::open(&directory, &options)).await.map_err(|error| {
-            kvorum_types::Error::corrupt(format!("the thread that opens the store failed: {error}"))
-        })??;
+    let engine = task::spawn_blocking(move || RocksEngine::open(&directory, &options))
+        .await
+        .map_err(|error| Error::corrupt(format!("the thread that opens the store failed: {error}")))??;
     let is_open = engine.open_marker();
     Ok((Arc::new(engine), is_open))
 }
 
 #[cfg(not(feature = "rocksdb"))]
 async fn open_engine(_: &NodeConfig, directory: &Path, _: u32) -> Result<(SharedEngine, Weak<()>)> {
-    Err(kvorum_types::Error::invalid(format!(
+    Err(Error::invalid(format!(
         "can't open the store at {}: this program was built without RocksDB; enable the feature `server` of \
          kvorum",
         directory.display()

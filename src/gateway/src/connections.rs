@@ -17,7 +17,6 @@ use futures::Stream;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -25,6 +24,7 @@ use crate::http2::{Http2Filter, PREFACE};
 use crate::overload::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_pacing::Backoff;
+use kvorum_platform::net::{TcpListener, TcpStream};
 use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
@@ -279,7 +279,7 @@ fn connection(
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
+    stream.set_user_timeout(WRITE_TIMEOUT)?;
     stream.set_nodelay(true)
 }
 

@@ -10,7 +10,6 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
@@ -18,6 +17,7 @@ use tonic::body::Body;
 use crate::call::CallHead;
 use crate::connections::{self, CONNECTION_WINDOW_BYTES, ConnectionSlots, IncomingConnection};
 use crate::layers::{self, PortHandler, PortService};
+use kvorum_platform::net::TcpListener;
 use kvorum_tls::{Acceptor, HttpVersion};
 
 /// The default for [`PortSettings::stream_window_bytes`].

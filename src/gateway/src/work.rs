@@ -11,7 +11,7 @@ pub const LIGHT_WORK_BYTES: usize = 256 * 1024;
 static THREADS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(thread_count()));
 
 fn thread_count() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 8)
+    kvorum_platform::thread::parallelism().clamp(2, 8)
 }
 
 /// Runs work that is comparable to processing `size_bytes`. If the future is dropped before the work has begun, it is
@@ -28,13 +28,8 @@ pub async fn run_work<T: Send + 'static>(
     let held = (Box::pin(THREADS.acquire(caller)).await, caller.clone());
     let (sender, done) = tokio::sync::oneshot::channel();
     // The result is not needed if the caller has gone.
-    spawn(Box::new(move || drop((sender.send(work()), held))));
+    kvorum_platform::spawn_blocking(move || drop((sender.send(work()), held)));
     done.await.map_err(|_| Error::undetermined("the work for this call was aborted"))
-}
-
-/// Not generic, because tokio's code for a task is compiled again for each type.
-fn spawn(work: Box<dyn FnOnce() + Send>) {
-    tokio::task::spawn_blocking(work);
 }
 
 #[cfg(test)]

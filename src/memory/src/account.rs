@@ -168,6 +168,7 @@ enum AccountOwner {
 }
 
 struct AccountState {
+    id: usize,
     pool: Arc<MemoryPool>,
     owner: AccountOwner,
     used_bytes: AtomicUsize,
@@ -183,8 +184,10 @@ pub struct MemoryAccount(Arc<AccountState>);
 
 impl MemoryAccount {
     fn new(pool: Arc<MemoryPool>, owner: AccountOwner) -> Self {
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+        let id = NEXT_ID.fetch_add(1, Relaxed);
         let (used_bytes, quota_bytes, queues) = Default::default();
-        Self(Arc::new(AccountState { pool, owner, used_bytes, quota_bytes, queues }))
+        Self(Arc::new(AccountState { id, pool, owner, used_bytes, quota_bytes, queues }))
     }
 
     /// Sets the quota, or removes it if `quota_bytes` is 0. A call gets no memory while the account's other calls
@@ -195,7 +198,7 @@ impl MemoryAccount {
 
     /// Returns a number that no other existing account has.
     pub fn id(&self) -> usize {
-        Arc::as_ptr(&self.0).addr()
+        self.0.id
     }
 
     /// Returns the most that an account can ever reserve.

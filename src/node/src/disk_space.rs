@@ -2,18 +2,16 @@
 //! [`kvorum_core::disk_space`] has the rules.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use parking_lot::RwLock;
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
 use kvorum_core::disk_space::{DiskLevel, DiskUsage, START_RESERVE_BYTES, SpaceNeed};
 use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_platform::fs::{DataFile, OpenMode, file_system};
 use kvorum_raft::Host;
 use kvorum_types::{Error, NodeId, Result};
 
@@ -32,13 +30,14 @@ const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --
 
 /// Measures the file system of a data directory. Returns `None` if it doesn't report its size. Blocks.
 pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage> {
-    let stats = rustix::fs::statvfs(data_dir)
+    let stats = file_system()
+        .space(data_dir)
         .inspect_err(|error| tracing::debug!(%error, "can't determine the free disk space"));
-    let stats = stats.ok().filter(|stats| stats.f_blocks > 0)?;
+    let stats = stats.ok().filter(|stats| stats.total_bytes > 0)?;
     Some(DiskUsage {
-        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
-        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
-        reserve_bytes: data_dir.join(RESERVE_FILE).metadata().map_or(0, |file| file.len()),
+        total_bytes: stats.total_bytes,
+        free_bytes: stats.free_bytes,
+        reserve_bytes: file_system().length(&data_dir.join(RESERVE_FILE)).unwrap_or(0),
         unapplied_bytes: 0,
         missing_bytes: 0,
         min_free_bytes,
@@ -48,16 +47,13 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
 /// Sets the size of the reserve: a file that keeps other programs from taking its space. If the file system can't
 /// allocate space in advance, one call adds at most [`RESERVE_STEP_BYTES`]. Blocks.
 pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
-    let file =
-        OpenOptions::new().write(true).create(true).truncate(false).open(data_dir.join(RESERVE_FILE))?;
-    let current_bytes = file.metadata()?.len();
+    let file = file_system().open(&data_dir.join(RESERVE_FILE), OpenMode::Create)?;
+    let current_bytes = file.length()?;
     if size_bytes > current_bytes {
-        return match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size_bytes) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
-                occupy(&file, current_bytes, (size_bytes - current_bytes).min(RESERVE_STEP_BYTES))
-            }
-            allocated => Ok(allocated?),
-        };
+        if file.allocate(size_bytes)? {
+            return Ok(());
+        }
+        return occupy(&file, current_bytes, (size_bytes - current_bytes).min(RESERVE_STEP_BYTES));
     }
     file.set_len(size_bytes)?;
     // Some file systems reuse the space only after a sync.
@@ -65,7 +61,7 @@ pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
 }
 
 /// Writes and syncs bytes that a file system can't compress.
-fn occupy(file: &File, offset: u64, size_bytes: u64) -> std::io::Result<()> {
+fn occupy(file: &DataFile, offset: u64, size_bytes: u64) -> std::io::Result<()> {
     let mut contents = vec![0_u8; size_bytes as usize];
     rand::fill(contents.as_mut_slice());
     file.write_all_at(&contents, offset)?;
@@ -81,8 +77,9 @@ fn occupy(file: &File, offset: u64, size_bytes: u64) -> std::io::Result<()> {
 pub fn check_writable(data_dir: &Path) -> Result<()> {
     let path = data_dir.join(PROBE_FILE);
     let probe = || {
-        let written = occupy(&File::create(&path)?, 0, PROBE_BYTES);
-        written.and(std::fs::remove_file(&path))
+        let size_bytes = kvorum_platform::tunable("disk_probe_bytes", PROBE_BYTES);
+        let written = occupy(&file_system().open(&path, OpenMode::Truncate)?, 0, size_bytes);
+        written.and(file_system().remove_file(&path))
     };
     // The free space doesn't show a quota, so the reserve may still exist.
     let probed =

@@ -1,10 +1,7 @@
 //! The files of the log's segments, on disk or in memory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use kvorum_platform::fs::{DataFile, OpenMode, file_system};
+use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
 
 const EXTENSION: &str = "log";
@@ -83,14 +82,14 @@ impl DiskSegments {
     ///
     /// `Unavailable` if the directory can't be created or read.
     pub fn open(path: &Path) -> Result<Self> {
-        fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
+        file_system().create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
         if let Some(parent) = path.parent() {
             sync_directory(parent)?;
         }
         let directory = Self { path: path.to_owned(), is_read_only: false };
         for file in directory.files()? {
             if file.extension().is_some_and(|extension| extension == UNFINISHED) {
-                fs::remove_file(&file).map_err(|error| io_error("delete", &file, &error))?;
+                file_system().remove_file(&file).map_err(|error| io_error("delete", &file, &error))?;
             }
         }
         Ok(directory)
@@ -102,11 +101,7 @@ impl DiskSegments {
     }
 
     fn files(&self) -> Result<Vec<PathBuf>> {
-        let failed = |error: std::io::Error| io_error("list", &self.path, &error);
-        fs::read_dir(&self.path)
-            .map_err(failed)?
-            .map(|entry| entry.map(|entry| entry.path()).map_err(failed))
-            .collect()
+        file_system().list(&self.path).map_err(|error| io_error("list", &self.path, &error))
     }
 
     fn file(&self, number: u64, extension: &str) -> PathBuf {
@@ -114,28 +109,23 @@ impl DiskSegments {
     }
 
     /// Writes `contents` to the beginning of a segment's unfinished file, and gives the file its final name.
-    fn finish(
-        &self,
-        number: u64,
-        options: &mut OpenOptions,
-        contents: &[u8],
-    ) -> Result<Arc<dyn SegmentFile>> {
+    fn finish(&self, number: u64, mode: OpenMode, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let (unfinished, path) = (self.file(number, UNFINISHED), self.file(number, EXTENSION));
-        let written = options.read(true).write(true).open(&unfinished).and_then(|mut file| {
-            file.write_all(contents)?;
+        let written = file_system().open(&unfinished, mode).and_then(|file| {
+            file.write_all_at(contents, 0)?;
             file.sync_all().map(|()| file)
         });
         let file = written.map_err(|error| io_error("write", &unfinished, &error))?;
-        fs::rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        reached("segment_written");
+        file_system().rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        reached("segment_renamed");
         sync_directory(&self.path)?;
         Ok(Arc::new(DiskSegment { file, path, end: AtomicU64::new(contents.len() as u64) }))
     }
 }
 
 fn sync_directory(path: &Path) -> Result<()> {
-    File::open(path)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|error| io_error("sync the directory", path, &error))
+    file_system().sync_dir(path).map_err(|error| io_error("sync the directory", path, &error))
 }
 
 impl SegmentDirectory for DiskSegments {
@@ -151,25 +141,25 @@ impl SegmentDirectory for DiskSegments {
 
     fn open(&self, number: u64) -> Result<Arc<dyn SegmentFile>> {
         let path = self.file(number, EXTENSION);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(!self.is_read_only)
-            .open(&path)
-            .map_err(|error| io_error("open", &path, &error))?;
-        let end = file.metadata().map_err(|error| io_error("read", &path, &error))?.len().into();
+        let mode = if self.is_read_only { OpenMode::Read } else { OpenMode::Write };
+        let file = file_system().open(&path, mode).map_err(|error| io_error("open", &path, &error))?;
+        let end = file.length().map_err(|error| io_error("read", &path, &error))?.into();
         Ok(Arc::new(DiskSegment { file, path, end }))
     }
 
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
-        self.finish(number, OpenOptions::new().create(true).truncate(true), contents)
+        self.finish(number, OpenMode::Truncate, contents)
     }
 
     fn recycle(&self, old: u64, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let old = self.file(old, EXTENSION);
-        fs::rename(&old, self.file(number, UNFINISHED)).map_err(|error| io_error("rename", &old, &error))?;
+        file_system()
+            .rename(&old, &self.file(number, UNFINISHED))
+            .map_err(|error| io_error("rename", &old, &error))?;
+        reached("segment_recycled");
         // Otherwise, a crash could leave the new contents under the old name.
         sync_directory(&self.path)?;
-        self.finish(number, &mut OpenOptions::new(), contents)
+        self.finish(number, OpenMode::Write, contents)
     }
 
     fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
@@ -177,14 +167,12 @@ impl SegmentDirectory for DiskSegments {
             return self.open(number);
         }
         let (path, length) = (self.file(number, EXTENSION), contents.len() as u64);
-        if !rustix::fs::statvfs(&path)
-            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < 2 * length)
-        {
+        if !file_system().space(&path).is_ok_and(|space| space.free_bytes < 2 * length) {
             return self.create(number, contents);
         }
         // There is no space for a copy. An interruption does no harm, because each byte is overwritten with itself.
-        let written = OpenOptions::new().write(true).open(&path).and_then(|mut file| {
-            file.write_all(contents)?;
+        let written = file_system().open(&path, OpenMode::Write).and_then(|file| {
+            file.write_all_at(contents, 0)?;
             file.set_len(length)?;
             file.sync_all()
         });
@@ -195,12 +183,12 @@ impl SegmentDirectory for DiskSegments {
 
     fn remove(&self, number: u64) -> Result<()> {
         let path = self.file(number, EXTENSION);
-        fs::remove_file(&path).map_err(|error| io_error("delete", &path, &error))
+        file_system().remove_file(&path).map_err(|error| io_error("delete", &path, &error))
     }
 }
 
 struct DiskSegment {
-    file: File,
+    file: DataFile,
     /// Where the next bytes are appended.
     end: AtomicU64,
     path: PathBuf,
@@ -208,8 +196,7 @@ struct DiskSegment {
 
 impl SegmentFile for DiskSegment {
     fn length(&self) -> Result<u64> {
-        let metadata = self.file.metadata().map_err(|error| io_error("read", &self.path, &error))?;
-        Ok(metadata.len())
+        self.file.length().map_err(|error| io_error("read", &self.path, &error))
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {

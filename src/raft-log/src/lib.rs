@@ -40,6 +40,7 @@ pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
+use kvorum_platform::{reached, tunable};
 use kvorum_types::{Error, Result, ShardId};
 
 /// When a segment has reached this size, a new segment is started.
@@ -117,7 +118,7 @@ impl SegmentLog {
     /// `Corrupt` if the log doesn't exist, or if data that was on disk is damaged or missing; `Unavailable`
     /// if a file can't be read or written.
     pub fn open(directory: Arc<dyn SegmentDirectory>) -> Result<Self> {
-        Self::open_with(directory, SEGMENT_BYTES)
+        Self::open_with(directory, tunable("log_segment_bytes", SEGMENT_BYTES))
     }
 
     fn open_with(directory: Arc<dyn SegmentDirectory>, segment_bytes: u64) -> Result<Self> {
@@ -270,6 +271,7 @@ impl SegmentLog {
             let position = RecordPosition { segment: tail.number, offset: tail.length };
             indexed = record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
             tail.file.append(&tail.buffer)?;
+            reached("log_appended");
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
             if tail.length > tail.file_bytes {
@@ -278,6 +280,7 @@ impl SegmentLog {
         }
         if sync {
             tail.file.sync()?;
+            reached("log_synced");
             tail.synced = tail.length;
             *self.synced_end.lock() = RecordPosition { segment: tail.number, offset: tail.length };
         }
@@ -317,6 +320,7 @@ impl SegmentLog {
     /// Syncs the current segment, and starts a new one.
     fn start_segment(&self, tail: &mut Tail) -> Result<()> {
         tail.file.trim()?;
+        reached("segment_trimmed");
         self.set_file_bytes(tail, tail.length);
         tail.file.sync()?;
         let (number, salt) = (tail.number + 1, rand::random());
@@ -361,6 +365,7 @@ impl SegmentLog {
             let copies = is_mostly_unused || (count > min_segments && used <= self.segment_bytes / 64);
             if copies {
                 self.copy_to_end(tail, oldest)?;
+                reached("segment_copied");
             }
             return Ok(copies);
         }
@@ -373,6 +378,7 @@ impl SegmentLog {
         tail.synced = tail.length;
         self.forget_segment(oldest)?;
         self.directory.remove(oldest)?;
+        reached("segment_removed");
         Ok(true)
     }
 

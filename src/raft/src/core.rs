@@ -77,7 +77,7 @@ impl Env {
     /// between the two steps would increase this limit, but not the age. An acknowledgement from before a
     /// suspension could then be accepted.
     pub fn max_lease_age(&self) -> Duration {
-        let awake = self.suspend_detector.observe(tokio::time::Instant::now(), std::time::SystemTime::now());
+        let awake = self.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time());
         self.timing.read_lease().min(awake)
     }
 

@@ -330,7 +330,7 @@ impl Group {
     /// Returns how long the machine has been running since it was last suspended, or since the node was
     /// started. Information received before a suspension is older than the monotonic clock indicates.
     pub fn awake_for(&self) -> Duration {
-        self.env.suspend_detector.observe(tokio::time::Instant::now(), std::time::SystemTime::now())
+        self.env.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
     }
 
     /// Waits until this replica has applied `index`.

@@ -26,6 +26,7 @@ use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
 use crate::net::snapshot_server::{self, ReceiveGuard};
 use crate::registry::{CallHandler, GroupRegistry};
 use crate::{Opaque, task};
+use kvorum_platform::reached;
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::SharedEngine;
@@ -98,7 +99,7 @@ impl Host {
             let suspend_detector = SuspendDetector::new(
                 timing.clock_tolerance(),
                 tokio::time::Instant::now(),
-                std::time::SystemTime::now(),
+                kvorum_platform::wall_time(),
             );
             let env = Arc::new(Env {
                 engine,
@@ -253,6 +254,7 @@ impl Host {
     /// `Unavailable` if the node is shutting down. Errors of the engine.
     pub async fn open_new_shard(&self, new: NewShard) -> Result<Arc<Group>> {
         let _one_at_a_time = self.create_lock.lock().await;
+        reached("split_applied");
         let group = self.open(new.id).await?;
         if self.group(new.parent).is_some_and(|parent| parent.leadership().token().is_some()) {
             task::spawn(Arc::clone(&group).campaign_until_led());
@@ -317,6 +319,7 @@ impl Host {
             })
         };
         task::run_blocking("removing a replica", begin).await?;
+        reached("removal_recorded");
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();
@@ -379,6 +382,7 @@ impl Host {
         let engine = Arc::clone(&self.env.engine);
         let begin = move || bootstrap::begin_removal(engine.as_ref(), shard, vote);
         task::run_blocking("removing a replica", begin).await?;
+        reached("removal_recorded");
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await
     }
 

@@ -6,6 +6,7 @@
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
+pub use kvorum_platform::spawn_blocking;
 use kvorum_types::{Error, Result};
 
 /// Like [`tokio::spawn`].
@@ -13,13 +14,6 @@ use kvorum_types::{Error, Result};
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let future: BoxFuture<'static, T> = Box::pin(future);
     tokio::spawn(future)
-}
-
-/// Like [`tokio::task::spawn_blocking`].
-#[track_caller]
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
-    tokio::task::spawn_blocking(work)
 }
 
 /// Runs background work on a thread for blocking work, without a limit. `what` names it, as in "syncing the store".

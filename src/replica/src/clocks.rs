@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -222,5 +222,5 @@ fn describe_offset(offset_ms: i64) -> String {
 
 /// The wall-clock time in milliseconds since the Unix epoch, or zero if the clock is before 1970.
 fn wall_unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    kvorum_platform::unix_time().as_millis() as u64
 }

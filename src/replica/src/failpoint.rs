@@ -1,17 +1,15 @@
 //! Failpoints for tests, in builds with debug assertions.
 //!
-//! - `KVORUM_FAILPOINT=NAME:N` aborts the process when it reaches the failpoint `NAME` for the N-th time.
-//!   Without `:N`, it aborts the first time.
+//! - `KVORUM_FAILPOINT=NAME:N` aborts the process at a marker; see [`reached`].
 //! - `KVORUM_DELAY=primary:MS:PERCENT` delays randomly chosen commands of transactions; see [`delay`].
 //! - `KVORUM_IGNORE_REMOVALS=1` makes the node miss the messages that its replicas were removed from their groups.
 //! - `KVORUM_PANIC_KEY=SUFFIX` panics in each command that writes a key with this suffix; see [`after_evaluation`].
 
 #[cfg(debug_assertions)]
 use std::sync::OnceLock;
-#[cfg(debug_assertions)]
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_core::txn::TxnAction;
+use kvorum_platform::reached;
 use kvorum_types::{Operation, TxnCommand};
 
 /// Aborts the process if the failpoint of `action` is selected. Transaction coordinators and recoveries must
@@ -34,29 +32,6 @@ pub fn before(action: &TxnAction) {
     };
     reached(name);
 }
-
-/// Aborts the process if the failpoint `name` is selected.
-#[cfg(debug_assertions)]
-pub fn reached(name: &str) {
-    static FAILPOINT: OnceLock<Option<(String, u64)>> = OnceLock::new();
-    static HITS: AtomicU64 = AtomicU64::new(0);
-    let failpoint = FAILPOINT.get_or_init(|| {
-        let text = std::env::var("KVORUM_FAILPOINT").ok()?;
-        let (name, hits) = text.split_once(':').unwrap_or((&text, "1"));
-        Some((name.to_string(), hits.parse().ok()?))
-    });
-    if let Some((selected, hits)) = failpoint
-        && selected == name
-        && HITS.fetch_add(1, Ordering::Relaxed) + 1 == *hits
-    {
-        // Simulate a crash: abort without flushing data or replying to clients.
-        tracing::warn!(failpoint = name, "aborting the process at a failpoint");
-        std::process::abort();
-    }
-}
-
-#[cfg(not(debug_assertions))]
-pub fn reached(_: &str) {}
 
 pub fn ignores_removals() -> bool {
     cfg!(debug_assertions) && std::env::var_os("KVORUM_IGNORE_REMOVALS").is_some()

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use crate::features::FEATURES;
@@ -21,6 +20,7 @@ use kvorum_gateway::{ConnectionSlots, FileBudget, GatewayNode, PortSettings};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::memory_plan::{MemoryPlan, check_memory_mib};
 use kvorum_node::security::{NodeSecurity, check_exposure};
+use kvorum_platform::net::TcpListener;
 use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};

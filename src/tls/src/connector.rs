@@ -8,7 +8,6 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
@@ -16,6 +15,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::coalescing::CoalescingStream;
 use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error};
+use kvorum_platform::net::TcpStream;
 use kvorum_types::{Error, Result};
 
 /// Opens gRPC connections. The default doesn't use TLS. Cheap to clone.
@@ -86,13 +86,14 @@ fn dial(config: Option<Arc<Reloadable<ClientConfig>>>) -> impl Fn(Uri) -> Pendin
     move |uri| {
         let config = config.clone();
         Box::pin(async move {
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
+            let host = uri.host().unwrap_or_default();
+            let stream = TcpStream::connect(format!("{host}:{}", uri.port_u16().unwrap_or(443))).await?;
             stream.set_nodelay(true)?;
             let Some(config) = config else {
                 return Ok(TokioIo::new(CoalescingStream::new(Either::Left(stream))));
             };
-            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+            let name =
+                ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
             if let Err(error) = config.reload() {
                 tracing::warn!(%error, "using the previous certificates");
             }

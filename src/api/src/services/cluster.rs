@@ -120,9 +120,9 @@ async fn replica_scan(
     let memory =
         kvorum_memory::reserve(Purpose::Streams, 2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES))?;
     let (rows, stream) = mpsc::channel(1);
-    task::spawn_blocking(move || {
+    kvorum_platform::thread::spawn_blocking_future(move || async move {
         let _held = (turn, memory);
-        scan_replica(&group, &rows);
+        scan_replica(&group, &rows).await;
     });
     Ok(ReceiverStream::new(stream))
 }
@@ -165,10 +165,10 @@ fn applied_record(view: &dyn View, shard: ShardId) -> Result<AppliedRecord> {
     })
 }
 
-fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>) {
-    let send = |message| rows.blocking_send(message).is_ok();
+async fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>) {
+    let send = async |message| rows.send(message).await.is_ok();
     let replica = group.replica();
-    let scanned = || -> Result<()> {
+    let scanned = async || -> Result<()> {
         let view = replica.view()?;
         let applied = applied_record(&*view, group.id())?;
         let mut request = PageRequest {
@@ -187,7 +187,7 @@ fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>
             let reply =
                 v1::ReplicaScanReply { rows: rows.collect::<Result<_>>()?, applied_index: applied.index() };
             // Stop if the caller has disconnected.
-            if !send(Ok(reply)) {
+            if !send(Ok(reply)).await {
                 return Ok(());
             }
             match page.next {
@@ -196,8 +196,8 @@ fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>
             }
         }
     };
-    if let Err(error) = scanned() {
-        send(Err(error));
+    if let Err(error) = scanned().await {
+        send(Err(error)).await;
     }
 }
 

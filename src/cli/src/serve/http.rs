@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use kvorum_platform::net::TcpListener;
 use kvorum_rpc::v1::GetDiagnosticsReply;
 use kvorum_server::http::{self, HttpPort, NodeHandle};
 use kvorum_server::{Node, NodeConfig, check_exposure};

@@ -106,7 +106,7 @@ impl Sagas<'_> {
         SagaWorker {
             client: self.client.clone(),
             queue: queue.into(),
-            name: unique_name(std::process::id().to_string()),
+            name: unique_name(kvorum_platform::process_id().to_string()),
             concurrency: 64,
             grace: Duration::from_secs(10),
             handlers: HashMap::new(),

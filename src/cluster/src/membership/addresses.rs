@@ -23,6 +23,7 @@ use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
 use kvorum_pacing::Backoff;
+use kvorum_platform::fs::file_system;
 use kvorum_raft::{NodeCopy, PeerBook, task};
 use kvorum_rpc::internal::v1::{Peer, ProbeReply, ProbeRequest};
 use kvorum_storage::engine::SharedEngine;
@@ -119,7 +120,7 @@ fn mark_as_copy(config: &NodeConfig, refusal: Error) -> Error {
 
 fn check_unmarked(config: &NodeConfig) -> Result<()> {
     let marker = config.data_dir.join(COPY_FILE);
-    if !marker.exists() {
+    if !file_system().contains(&marker) {
         return Ok(());
     }
     Err(Error::denied(format!(

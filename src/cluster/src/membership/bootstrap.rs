@@ -19,6 +19,7 @@ use super::initial_shards::{self, SplitPolicy};
 use crate::identity;
 use crate::peer_client;
 use kvorum_core::placement::MAX_REPLICAS;
+use kvorum_platform::fs::file_system;
 use kvorum_rpc::internal::v1 as internal;
 use kvorum_rpc::{convert, v1};
 use kvorum_tls::Connector;
@@ -46,7 +47,7 @@ impl BootstrapPlan {
 
     fn load(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(PLAN_FILE);
-        match std::fs::read(&path) {
+        match file_system().read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
                 Error::corrupt(format!(
                     "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \

@@ -10,11 +10,10 @@
 //!
 //! A node with acknowledged writes that the cluster has lost is never rebuilt, because it has their only copy.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +21,7 @@ use super::bootstrap;
 use crate::{identity, leadership_transfer, peer_client, replica_problems};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
+use kvorum_platform::fs::file_system;
 use kvorum_raft::{DamageKind, NodeDamage, task};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_tls::Connector;
@@ -48,10 +48,10 @@ struct RebuildRecord {
 
 fn read(data_dir: &Path) -> Result<Option<RebuildRecord>> {
     let path = data_dir.join(FILE_NAME);
-    if !path.exists() {
+    if !file_system().contains(&path) {
         return Ok(None);
     }
-    let record = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    let record = file_system().read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     record.map(Some).map_err(|error| Error::corrupt(format!("can't read {}: {error}", path.display())))
 }
 
@@ -76,25 +76,28 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
 }
 
 fn move_data(data_dir: &Path, old: &Path) -> io::Result<()> {
-    fs::create_dir_all(old)?;
+    let files = file_system();
+    files.create_dir_all(old)?;
     let parts = |dir| [identity::store_dir(dir), identity::log_dir(dir), dir.join(identity::FILE_NAME)];
-    let mut size_bytes = 0;
     for (from, to) in parts(data_dir).into_iter().zip(parts(old)) {
-        if from.exists() {
-            fs::rename(from, &to)?;
+        if files.contains(&from) {
+            files.rename(&from, &to)?;
+            kvorum_platform::reached("damaged_data_moved");
         }
-        if to.is_dir() {
+    }
+    let mut size_bytes = 0;
+    for directory in [identity::store_dir(old), identity::log_dir(old)] {
+        if files.contains(&directory) {
             size_bytes +=
-                fs::read_dir(to)?.map(|file| Ok(file?.metadata()?.len())).sum::<io::Result<u64>>()?;
+                files.list(&directory)?.iter().map(|file| files.length(file)).sum::<io::Result<u64>>()?;
         }
     }
-    File::open(old)?.sync_all()?;
-    let disk = rustix::fs::statvfs(data_dir)?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_SPACE_FACTOR * size_bytes {
+    files.sync_dir(old)?;
+    if files.space(data_dir)?.free_bytes < FREE_SPACE_FACTOR * size_bytes {
         tracing::warn!(size_bytes, "deleting the damaged data now, because the rebuild needs its space");
-        fs::remove_dir_all(old)?;
+        files.remove_dir_all(old)?;
     }
-    File::open(data_dir)?.sync_all()
+    files.sync_dir(data_dir)
 }
 
 /// Lets a member notice damaged files, and report an unfinished rebuild. Call this before it serves requests.
@@ -107,7 +110,7 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         problem.message = format!("this node is being rebuilt, because {}", problem.message);
         // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
         metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
-            .set(UNIX_EPOCH.elapsed().unwrap_or_default());
+            .set(kvorum_platform::unix_time());
         member.rebuild().unfinished = Some(problem);
     }
     let member = Arc::downgrade(member);
@@ -170,7 +173,9 @@ pub async fn after_failed_start(
 ) -> Error {
     let others: Vec<String> =
         config.join.iter().filter(|address| **address != node.grpc_addr).cloned().collect();
-    if error.kind != ErrorKind::Corrupt || others.is_empty() || config.data_dir.join(FORK_FILE_NAME).exists()
+    if error.kind != ErrorKind::Corrupt
+        || others.is_empty()
+        || file_system().contains(&config.data_dir.join(FORK_FILE_NAME))
     {
         return error;
     }
@@ -232,10 +237,10 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
         if !member.host().peers().is_removed(record.old_id) {
             return Ok(());
         }
-        if data_dir.join(OLD_DATA).exists() {
-            fs::remove_dir_all(data_dir.join(OLD_DATA))?;
+        if file_system().contains(&data_dir.join(OLD_DATA)) {
+            file_system().remove_dir_all(&data_dir.join(OLD_DATA))?;
         }
-        fs::remove_file(data_dir.join(FILE_NAME))?;
+        file_system().remove_file(&data_dir.join(FILE_NAME))?;
         tracing::info!(node = %record.old_id, "all replicas of the damaged node have been replaced");
     }
     member.rebuild().unfinished = None;

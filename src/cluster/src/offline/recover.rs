@@ -71,7 +71,7 @@ impl SurvivingData {
         store.write(self.new_shards(), Durability::Synced)?;
         drop(store);
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
-        kvorum_replica::failpoint::reached("recovery_copied");
+        kvorum_platform::reached("recovery_copied");
         let membership = Some(Membership { cluster_id, node_id: NODE });
         identity::write(target, &Identity { store_id: StoreId(rand::random()), membership })?;
         fs::remove_file(target.join(UNFINISHED)).map_err(failed)?;

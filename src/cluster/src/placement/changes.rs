@@ -13,8 +13,8 @@ use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
 use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_node::member::Member;
+use kvorum_platform::reached;
 use kvorum_raft::{Group, task};
-use kvorum_replica::failpoint;
 use kvorum_replica::replica::Replica;
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
@@ -199,7 +199,7 @@ impl ReplicaChanges {
             }
             (None, None) => split::middle_key(replica).await?,
         };
-        failpoint::reached("split_key_found");
+        reached("split_key_found");
         let member = upgrade(member)?;
         let group = replica.group();
         let Some(at) = at else {
@@ -250,11 +250,11 @@ async fn change_replicas(
             create_replica(member, node, group).await?;
         }
         if !members.contains(node) {
-            failpoint::reached("replica_created");
+            reached("replica_created");
             check_unfrozen(group)?;
             group.add_learner(node).await?;
         }
-        failpoint::reached("learner_added");
+        reached("learner_added");
         if !bugs::on(Bug::LearnerPromotedEarly) {
             wait_until_caught_up(member, group, node).await?;
         }
@@ -272,7 +272,7 @@ async fn change_replicas(
         if !members.is_joint {
             check_majority(member, group, &voters)?;
         }
-        failpoint::reached("voters_changing");
+        reached("voters_changing");
         check_unfrozen(group)?;
         tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await.map_err(|_| {
             Error::unavailable(format!(
@@ -288,7 +288,7 @@ async fn change_replicas(
         check_unfrozen(group)?;
         group.remove_learner(node).await?;
     }
-    failpoint::reached("replica_removed");
+    reached("replica_removed");
     // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
     // node can't be reached, the placement driver tells it later.
     if let Err(error) = calls::REMOVED.send(upgrade(member)?.host(), node, &group.id(), CALL_TIMEOUT).await {

@@ -22,9 +22,9 @@ use crate::replica_manager::ReplicaManager;
 use kvorum_core::shard::ShardState;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
+use kvorum_platform::reached;
 use kvorum_raft::Group;
 use kvorum_raft::task::run_blocking;
-use kvorum_replica::failpoint;
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
@@ -54,10 +54,10 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
         Outcome::Frozen { at } => at,
         other => return Err(unexpected(&other)),
     };
-    failpoint::reached("shard_frozen");
+    reached("shard_frozen");
     let refused = match confirm_freeze(member, group, at).await {
         Ok(()) => {
-            failpoint::reached("freeze_confirmed");
+            reached("freeze_confirmed");
             let state = group.state();
             // If this node has lost the leadership, the next leader may have unfrozen the shard, and frozen
             // it again. The replicas have not confirmed the second freeze.
@@ -156,7 +156,7 @@ pub async fn answer_absorb(member: Arc<Member>, (shard, state): (ShardId, Bytes)
     };
     let refused = match absorbed {
         Ok(Outcome::Absorbed { shard }) => {
-            failpoint::reached("shard_absorbed");
+            reached("shard_absorbed");
             // If this fails, the leader of the shard does it within a second.
             if let Err(error) = add_to_catalogue(&member, &shard).await {
                 tracing::debug!(shard = %shard.id, %error, "can't update the shard catalogue after a merge; retrying");

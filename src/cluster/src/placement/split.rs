@@ -17,8 +17,8 @@ use tokio::time::{Duration, Instant};
 
 use kvorum_core::shard;
 use kvorum_node::member::Member;
+use kvorum_platform::reached;
 use kvorum_raft::task::run_blocking;
-use kvorum_replica::failpoint;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
 use kvorum_types::codec::{self, keyspace};
@@ -49,7 +49,7 @@ pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
 /// if this node doesn't lead the shard. `Undetermined` if the shard may have been split.
 pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operator: bool) -> Result<ShardId> {
     let id = allocate_id(member).await?;
-    failpoint::reached("shard_id_allocated");
+    reached("shard_id_allocated");
     let request = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
     let operation = Operation::Split { at, child: id, by_operator };
     let new = match replica.execute(request, operation, Instant::now() + SPLIT_TIMEOUT).await? {
@@ -57,7 +57,7 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
         Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
         other => return Err(Error::corrupt(format!("unexpected outcome of a split: {other:?}"))),
     };
-    failpoint::reached("shard_split");
+    reached("shard_split");
     // If this fails, the leader of the new shard does it within a second.
     if let Err(error) = add_to_catalogue(member, &new).await {
         tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");

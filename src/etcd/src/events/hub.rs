@@ -236,7 +236,7 @@ impl WatchHub {
         if size_bytes <= LIGHT_WORK_BYTES {
             return Ok(convert());
         }
-        tokio::task::spawn_blocking(convert).await.map_err(|error| Error::unavailable(error.to_string()))
+        kvorum_platform::spawn_blocking(convert).await.map_err(|error| Error::unavailable(error.to_string()))
     }
 
     /// Reads the next revisions after `after` that have events for `keys`, and passes them to `accept` before another

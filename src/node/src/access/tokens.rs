@@ -1,8 +1,6 @@
 //! Tokens have the form `USER.EXPIRY.SIGNATURE`. The expiry is in Unix seconds. The signature is an HMAC-SHA256 of the
 //! first two parts, in hexadecimal. Each user has a separate key, so every node can verify a token without storing it.
 
-use std::time::SystemTime;
-
 use ring::hmac;
 
 use kvorum_core::access::TokenKey;
@@ -14,7 +12,7 @@ pub fn new_token_key() -> TokenKey {
 }
 
 pub fn unix_now_s() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    kvorum_platform::unix_time().as_secs()
 }
 
 /// Returns a token that is valid for `lifetime_s` seconds.

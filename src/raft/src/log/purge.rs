@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::{AlignedTimer, Group, ReplicaScan, SegmentLog, Timing, task};
+use kvorum_platform::reached;
 use kvorum_types::{Error, Result, ShardId};
 
 /// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
@@ -67,7 +68,7 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
         }
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
-        env.suspend_detector.observe(Instant::now(), std::time::SystemTime::now());
+        env.suspend_detector.observe(Instant::now(), kvorum_platform::wall_time());
         let (segments, written_bytes) =
             (env.writer.segments(), env.writer.stats().bytes.load(Ordering::Relaxed));
         let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
@@ -140,10 +141,12 @@ pub(crate) async fn purge(env: &Env, due: Vec<(Arc<Group>, u64)>) {
     // Applied rows are not synced. After a crash they are restored from the log, so the log must keep each entry until
     // its rows are on disk.
     let synced = env.sync_rows().await;
+    reached("rows_synced");
     for (group, index) in registered {
         tracing::debug!(shard = %group.id(), index, "purging the log");
         let purged = if synced.is_ok() { group.purge_log(index).await } else { synced.clone() };
         purged.unwrap_or_else(|error| warn(&group, error));
+        reached("log_purged");
     }
 }
 

@@ -16,8 +16,8 @@
 //! failed sync. They are known again only after the log has been reopened, so the node must shut down when
 //! [`failed`](LogWriter::failed) returns.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::reader::Log;
 use crate::TypeConfig;
+use kvorum_platform::thread::{self, ThreadInbox, ThreadQueue};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_types::bugs::{self, Bug};
@@ -69,7 +70,7 @@ pub struct LogWriterStats {
 /// The log writer of a node, shared by the log stores of all groups.
 pub struct LogWriter {
     segments: Arc<SegmentLog>,
-    queue: mpsc::Sender<WriterMessage>,
+    queue: ThreadQueue<WriterMessage>,
     stats: Arc<LogWriterStats>,
     failure: watch::Sender<Option<Error>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -82,21 +83,18 @@ impl LogWriter {
     ///
     /// `Unavailable` if the thread can't be created.
     pub fn start(segments: Arc<SegmentLog>) -> Result<Arc<Self>> {
-        let (queue, receiver) = mpsc::channel();
+        let (queue, receiver) = thread::queue();
         let stats = Arc::new(LogWriterStats::default());
         let failure = watch::Sender::new(None);
-        let mut writer = WriterThread {
+        let writer = WriterThread {
             segments: segments.clone(),
             queue: receiver,
             stats: stats.clone(),
             failure: failure.clone(),
         };
-        let thread =
-            std::thread::Builder::new()
-                .name("log-writer".to_string())
-                .spawn(move || writer.run())
-                .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
-        Ok(Arc::new(Self { segments, queue, stats, failure, thread: Mutex::new(Some(thread)) }))
+        let thread = thread::spawn_dedicated("log-writer", writer.run())
+            .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
+        Ok(Arc::new(Self { segments, queue, stats, failure, thread: Mutex::new(thread) }))
     }
 
     pub(crate) fn segments(&self) -> &Arc<SegmentLog> {
@@ -161,8 +159,7 @@ impl LogWriter {
 
     pub(crate) fn push(&self, changes: Vec<LogChange>, sync: bool, done: WriteCompletion) {
         let item = QueuedWrite { changes, sync, done };
-        if let Err(mpsc::SendError(WriterMessage::Write(item))) = self.queue.send(WriterMessage::Write(item))
-        {
+        if let Err(WriterMessage::Write(item)) = self.queue.send(WriterMessage::Write(item)) {
             item.done.complete(&Err(stopped()));
         }
     }
@@ -217,16 +214,16 @@ impl WriteCompletion {
 
 struct WriterThread {
     segments: Arc<SegmentLog>,
-    queue: mpsc::Receiver<WriterMessage>,
+    queue: ThreadInbox<WriterMessage>,
     stats: Arc<LogWriterStats>,
     failure: watch::Sender<Option<Error>>,
 }
 
 impl WriterThread {
-    fn run(&mut self) {
-        while let Ok(message) = self.queue.recv() {
+    async fn run(mut self) {
+        while let Some(message) = self.queue.recv().await {
             let (items, stop) = self.gather(message);
-            self.write(items);
+            self.write(items).await;
             if stop {
                 return;
             }
@@ -247,12 +244,12 @@ impl WriterThread {
                     items.push(item);
                 }
             }
-            next = if bytes < RECORD_BYTES { self.queue.try_recv().ok() } else { None };
+            next = if bytes < RECORD_BYTES { self.queue.try_recv() } else { None };
         }
         (items, false)
     }
 
-    fn write(&mut self, items: Vec<QueuedWrite>) {
+    async fn write(&mut self, items: Vec<QueuedWrite>) {
         if items.is_empty() {
             return;
         }
@@ -265,6 +262,7 @@ impl WriterThread {
             done.push(item.done);
         }
         *self.stats.writing_since.lock() = Some(Instant::now());
+        thread::disk_delay().await;
         // After a failure, the log rejects all further writes with the same error.
         let result = self.write_record(&changes, sync);
         *self.stats.writing_since.lock() = None;

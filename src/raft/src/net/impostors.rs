@@ -23,7 +23,8 @@ const MAX_ADDRESS_CHARS: usize = 300;
 /// Returns the random number that distinguishes this process from processes on copies of its data directory.
 pub fn process_id() -> u64 {
     static ID: LazyLock<u64> = LazyLock::new(rand::random);
-    *ID
+    // Simulated processes share their statics.
+    *ID ^ u64::from(kvorum_platform::process_id())
 }
 
 /// Two processes that run as the same node.

@@ -14,7 +14,8 @@ use tonic::{Status, Streaming};
 use super::snapshot_transfer::CHUNKS_WAITING;
 use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotReceiver};
 use crate::transport::{LocalIdentity, refusal};
-use crate::{Group, TypeConfig, task};
+use crate::{Group, TypeConfig};
+use kvorum_platform::{reached, thread};
 use kvorum_rpc::internal::v1;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, Result, ShardId, codec};
@@ -48,8 +49,8 @@ pub async fn receive(
     let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
     let (engine, shard, meta) = (Arc::clone(group.engine()), group.id(), head.meta);
     let (ranges, stall) = (Arc::clone(&group.env().reserved_ranges), group.env().timing.snapshot_stall);
-    let staging = task::spawn_blocking(move || {
-        stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
+    let staging = thread::spawn_blocking_future(move || async move {
+        stage(&engine, shard, &meta, waiting).await.and_then(|received| received.reserve(&ranges))
     });
     let mut room = group.env().disk_room.for_snapshot();
     loop {
@@ -97,15 +98,16 @@ async fn install(
     Ok(response)
 }
 
-fn stage(
+async fn stage(
     engine: &SharedEngine,
     shard: ShardId,
     meta: &[u8],
     mut chunks: mpsc::Receiver<v1::SnapshotChunk>,
 ) -> Result<ReceivedSnapshot> {
     let mut receiver = SnapshotReceiver::begin(engine, shard, meta)?;
-    while let Some(chunk) = chunks.blocking_recv() {
+    while let Some(chunk) = chunks.recv().await {
         receiver.rows(&chunk.rows)?;
+        reached("snapshot_chunk_staged");
         if let Some(checksum) = chunk.end_checksum {
             return receiver.finish(checksum);
         }

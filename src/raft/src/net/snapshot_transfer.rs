@@ -16,10 +16,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::replica::snapshot::{SnapshotData, SnapshotPart};
 use crate::replica::state_machine::GroupSnapshot;
-use crate::task;
 use crate::transport::{MAX_MESSAGE_BYTES, Transport};
 use crate::{Timing, TypeConfig};
 use kvorum_pacing::RateLimiter;
+use kvorum_platform::{reached, thread};
 use kvorum_rpc::internal::v1;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_types::codec;
@@ -162,17 +162,19 @@ impl SnapshotSender {
         let under = vote.leader_id;
         let moved = Arc::new(TransferProgress::default());
         let (counted, throttle) = (Arc::clone(&moved), Arc::clone(&self.throttle));
-        let reading = task::spawn_blocking(move || {
+        let reading = thread::spawn_blocking_future(move || async move {
             source.check_includes(to)?;
-            source.stream(Some(under), |part| {
+            let send = async |part| {
                 let chunk = chunk(part, &head);
                 let size_kib = chunk.encoded_len().div_ceil(1024) as u32;
                 let pause = throttle.lock().reserve(size_kib, std::time::Instant::now());
-                std::thread::sleep(pause);
-                let sent = chunks.blocking_send(chunk);
+                thread::sleep(pause).await;
+                let sent = chunks.send(chunk).await;
+                reached("snapshot_chunk_sent");
                 counted.parts.fetch_add(1, Ordering::Relaxed);
                 sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
-            })?;
+            };
+            source.stream(Some(under), send).await?;
             counted.all_read.store(1, Ordering::Relaxed);
             Ok(())
         });

@@ -22,6 +22,7 @@ use super::row_deletion::delete_rows;
 use super::row_write_lock::RowWriteLock;
 use crate::keys::{self, NODE_GROUP, RecordKind};
 use kvorum_core::shard::ShardState;
+use kvorum_platform::reached;
 use kvorum_raft_log::entry::{LeaderId, LogId};
 use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
@@ -180,6 +181,7 @@ pub(crate) fn delete_removed(
             return Ok(0);
         }
     }
+    reached("removed_rows_deleted");
     let mut batch = WriteBatch::new();
     for (group, _) in &removed {
         tracing::info!(%group, "deleted the data of a removed replica");

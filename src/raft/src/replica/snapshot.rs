@@ -20,6 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::bootstrap::{check_free, groups_with};
@@ -28,6 +29,7 @@ use super::reserved_ranges::{ReservedRange, ReservedRanges};
 use super::row_deletion;
 use crate::keys::{self, RecordKind};
 use kvorum_core::shard::ShardState;
+use kvorum_platform::{reached, tunable};
 use kvorum_raft_log::entry::LeaderId;
 use kvorum_rpc::internal::v1::SnapshotRow;
 use kvorum_storage::engine::{
@@ -38,7 +40,7 @@ use kvorum_types::codec;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardId};
 
 /// The approximate size of the chunks in which rows are sent.
-const CHUNK_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: usize = 16 * 1024 * 1024;
 
@@ -145,7 +147,7 @@ impl SnapshotSource {
         )))
     }
 
-    /// Reads the current rows and passes them to `send` in parts. This blocks on disk reads and on `send`, so
+    /// Reads the current rows and passes them to `send` in parts. This blocks on disk reads, so
     /// call it on a blocking thread. Stops at the first error of `send`.
     ///
     /// # Errors
@@ -155,10 +157,10 @@ impl SnapshotSource {
     /// - `Unavailable` if this replica has applied entries of a newer leader than `under`. The snapshot is
     ///   sent on behalf of `under`, so it must not contain such entries.
     /// - The errors of the engine and of `send`.
-    pub fn stream(
+    pub async fn stream(
         &self,
         under: Option<LeaderId>,
-        mut send: impl FnMut(SnapshotPart) -> Result<()>,
+        mut send: impl AsyncFnMut(SnapshotPart) -> Result<()>,
     ) -> Result<()> {
         // Pause garbage collection until all rows are sent. Compaction ignores open views, so it could
         // otherwise delete rows that the receiver needs.
@@ -187,15 +189,15 @@ impl SnapshotSource {
                 self.group
             )));
         }
-        send(SnapshotPart::Head(codec::encode(&applied).into()))?;
-        stream_rows(view.as_ref(), &applied.state, &mut send)
+        send(SnapshotPart::Head(codec::encode(&applied).into())).await?;
+        stream_rows(view.as_ref(), &applied.state, &mut send).await
     }
 
     /// Copies the snapshot to a replica on the same node.
     pub(crate) fn copy_to(&self, engine: &SharedEngine) -> Result<ReceivedSnapshot> {
         let mut receiver = None;
         let mut received = None;
-        self.stream(None, |part| {
+        let copy = self.stream(None, async |part| {
             match (part, receiver.as_mut()) {
                 (SnapshotPart::Head(head), _) => {
                     receiver = Some(SnapshotReceiver::begin(engine, self.group, &head)?)
@@ -207,33 +209,36 @@ impl SnapshotSource {
                 _ => {}
             }
             Ok(())
-        })?;
+        });
+        // The copy never waits.
+        copy.now_or_never().transpose()?;
         received.ok_or_else(|| Error::corrupt("the snapshot is incomplete"))
     }
 }
 
 /// Sends the parts of a snapshot that follow its head.
-pub(crate) fn stream_rows(
+pub(crate) async fn stream_rows(
     view: &dyn View,
     state: &ShardState,
-    send: &mut impl FnMut(SnapshotPart) -> Result<()>,
+    send: &mut impl AsyncFnMut(SnapshotPart) -> Result<()>,
 ) -> Result<()> {
     let (extent, mut hasher) = (state.extent(), RowHasher::new());
     for family in Family::SHARD_DATA {
         for rows in extent.needed_rows(view, family, state.gc_watermark())? {
-            stream_range(view, &rows, &mut hasher, send)?;
+            stream_range(view, &rows, &mut hasher, send).await?;
         }
     }
-    send(SnapshotPart::End(hasher.digest()))
+    send(SnapshotPart::End(hasher.digest())).await
 }
 
-fn stream_range(
+async fn stream_range(
     view: &dyn View,
     of_shard: &ShardRows,
     hasher: &mut RowHasher,
-    send: &mut impl FnMut(SnapshotPart) -> Result<()>,
+    send: &mut impl AsyncFnMut(SnapshotPart) -> Result<()>,
 ) -> Result<()> {
     let Some(number) = family_number(of_shard.family) else { return Ok(()) };
+    let chunk_bytes = tunable("snapshot_chunk_bytes", CHUNK_BYTES) as usize;
     let mut rows = Vec::new();
     let (mut bytes, mut read_bytes) = (0, 0);
     for row in view.scan(of_shard.family, &of_shard.range, Direction::Forward) {
@@ -246,14 +251,14 @@ fn stream_range(
         }
         // If many rows belong to other shards, also send empty chunks. They show the receiver that the
         // transfer is making progress, and this function finds out whether the transfer was cancelled.
-        if bytes >= CHUNK_BYTES || read_bytes >= MAX_READ_BYTES {
-            send(SnapshotPart::Rows(std::mem::take(&mut rows)))?;
+        if bytes >= chunk_bytes || read_bytes >= MAX_READ_BYTES {
+            send(SnapshotPart::Rows(std::mem::take(&mut rows))).await?;
             count_bytes(read_bytes, bytes);
             (bytes, read_bytes) = (0, 0);
         }
     }
     if !rows.is_empty() {
-        send(SnapshotPart::Rows(rows))?;
+        send(SnapshotPart::Rows(rows)).await?;
     }
     count_bytes(read_bytes, bytes);
     Ok(())
@@ -424,6 +429,7 @@ impl SnapshotReceiver {
             )));
         }
         let name = Some(self.staging.finish()?);
+        reached("snapshot_staged");
         let staged = StagedRows { engine: self.engine, name };
         Ok(ReceivedSnapshot { staged, applied: self.applied, reserved: None, absorbed: Vec::new() })
     }
@@ -437,20 +443,25 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     };
     tracing::info!(%group, last_log_id = ?record.applied.last_log_id, "installing a snapshot");
     row_deletion::delete_journal_rows(engine, &record.replaced, &|| false)?;
+    reached("install_journals_deleted");
     engine.install(&record.staged, &row_deletion::ranges_by_key(&record.replaced))?;
+    reached("install_rows_replaced");
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
     let last_log_id = codec::encode(&records::SnapshotRecord(record.applied.last_log_id));
     batch.put(Family::Group, keys::record(group, RecordKind::Snapshot), last_log_id);
     batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
-    engine.write(batch, Durability::Synced)
+    engine.write(batch, Durability::Synced)?;
+    reached("install_finished");
+    Ok(())
 }
 
 /// Completes the snapshot installations that a crash has interrupted, and deletes the staged rows of all
 /// other snapshots. Must run before any group is opened.
 pub fn recover(engine: &dyn Engine) -> Result<()> {
     for group in groups_with(engine, RecordKind::Installing)? {
+        reached("install_resumed");
         finish_install(engine, group)?;
     }
     engine.discard_staged_except(&[])

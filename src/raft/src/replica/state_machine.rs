@@ -28,6 +28,7 @@ use crate::log::writer::LogWriter;
 use crate::task;
 use crate::{ApplyResponse, TypeConfig};
 use kvorum_core::shard::{AppliedEntry, ShardState};
+use kvorum_platform::reached;
 use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, counted_bytes};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, View, ViewReach, WriteBatch};
 use kvorum_storage::mvcc::DeletedSpans;
@@ -414,6 +415,7 @@ impl ReplicaStateMachine {
                 bootstrap::put_diverged(batch, self.replica.group);
             }
             bootstrap::put_absorbed(batch, *shard);
+            reached("merge_applying");
         }
         self.absorbed.begin(shards);
         Ok(())
@@ -477,6 +479,7 @@ impl ReplicaStateMachine {
             node_absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
+            reached("install_recorded");
             let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
             delete_unshared_journals(replica.engine.as_ref(), &lock, &record.replaced, Some(replica.group))?;
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use kvorum_platform::thread::cpu_time;
 
 #[derive(Default)]
 pub(crate) struct WriteTimer {
@@ -13,20 +13,15 @@ pub(crate) struct WriteTimer {
 impl WriteTimer {
     /// Calls `work`, and adds the CPU time that the call needs to the total.
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
-        let before = thread_ns();
+        let before = cpu_time();
         let result = work();
-        self.total_ns.fetch_add(thread_ns().saturating_sub(before), Ordering::Relaxed);
+        self.total_ns.fetch_add(cpu_time().saturating_sub(before).as_nanos() as u64, Ordering::Relaxed);
         result
     }
 
     pub fn total(&self) -> Duration {
         Duration::from_nanos(self.total_ns.load(Ordering::Relaxed))
     }
-}
-
-fn thread_ns() -> u64 {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 #[cfg(test)]

@@ -41,10 +41,11 @@ async fn parts(machine: &mut ReplicaStateMachine) -> Vec<SnapshotPart> {
     let SnapshotData::Source(source) = snapshot.snapshot else { panic!("a replica sends a source") };
     let mut parts = Vec::new();
     source
-        .stream(None, |part| {
+        .stream(None, async |part| {
             parts.push(part);
             Ok(())
         })
+        .await
         .expect("streams");
     parts
 }
@@ -232,17 +233,17 @@ async fn a_snapshot_is_not_sent_under_an_older_leader_than_its_entries() {
     let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.expect("builds");
     let SnapshotData::Source(source) = snapshot.snapshot else { panic!("a replica sends a source") };
     let (older, newer) = (super::log_id(1, 0).leader_id, super::log_id(2, 0).leader_id);
-    source.stream(Some(older), |_| Ok(())).expect("the same leader");
+    source.stream(Some(older), async |_| Ok(())).await.expect("the same leader");
     // A new leader takes over after the snapshot was requested, but before its rows are read.
     apply(&mut machine, vec![put_entry(2, 6, "b", "later")]).await;
     let mut parts = 0;
-    let error = source.stream(Some(older), |_| {
+    let error = source.stream(Some(older), async |_| {
         parts += 1;
         Ok(())
     });
-    assert_eq!(error.expect_err("a later leader's entry").kind, ErrorKind::Unavailable);
+    assert_eq!(error.await.expect_err("a later leader's entry").kind, ErrorKind::Unavailable);
     assert_eq!(parts, 0);
-    source.stream(Some(newer), |_| Ok(())).expect("under its own leader");
+    source.stream(Some(newer), async |_| Ok(())).await.expect("under its own leader");
 }
 
 #[tokio::test]
@@ -284,10 +285,11 @@ async fn compaction_removes_no_rows_from_a_snapshot_in_transfer() {
     engine.set_gc_policy(Arc::new(DropAll));
     let mut sent = Vec::new();
     source
-        .stream(None, |part| {
+        .stream(None, async |part| {
             sent.push(part);
             engine.compact_all()
         })
+        .await
         .expect("streams");
     assert_eq!(sent, whole);
     // Now that the transfer has ended, compaction deletes the rows. This proves that the transfer protected

@@ -91,13 +91,14 @@ impl SplitStore {
     fn snapshot_bytes(&self, number: usize) -> (usize, usize) {
         let view = MeasuredView { inner: self.engine.view(), read_bytes: Cell::new(0) };
         let mut sent_bytes = 0;
-        let mut send = |part: SnapshotPart| -> Result<()> {
+        let mut send = async |part: SnapshotPart| -> Result<()> {
             if let SnapshotPart::Rows(rows) = part {
                 sent_bytes += rows.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
             }
             Ok(())
         };
-        stream_rows(&view, &self.shards[number], &mut send).expect("streams");
+        let streaming = stream_rows(&view, &self.shards[number], &mut send);
+        futures::FutureExt::now_or_never(streaming).expect("never waits").expect("streams");
         (view.read_bytes.get(), sent_bytes)
     }
 

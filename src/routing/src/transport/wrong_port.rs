@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use kvorum_platform::net::TcpStream;
 use kvorum_types::{Error, ErrorKind};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ impl Feature for ConsoleFeature {
 
 async fn answer(node: Arc<FeatureContext>, request: SampleRequest) -> Result<NodeSample> {
     let FeatureContext { member, security, .. } = &*node;
-    let warnings = security.problems(std::time::SystemTime::now());
+    let warnings = security.problems(kvorum_platform::wall_time());
     let mut sample = NodeSample {
         problems: status::problems(member).into_iter().chain(warnings).map(ProblemSample::from).collect(),
         uptime_s: member.uptime().as_secs(),

@@ -27,12 +27,12 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use kvorum_gateway::{CallHead, CallRoute, ConnectionSlots, GatewayNode, PortHandler, PortSettings, admit};
 use kvorum_memory::{CallMemory, Purpose};
+use kvorum_platform::net::TcpListener;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_tls::{Acceptor, HttpVersion};
 use kvorum_types::{Error, ErrorKind, Result};

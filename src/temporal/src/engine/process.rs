@@ -1,7 +1,7 @@
 //! Connects workflows to the driver.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -189,7 +189,7 @@ impl ProcessEngine for WorkflowEngine {
     /// node's time, as long as this is only slightly earlier.
     fn note_time(clock: &EngineClock, ts: Timestamp) {
         const MAX_LEAD_MS: u64 = 10_000;
-        let local_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+        let local_ms = kvorum_platform::unix_time().as_millis() as u64;
         clock.advance_to(local_ms.clamp(ts.unix_ms().saturating_sub(MAX_LEAD_MS), ts.unix_ms()));
     }
 }

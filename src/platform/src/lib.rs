@@ -1,0 +1,115 @@
+//! The parts of the operating system that nodes and clients use: sockets, files, threads and the wall clock.
+//!
+//! A [`Simulator`] can replace them. Without the cargo feature `sim`, [`simulator`] is the constant `None`, so the
+//! compiler removes the other branch of each function.
+//!
+//! Monotonic clocks, timers and random numbers are not here: the simulation replaces them below the standard library.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+#[cfg(feature = "server")]
+pub mod fs;
+pub mod net;
+pub mod thread;
+
+use std::any::Any;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use futures::future::BoxFuture;
+
+pub use thread::spawn_blocking;
+
+/// A simulated operating system. Each method acts for the simulated process that is running.
+pub trait Simulator: Sync {
+    fn wall_time(&self) -> SystemTime;
+    fn thread_cpu_time(&self) -> Duration;
+    fn process_id(&self) -> u32;
+    fn listen(&self, address: &str) -> io::Result<net::TcpListener>;
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<net::TcpStream>>;
+    #[cfg(feature = "server")]
+    fn file_system(&self) -> &'static dyn fs::FileSystem;
+    /// Returns the `SharedEngine` that replaces RocksDB. This crate can't name the type.
+    fn open_engine(&self, directory: &Path) -> io::Result<Box<dyn Any>>;
+    fn delay(&self, cause: thread::DelayCause) -> BoxFuture<'static, ()>;
+    fn spawn_local(&self, job: thread::LocalJob);
+    fn reached(&self, marker: &'static str);
+    fn tunable(&self, name: &'static str, default: u64) -> u64;
+}
+
+#[cfg(feature = "sim")]
+thread_local! {
+    static SIMULATOR: std::cell::Cell<Option<&'static dyn Simulator>> = const { std::cell::Cell::new(None) };
+}
+
+/// Replaces the operating system for this thread.
+#[cfg(feature = "sim")]
+pub fn install(simulator: &'static dyn Simulator) {
+    SIMULATOR.set(Some(simulator));
+}
+
+#[cfg(feature = "sim")]
+#[inline]
+pub fn simulator() -> Option<&'static dyn Simulator> {
+    SIMULATOR.get()
+}
+
+#[cfg(not(feature = "sim"))]
+#[inline]
+pub fn simulator() -> Option<&'static dyn Simulator> {
+    None
+}
+
+#[inline]
+pub fn wall_time() -> SystemTime {
+    simulator().map_or_else(SystemTime::now, Simulator::wall_time)
+}
+
+/// Returns the wall clock's time since 1970, or zero if the clock is set to an earlier date.
+#[inline]
+pub fn unix_time() -> Duration {
+    wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+pub fn process_id() -> u32 {
+    simulator().map_or_else(std::process::id, Simulator::process_id)
+}
+
+/// Returns `default`. A simulator may choose another value, so that rare cases become frequent.
+#[inline]
+pub fn tunable(name: &'static str, default: u64) -> u64 {
+    simulator().map_or(default, |simulator| simulator.tunable(name, default))
+}
+
+/// Marks a step at which tests can crash the process. Does nothing in a release build.
+///
+/// The simulation counts the markers, and crashes nodes at them. A real process with `KVORUM_FAILPOINT=NAME:N` aborts
+/// when it reaches the marker `NAME` for the N-th time, or without `:N` for the first time.
+#[inline]
+pub fn reached(marker: &'static str) {
+    if let Some(simulator) = simulator() {
+        simulator.reached(marker);
+    } else if cfg!(debug_assertions) {
+        abort_if_selected(marker);
+    }
+}
+
+fn abort_if_selected(marker: &str) {
+    use std::sync::LazyLock;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    static HITS: AtomicU64 = AtomicU64::new(0);
+    static FAILPOINT: LazyLock<Option<(String, u64)>> = LazyLock::new(|| {
+        let text = std::env::var("KVORUM_FAILPOINT").ok()?;
+        let (name, hits) = text.split_once(':').unwrap_or((&text, "1"));
+        Some((name.to_string(), hits.parse().ok()?))
+    });
+    if let Some((selected, hits)) = &*FAILPOINT
+        && selected == marker
+        && HITS.fetch_add(1, Ordering::Relaxed) + 1 == *hits
+    {
+        tracing::warn!(failpoint = marker, "aborting the process at a failpoint");
+        std::process::abort();
+    }
+}
