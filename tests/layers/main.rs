@@ -11,6 +11,7 @@ mod libraries;
 mod links;
 mod modules;
 mod paths;
+mod platform;
 mod purity;
 mod sizes;
 mod stored;
