@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::files::SimulatedFileSystem;
 use crate::world::{self, TURN};
@@ -78,15 +77,7 @@ impl Simulator for WorldHooks {
         world::with(|world| world.reach(marker));
     }
 
-    /// Each value is the same during the whole run.
     fn tunable(&self, name: &'static str, default: u64) -> u64 {
-        let choices: &[u64] = match name {
-            "log_segment_bytes" => &[4 << 10, 16 << 10, 128 << 10, default],
-            "snapshot_chunk_bytes" => &[256, 4 << 10, default],
-            "disk_probe_bytes" => &[4 << 10],
-            _ => &[default],
-        };
-        let hash = xxh3_64_with_seed(name.as_bytes(), world::with(|world| world.seed));
-        choices[hash as usize % choices.len()]
+        world::with(|world| world.tunables.get(name).copied().unwrap_or(default))
     }
 }

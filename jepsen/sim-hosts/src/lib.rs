@@ -37,4 +37,4 @@ pub use disk::{DiskBehavior, DiskImage};
 pub use machine::Machine;
 pub use network::LinkBehavior;
 pub use scheduler::{WorldOptions, WorldReport, cpu_time, real_time, simulate};
-pub use world::{CrashKind, elapsed, trace};
+pub use world::{CrashKind, elapsed, trace, tune};

@@ -13,7 +13,7 @@ use crate::disk::{DiskBehavior, DiskImage, Inode};
 use crate::network::{LinkBehavior, ip_of};
 use crate::world::{self, ArmedCrash, CrashKind, LiveProcess, MachineMode, MachineState, TURN};
 use kvorum_platform::thread::LocalJob;
-use kvorum_server::{Node, NodeConfig};
+use kvorum_server::{Node, NodeConfig, needs_restart};
 
 const DATA_DIR: &str = "/data";
 
@@ -52,11 +52,20 @@ impl Machine {
         NodeConfig { listen: self.addr(7400), insecure: true, ..NodeConfig::new(DATA_DIR) }
     }
 
-    /// Starts a process that behaves like `kvorum serve`, and exits if the node fails.
+    /// Starts a process that behaves like `kvorum serve`: it restarts for a rebuild, and exits after other failures.
     pub fn start_node(self, config: NodeConfig) {
         let terminated = CancellationToken::new();
         self.start_process(terminated.clone(), async move {
-            serve(config, terminated).await.map_err(|error| error.to_string())
+            let was_restarted = needs_restart(&config.data_dir);
+            let started = Node::start(config.clone()).await;
+            let may_restart = started.is_ok() || !was_restarted;
+            let served = async { serve(started?, terminated).await }.await;
+            let is_alive = world::with(|world| world.process().is_ok());
+            if served.is_err() && may_restart && is_alive && needs_restart(&config.data_dir) {
+                self.crash(CrashKind::Kill);
+                self.start_node(config);
+            }
+            served.map_err(|error| error.to_string())
         });
     }
 
@@ -220,8 +229,7 @@ impl Machine {
     }
 }
 
-async fn serve(config: NodeConfig, terminated: CancellationToken) -> kvorum_types::Result<()> {
-    let node = Node::start(config).await?;
+async fn serve(node: Node, terminated: CancellationToken) -> kvorum_types::Result<()> {
     let failure = terminated.run_until_cancelled(node.failed()).await;
     let stopped = node.shutdown().await;
     failure.map_or(stopped, Err)

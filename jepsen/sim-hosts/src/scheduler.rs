@@ -73,7 +73,7 @@ pub fn simulate<T: Send + 'static, F: Future<Output = T> + 'static>(
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
         kvorum_platform::install(&WorldHooks);
-        world::with(|world| world.seed = options.seed);
+        world::tune("disk_probe_bytes", 4096);
         let output = Rc::new(Cell::new(None));
         let result = output.clone();
         Machine::add().start(move || async move {

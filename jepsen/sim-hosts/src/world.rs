@@ -83,7 +83,7 @@ impl ProcessTurn {
 
 #[derive(Default)]
 pub struct SimulatedWorld {
-    pub seed: u64,
+    pub tunables: BTreeMap<String, u64>,
     pub machines: Vec<MachineState>,
     pub network: TcpNetwork,
     pub last_process: u32,
@@ -110,6 +110,11 @@ pub fn elapsed() -> Duration {
 /// Adds bytes to the hash by which runs are compared.
 pub fn trace(bytes: &[u8]) {
     with(|world| world.trace("note", bytes));
+}
+
+/// Sets the value of a [`kvorum_platform::tunable`] on all machines.
+pub fn tune(name: &str, value: u64) {
+    with(|world| world.tunables.insert(name.to_owned(), value));
 }
 
 impl SimulatedWorld {
