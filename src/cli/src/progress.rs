@@ -20,6 +20,9 @@ pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
         (None, Unit::Bytes) => (ProgressBar::new_spinner(), "{spinner} {msg}  {bytes}  {bytes_per_sec}"),
         (None, Unit::Keys) => (ProgressBar::new_spinner(), "{spinner} {human_pos} keys"),
         (Some(total), Unit::Shards) => (ProgressBar::new(total), "{bar:40} {pos} of {len} shards  {msg}"),
+        (total, Unit::Items) => {
+            (ProgressBar::new(total.unwrap_or(0)), "{bar:40} {human_pos} of {human_len}  {msg}")
+        }
         (None, Unit::Shards) => (ProgressBar::new_spinner(), "{spinner} {pos} shards left  {msg}"),
     };
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| bar.style());
@@ -39,4 +42,7 @@ pub enum Unit {
     Keys,
     /// Shards. The bar also shows the text that [`ProgressBar::set_message`] sets.
     Shards,
+    /// The things that the text of [`ProgressBar::set_message`] names.
+    #[cfg_attr(not(feature = "temporal"), allow(dead_code))]
+    Items,
 }

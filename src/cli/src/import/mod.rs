@@ -16,13 +16,15 @@
 #[cfg(feature = "etcd")]
 mod etcd;
 mod groups;
+#[cfg(feature = "temporal")]
+mod temporal;
 mod window;
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-#[cfg(feature = "etcd")]
+#[cfg(any(feature = "etcd", feature = "temporal"))]
 use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -48,8 +50,16 @@ const MAX_CHUNK_RECORDS: usize = 128;
 /// A chunk is sent when its keys and values have this size, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
-#[cfg(feature = "etcd")]
-const ETCD_SOURCES: [&str; 2] = ["from_etcd", "from_etcd_snapshot"];
+/// The options that replace the file.
+#[cfg(any(feature = "etcd", feature = "temporal"))]
+const OTHER_SOURCES: &[&str] = &[
+    #[cfg(feature = "etcd")]
+    "from_etcd",
+    #[cfg(feature = "etcd")]
+    "from_etcd_snapshot",
+    #[cfg(feature = "temporal")]
+    "from_temporal",
+];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,6 +70,8 @@ Examples:
   kvorum export | kvorum --endpoints other:7400 import -
   kvorum import --from-etcd 10.0.0.1:2379,10.0.0.2:2379
   kvorum import --from-etcd-snapshot snapshot.db
+  kvorum import --from-temporal 10.0.0.1:7233 --check
+  kvorum import --from-temporal 10.0.0.1:7233 --namespace orders
 
 A JSON object is stored exactly as it is in the file. A CSV row is stored as a JSON object whose fields are \
 strings. A number that is used as a key keeps its digits: 1.50 and 1.5 are different keys. The number 1 and \
@@ -71,13 +83,16 @@ rows. Empty lines are skipped. Byte order marks and Windows line breaks are remo
 With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
 over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
 
-An import from etcd checks all keys first. If it is interrupted, repeat the command.
+With --from-temporal, the command copies namespaces, schedules, closed runs and running workflows. Stop Temporal's \
+workers and clients first.
 
-Exit code 1: some lines were skipped (with --on-error skip).";
+An import from etcd or Temporal checks everything first. If it is interrupted, repeat the command.
+
+Exit code 1: some lines were skipped (with --on-error skip), or something in Temporal can't be moved.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
-#[cfg_attr(feature = "etcd", command(mut_arg("file", |file| file.required(false).required_unless_present_any(ETCD_SOURCES).default_value_ifs(ETCD_SOURCES.map(|id| (id, ArgPredicate::IsPresent, "-"))))))]
+#[cfg_attr(any(feature = "etcd", feature = "temporal"), command(mut_arg("file", |file| file.required(false).required_unless_present_any(OTHER_SOURCES.iter().copied()).default_value_ifs(OTHER_SOURCES.iter().map(|id| (*id, ArgPredicate::IsPresent, "-"))))))]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
@@ -93,6 +108,9 @@ pub struct Args {
     /// How long to retry a write while the cluster is unavailable. The maximum is 5m.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = context::deadline)]
     patience: Duration,
+    #[cfg(feature = "temporal")]
+    #[command(flatten)]
+    temporal: temporal::TemporalSourceArgs,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -115,6 +133,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     #[cfg(feature = "etcd")]
     if !args.etcd.from_etcd.is_empty() || args.etcd.from_etcd_snapshot.is_some() {
         return etcd::run(context, args.etcd, &args.source.prefix, args.patience).await;
+    }
+    #[cfg(feature = "temporal")]
+    if args.temporal.from_temporal.is_some() {
+        return Box::pin(temporal::run(context, args.temporal, args.patience)).await;
     }
     // Open the file first, so that its errors are reported even if the cluster is unreachable.
     let records = RecordReader::open(&args.source, context.hex)?;

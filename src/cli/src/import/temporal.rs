@@ -1,0 +1,121 @@
+//! `kvorum import --from-temporal`: the options and the output of [`kvorum_temporal_import`].
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::context::{CliContext, check_address};
+use crate::exit::{CliError, Exit};
+use crate::progress;
+use kvorum_temporal_import::{ImportedNamespace, TemporalImport, TemporalSource};
+use kvorum_tls::TlsFiles;
+use kvorum_types::{Error, Result};
+
+const API_KEY: &str = "KVORUM_TEMPORAL_API_KEY";
+
+#[derive(clap::Args, Debug, Default)]
+#[command(next_help_heading = "Importing from Temporal")]
+pub struct TemporalSourceArgs {
+    /// Instead of a file, import the namespaces, schedules and workflows of this Temporal server.
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["file", "format", "key", "delimiter", "prefix"])]
+    #[cfg_attr(feature = "etcd", arg(conflicts_with = "etcd_source"))]
+    pub from_temporal: Option<String>,
+    /// Import only these namespaces.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "from_temporal")]
+    namespace: Vec<String>,
+    /// Only list what can't be moved, and write nothing.
+    #[arg(long, requires = "from_temporal")]
+    check: bool,
+    /// Import the rest even if some workflows or schedules can't be moved.
+    #[arg(long, requires = "from_temporal")]
+    skip_unmovable: bool,
+    /// The certificate of Temporal's CA. With this option, the connection uses TLS. An API key is read from KVORUM_TEMPORAL_API_KEY.
+    #[arg(long, value_name = "FILE", requires = "from_temporal")]
+    temporal_ca: Option<PathBuf>,
+    /// The client certificate for Temporal.
+    #[arg(long, value_name = "FILE", requires_all = ["temporal_ca", "temporal_key"])]
+    temporal_cert: Option<PathBuf>,
+    /// The key of the client certificate for Temporal.
+    #[arg(long, value_name = "FILE", requires = "temporal_cert")]
+    temporal_key: Option<PathBuf>,
+}
+
+impl TemporalSourceArgs {
+    async fn connect(&self, patience: Duration) -> Result<TemporalSource> {
+        let address = self.from_temporal.as_deref().unwrap_or_default();
+        check_address(address, "--from-temporal")?;
+        let tls = TlsFiles::from_options(
+            self.temporal_ca.clone(),
+            self.temporal_cert.clone(),
+            self.temporal_key.clone(),
+        )?;
+        let api_key = std::env::var(API_KEY).ok().filter(|key| !key.is_empty());
+        if api_key.is_some() && tls.is_none() {
+            return Err(Error::invalid(format!("{API_KEY} is only sent over TLS: set --temporal-ca")));
+        }
+        TemporalSource::connect(address, tls, api_key, patience).await
+    }
+}
+
+pub async fn run(
+    context: &CliContext,
+    args: TemporalSourceArgs,
+    patience: Duration,
+) -> Result<Exit, CliError> {
+    const UNWRITTEN: &str = "Nothing was written";
+    const HELD: &str = "The copies are held, and don't run: repeat the command to continue";
+    const PARTLY_RELEASED: &str = "Some copies are running already: repeat the command to release the others";
+    let and = |state: &'static str| {
+        move |error: Error| {
+            Error::new(error.kind, format!("{}. {state}", error.message.trim_end_matches('.')))
+        }
+    };
+    let source = args.connect(patience).await.map_err(and(UNWRITTEN))?;
+    let bar = progress::bar(Some(0), progress::Unit::Items);
+    let show = |step: &str, done: usize, total: Option<usize>| {
+        bar.set_message(step.to_owned());
+        bar.set_length(total.unwrap_or(done) as u64);
+        bar.set_position(done as u64);
+    };
+    let checked =
+        TemporalImport::check(source, context.client().await?, args.namespace, patience, &show).await;
+    let mut import = checked.map_err(and(UNWRITTEN))?;
+    let is_movable = |import: &TemporalImport<'_>| import.report().iter().all(|it| it.obstacles.is_empty());
+    let mut state = ("checked", UNWRITTEN);
+    if !args.check && (args.skip_unmovable || is_movable(&import)) {
+        import.copy().await.map_err(and(HELD))?;
+        state = ("held", HELD);
+        if args.skip_unmovable || is_movable(&import) {
+            import.release().await.map_err(and(PARTLY_RELEASED))?;
+            state = ("finished", "The import has finished. Connect the workers and clients to kvorum");
+        }
+    }
+    bar.finish_and_clear();
+    let (report, is_complete) = (import.report(), is_movable(&import));
+    let advice = if is_complete || args.skip_unmovable {
+        ""
+    } else {
+        " Remove the obstacles, or use --skip-unmovable."
+    };
+    let text = format!("{}{}.{advice}", report.iter().map(describe).collect::<String>(), state.1);
+    context.print(text, json!({ "state": state.0, "namespaces": report }))?;
+    Ok(if is_complete { Exit::Success } else { Exit::Negative })
+}
+
+fn describe(report: &ImportedNamespace) -> String {
+    let name = report.namespace.escape_debug();
+    let mut text = match (report.open_runs, report.closed_runs, report.schedules) {
+        (Some(open), Some(closed), Some(schedules)) => {
+            format!("{name}: {open} open runs, {closed} closed runs, {schedules} schedules\n")
+        }
+        _ => format!("{name}: copied by an earlier command; later changes in Temporal are not copied\n"),
+    };
+    for (label, findings) in [("warning", &report.warnings), ("not movable", &report.obstacles)] {
+        for finding in findings {
+            let reason = finding.reason.replace(char::is_control, " ");
+            text += &format!("  {label}: {} {:?}: {reason}\n", finding.kind, finding.id);
+        }
+    }
+    text
+}

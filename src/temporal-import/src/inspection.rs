@@ -1,0 +1,145 @@
+//! Finds the state that Temporal doesn't reveal, or that has no meaning in kvorum. The state machine checks the rest.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+
+use crate::report::{MoveError, MoveResult};
+use crate::source::SourceRun;
+use kvorum_workflow::api::enums::{EventType, PendingWorkflowTaskState};
+use kvorum_workflow::api::history::{HistoryEvent, history_event::Attributes as Event};
+use kvorum_workflow::time::unix_ms;
+
+/// A description must fit into one request.
+const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;
+
+/// Checks the description of an open run.
+#[allow(deprecated, reason = "finds the runs that use the deprecated kind of versioning")]
+pub fn check_description(SourceRun { info, description, .. }: &SourceRun) -> MoveResult<()> {
+    let has_build_id = !info.assigned_build_id.is_empty()
+        || info.most_recent_worker_version_stamp.as_ref().is_some_and(|it| it.use_versioning);
+    let skips_time =
+        description.workflow_extended_info.as_ref().is_some_and(|it| it.time_skipping_info.is_some());
+    first_obstacle(&[
+        (
+            !description.pending_nexus_operations.is_empty(),
+            "it waits for a Nexus operation, whose result would go to Temporal",
+        ),
+        (!description.callbacks.is_empty(), "it has a completion callback, which only Temporal can deliver"),
+        (
+            has_build_id && info.versioning_info.is_none(),
+            "it uses versioning by build ids, which kvorum lacks",
+        ),
+        (skips_time, "it skips time, which kvorum doesn't support"),
+        (description.encoded_len() > MAX_DESCRIPTION_BYTES, "its description is larger than 8 MiB"),
+    ])?;
+    if description
+        .pending_workflow_task
+        .as_ref()
+        .is_some_and(|it| it.state() == PendingWorkflowTaskState::Started)
+    {
+        return Err(MoveError::Unsettled(
+            "a worker has its workflow task, and Temporal hides new signals and results until the task ends: stop the \
+             workers, and wait until the task has timed out"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+fn first_obstacle(obstacles: &[(bool, &str)]) -> MoveResult<()> {
+    let found = obstacles.iter().find(|(applies, _)| *applies);
+    found.map_or(Ok(()), |(_, reason)| Err(MoveError::Unmovable((*reason).to_owned())))
+}
+
+/// What the events of an open run reveal.
+#[derive(Default)]
+pub struct HistoryInspection {
+    has_foreign_parent: bool,
+    /// The events that have initiated children in other namespaces.
+    foreign_children: BTreeSet<i64>,
+    /// Whether an event since the last completed workflow task needs another task.
+    has_news: bool,
+}
+
+impl HistoryInspection {
+    pub fn add(&mut self, namespace: &str, event: &HistoryEvent) {
+        use EventType::*;
+        let is_foreign = |other: &str| !other.is_empty() && other != namespace;
+        match &event.attributes {
+            Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
+                self.has_foreign_parent = is_foreign(&it.parent_workflow_namespace);
+            }
+            Some(Event::StartChildWorkflowExecutionInitiatedEventAttributes(it))
+                if is_foreign(&it.namespace) =>
+            {
+                self.foreign_children.insert(event.event_id);
+            }
+            _ => {}
+        }
+        match event.event_type() {
+            WorkflowTaskCompleted => self.has_news = false,
+            WorkflowTaskScheduled | WorkflowTaskStarted | WorkflowTaskTimedOut | WorkflowTaskFailed => {}
+            ActivityTaskScheduled
+            | ActivityTaskCancelRequested
+            | TimerStarted
+            | TimerCanceled
+            | MarkerRecorded => {}
+            UpsertWorkflowSearchAttributes | WorkflowPropertiesModified | WorkflowExecutionOptionsUpdated => {
+            }
+            WorkflowExecutionUpdateAccepted | WorkflowExecutionUpdateCompleted => {}
+            _ => self.has_news = true,
+        }
+    }
+
+    /// Returns the warnings about a run that can be moved.
+    pub fn finish(self, SourceRun { description, .. }: &SourceRun) -> MoveResult<Vec<String>> {
+        let has_foreign_child = description
+            .pending_children
+            .iter()
+            .any(|child| self.foreign_children.contains(&child.initiated_id));
+        first_obstacle(&[
+            (self.has_foreign_parent, "its parent is in another namespace, which kvorum doesn't support"),
+            (has_foreign_child, "it has a child in another namespace, which kvorum doesn't support"),
+        ])?;
+        let mut warnings = Vec::new();
+        if description.pending_workflow_task.is_some() && !self.has_news {
+            warnings.push(
+                "an update may be waiting for a worker. Temporal doesn't reveal it: send it again".to_owned(),
+            );
+        }
+        let running = description.pending_activities.iter().filter(|it| unix_ms(&it.last_started_time) > 0);
+        warnings.extend(running.map(|activity| {
+            format!(
+                "the activity {:?} is running, and kvorum won't accept its task token: complete it by its id, or let it time out",
+                activity.activity_id
+            )
+        }));
+        Ok(warnings)
+    }
+}
+
+/// Whether a client or a worker has caused an event, rather than a timer or a schedule.
+pub fn shows_use(event: &HistoryEvent) -> bool {
+    use EventType::*;
+    let is_client =
+        |identity: &str| identity != "history-service" && !identity.starts_with("temporal-scheduler-");
+    match &event.attributes {
+        Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
+            it.continued_execution_run_id.is_empty() && is_client(&it.identity)
+        }
+        Some(Event::WorkflowExecutionTerminatedEventAttributes(it)) => is_client(&it.identity),
+        Some(Event::WorkflowExecutionCancelRequestedEventAttributes(it)) => is_client(&it.identity),
+        _ => matches!(
+            event.event_type(),
+            WorkflowTaskStarted
+                | WorkflowExecutionSignaled
+                | ActivityTaskCompleted
+                | ActivityTaskFailed
+                | ActivityTaskCanceled
+                | WorkflowExecutionOptionsUpdated
+                | WorkflowExecutionPaused
+                | WorkflowExecutionUnpaused
+        ),
+    }
+}

@@ -1,0 +1,82 @@
+//! Copies namespaces, schedules and workflows from a Temporal server. docs/guides/temporal-import.md describes the behaviour.
+//!
+//! ```text
+//! check     rebuilds each open run and each schedule in memory, and writes nothing
+//! copy      writes all runs, and repeats this until no client or worker has changed the source; then writes the schedules
+//! release   lets the open runs and the schedules continue; until then, they are held
+//! ```
+//!
+//! The cluster stores all progress: the phase in the data of each namespace, and the copied events in each run.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod report;
+
+mod source;
+mod target;
+
+mod inspection;
+
+mod leftovers;
+mod runs;
+
+mod schedules;
+
+mod namespace;
+
+use std::time::Duration;
+
+use kvorum_client::Client;
+use kvorum_types::Result;
+use namespace::NamespaceImport;
+pub use report::{ImportFinding, ImportedNamespace, StepProgress};
+pub use source::TemporalSource;
+use target::TargetNamespace;
+
+pub struct TemporalImport<'p> {
+    namespaces: Vec<NamespaceImport<'p>>,
+}
+
+impl<'p> TemporalImport<'p> {
+    /// Checks the namespaces `names`, or all if there are none. Writes nothing.
+    pub async fn check(
+        source: TemporalSource,
+        client: Client,
+        mut names: Vec<String>,
+        patience: Duration,
+        progress: StepProgress<'p>,
+    ) -> Result<Self> {
+        if names.is_empty() {
+            names = source.namespace_names().await?;
+        }
+        names.sort();
+        names.dedup();
+        let mut namespaces = Vec::new();
+        for name in names {
+            let target = TargetNamespace::new(client.clone(), &name, patience);
+            namespaces.push(NamespaceImport::check(source.in_namespace(&name), target, progress).await?);
+        }
+        Ok(Self { namespaces })
+    }
+
+    /// Copies everything that can be moved. This can find further obstacles.
+    pub async fn copy(&mut self) -> Result<()> {
+        for namespace in &mut self.namespaces {
+            namespace.copy().await?;
+        }
+        Ok(())
+    }
+
+    pub async fn release(&mut self) -> Result<()> {
+        for namespace in &mut self.namespaces {
+            namespace.release().await?;
+        }
+        Ok(())
+    }
+
+    pub fn report(&self) -> Vec<ImportedNamespace> {
+        self.namespaces.iter().map(NamespaceImport::report).collect()
+    }
+}

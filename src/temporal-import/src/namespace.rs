@@ -1,0 +1,360 @@
+//! The phases of the import of one namespace.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use crate::leftovers::SourceLeftovers;
+use crate::report::{ImportFinding, ImportedNamespace, MoveResult, StepProgress};
+use crate::runs::{KnownWorkflow, RunCopier};
+use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
+use crate::source::TemporalSource;
+use crate::target::TargetNamespace;
+use kvorum_temporal::{NamespaceChange, ScheduleCall, WorkflowCall};
+use kvorum_types::Error;
+use kvorum_workflow::api::enums::ArchivalState;
+use kvorum_workflow::api::namespace::{NamespaceConfig, UpdateNamespaceInfo};
+use kvorum_workflow::api::{operator, service as rpc};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::{duration, duration_ms};
+use kvorum_workflow::{ApiError, Proto};
+
+/// In the data of a namespace, this prefix and the id of the original form the key for the phase of the import.
+const PHASE_PREFIX: &str = "kvorum.import.";
+const COPYING: &str = "copying";
+/// From this phase on, workflows may have continued in kvorum, so nothing must be copied again.
+const RELEASING: &str = "releasing";
+const FINISHED: &str = "finished";
+
+const CONCURRENT_WORKFLOWS: usize = 16;
+/// How often the copy is compared with a source that is still in use.
+const MAX_COMPARISONS: usize = 4;
+/// The time that Temporal's lists get to show recent changes.
+const LIST_DELAY: Duration = Duration::from_secs(2);
+
+pub struct NamespaceImport<'p> {
+    copier: RunCopier,
+    progress: StepProgress<'p>,
+    phase_key: String,
+    /// The phase that earlier commands have reached. Empty if there were none.
+    earlier_phase: String,
+    workflows: BTreeMap<String, KnownWorkflow>,
+    /// The number of buffered starts of each schedule, or its obstacle.
+    schedules: BTreeMap<String, Result<i64, String>>,
+    leftovers: SourceLeftovers,
+}
+
+impl<'p> NamespaceImport<'p> {
+    pub async fn check(
+        source: TemporalSource,
+        target: TargetNamespace,
+        progress: StepProgress<'p>,
+    ) -> MoveResult<Self> {
+        let name = source.namespace.clone();
+        let request = rpc::DescribeNamespaceRequest { namespace: name.clone(), ..Default::default() };
+        let original: rpc::DescribeNamespaceResponse = source.call(request).await?;
+        let phase_key = format!("{PHASE_PREFIX}{}", original.namespace_info.as_ref().map_or("", |it| &it.id));
+        let mut leftovers = SourceLeftovers::default();
+        let request = operator::ListSearchAttributesRequest { namespace: name.clone() };
+        let attributes = leftovers
+            .optional::<operator::ListSearchAttributesResponse>(&source, source.call(request).await)?;
+        let attributes = attributes.unwrap_or_default().custom_attributes;
+        let settings = merged_settings(original, &attributes, target.settings().await?, &mut leftovers)
+            .map_err(|error| {
+                Error::invalid(format!("the namespace {name:?} can't be imported: {}", error.message))
+            })?;
+        let mut others =
+            settings.data.iter().filter(|(key, _)| key.starts_with(PHASE_PREFIX) && **key != phase_key);
+        if let Some((key, _)) = others.find(|(_, phase)| *phase != FINISHED) {
+            return Err(Error::invalid(format!(
+                "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
+            ))
+            .into());
+        }
+        let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
+        let copier = RunCopier { source, target, settings, began_ms: wall_time_ms(), is_trial: true };
+        let (workflows, schedules) = Default::default();
+        let mut import = Self { copier, progress, phase_key, earlier_phase, workflows, schedules, leftovers };
+        if !import.is_copied() {
+            import.visit_workflows("checking").await?;
+            import.visit_schedules().await?;
+            import.find_leftovers().await?;
+        }
+        Ok(import)
+    }
+
+    fn is_copied(&self) -> bool {
+        [RELEASING, FINISHED].contains(&self.earlier_phase.as_str())
+    }
+
+    async fn find_leftovers(&mut self) -> MoveResult<()> {
+        let source = &self.copier.source;
+        self.leftovers.add_work(source).await?;
+        self.leftovers.add_settings(source).await?;
+        let queues = BTreeSet::from_iter(self.workflows.values().flat_map(|it| &it.queues));
+        for (done, queue) in queues.iter().enumerate() {
+            (self.progress)(&format!("{}: checking task queues", source.namespace), done, Some(queues.len()));
+            self.leftovers.add_queue(source, queue, wall_time_ms()).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn copy(&mut self) -> MoveResult<()> {
+        if self.is_copied() {
+            return Ok(());
+        }
+        self.store_settings().await?;
+        self.copier.is_trial = false;
+        self.visit_workflows("copying").await?;
+        for comparison in 1.. {
+            sleep(LIST_DELAY).await;
+            let Some(id) = self.visit_workflows("comparing").await? else { break };
+            if comparison == MAX_COMPARISONS {
+                return Err(Error::unavailable(format!(
+                    "clients or workers keep changing the namespace {:?} in Temporal, for example the workflow {id:?}: stop them",
+                    self.copier.settings.name
+                ))
+                .into());
+            }
+        }
+        self.visit_schedules().await?;
+        self.discard_outdated().await
+    }
+
+    async fn store_settings(&self) -> MoveResult<()> {
+        let RunCopier { target, settings, .. } = &self.copier;
+        if target.settings().await?.is_none() {
+            target.change(NamespaceChange::Register(settings.clone())).await?;
+        }
+        let attributes = settings.list_search_attributes().custom_attributes;
+        if !attributes.is_empty() {
+            target.change(NamespaceChange::AddAttributes(attributes)).await?;
+        }
+        target.change(NamespaceChange::Update(Box::new(Proto(update_to(settings))))).await?;
+        self.store_phase(COPYING).await
+    }
+
+    async fn store_phase(&self, phase: &str) -> MoveResult<()> {
+        let data = [(self.phase_key.clone(), phase.to_owned())].into();
+        let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
+        let request = rpc::UpdateNamespaceRequest { update_info, ..Default::default() };
+        self.copier.target.change(NamespaceChange::Update(Box::new(Proto(request)))).await?;
+        Ok(())
+    }
+
+    /// Checks or copies all workflows that may have changed. Returns one that a client or a worker has changed.
+    async fn visit_workflows(&mut self, step: &str) -> MoveResult<Option<String>> {
+        let (copier, workflows, progress) = (&self.copier, &mut self.workflows, self.progress);
+        let (name, mut listed) = (&copier.settings.name, 0);
+        let label = format!("{name}: listing runs");
+        // A list of only the open runs can miss a workflow that continues as new between two pages.
+        let listing = copier.source.visit_runs("", |run| {
+            workflows.entry(run.execution.clone().unwrap_or_default().workflow_id).or_default().add(run);
+            listed += 1;
+            progress(&label, listed, None);
+        });
+        listing.await?;
+        let (until, mut visits) = (Instant::now() + copier.source.patience, Vec::new());
+        for (id, known) in workflows.iter_mut() {
+            known.shows_use = false;
+            visits.extend(known.needs_visit().then_some((id, known)));
+        }
+        let visits = visits.into_iter().map(|(id, known)| copier.visit(id, known, until));
+        run_concurrently(visits, &format!("{name}: {step} workflows"), progress).await?;
+        keep_families_together(workflows);
+        Ok(workflows.iter().find(|(_, known)| known.shows_use).map(|(id, _)| id.clone()))
+    }
+
+    async fn visit_schedules(&mut self) -> MoveResult<()> {
+        self.schedules.clear();
+        let ids = schedule_ids(&self.copier.source).await?;
+        for (done, id) in ids.iter().enumerate() {
+            (self.progress)(
+                &format!("{}: reading schedules", self.copier.settings.name),
+                done,
+                Some(ids.len()),
+            );
+            let outcome = match visit_schedule(&self.copier, id, &mut self.workflows).await {
+                Ok(None) => continue,
+                Ok(Some(buffered)) => Ok(buffered),
+                Err(error) => Err(error.into_reason()?),
+            };
+            self.schedules.insert(id.clone(), outcome);
+        }
+        keep_families_together(&mut self.workflows);
+        Ok(())
+    }
+
+    /// Deletes the held copies whose originals have since been deleted, or can no longer be moved.
+    async fn discard_outdated(&self) -> MoveResult<()> {
+        let RunCopier { target, settings, .. } = &self.copier;
+        for id in target.open_workflow_ids(settings).await? {
+            if !self.workflows.get(&id).is_some_and(KnownWorkflow::is_releasable) {
+                target.discard(&id).await?;
+            }
+        }
+        for id in target.schedule_ids(settings).await? {
+            if !self.schedules.get(&id).is_some_and(Result::is_ok)
+                && target.schedule::<bool>(&id, ScheduleCall::IsHeld).await? == Some(true)
+            {
+                target.schedule::<()>(&id, ScheduleCall::Delete).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn release(&self) -> MoveResult<()> {
+        if self.earlier_phase == FINISHED {
+            return Ok(());
+        }
+        self.store_phase(RELEASING).await?;
+        let RunCopier { target, settings, .. } = &self.copier;
+        let ids = target.open_workflow_ids(settings).await?;
+        let releases = ids.iter().map(|id| target.workflow::<()>(id, WorkflowCall::Release));
+        run_concurrently(releases, &format!("{}: releasing workflows", settings.name), self.progress).await?;
+        for id in target.schedule_ids(settings).await? {
+            target.schedule::<()>(&id, ScheduleCall::Release).await?;
+        }
+        self.store_phase(FINISHED).await
+    }
+
+    pub fn report(&self) -> ImportedNamespace {
+        let namespace = self.copier.settings.name.clone();
+        if self.is_copied() {
+            return ImportedNamespace { namespace, copied_earlier: true, ..Default::default() };
+        }
+        let (mut obstacles, mut warnings) =
+            (self.leftovers.obstacles.clone(), self.leftovers.warnings.clone());
+        for (id, known) in &self.workflows {
+            match &known.obstacle {
+                Some(reason) => obstacles.push(ImportFinding::new("workflow", id, reason)),
+                None => {
+                    warnings.extend(known.warnings.iter().map(|it| ImportFinding::new("workflow", id, it)))
+                }
+            }
+        }
+        for (id, outcome) in &self.schedules {
+            match outcome {
+                Ok(0) => {}
+                Ok(count) => warnings.push(ImportFinding::new(
+                    "schedule",
+                    id,
+                    format!("its buffered starts ({count}) are kept, but their times are inferred. Repeat unfinished backfills"),
+                )),
+                Err(reason) => obstacles.push(ImportFinding::new("schedule", id, reason)),
+            }
+        }
+        let [open_runs, closed_runs] = [false, true].map(|is_closed| {
+            let movable = self.workflows.values().filter(|known| known.obstacle.is_none());
+            Some(movable.map(|known| known.count_runs(is_closed)).sum::<usize>())
+        });
+        let schedules = Some(self.schedules.values().flatten().count());
+        ImportedNamespace {
+            namespace,
+            copied_earlier: false,
+            open_runs,
+            closed_runs,
+            schedules,
+            obstacles,
+            warnings,
+        }
+    }
+}
+
+async fn run_concurrently<E>(
+    work: impl ExactSizeIterator<Item = impl Future<Output = Result<(), E>>>,
+    label: &str,
+    progress: StepProgress<'_>,
+) -> Result<(), E> {
+    let total = work.len();
+    let mut results = stream::iter(work).buffer_unordered(CONCURRENT_WORKFLOWS).enumerate();
+    while let Some((index, result)) = results.next().await {
+        result?;
+        progress(label, index + 1, Some(total));
+    }
+    Ok(())
+}
+
+/// A parent and its pending children must be on the same server. Also adds the children that no list has shown yet.
+fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
+    let mut relatives = BTreeMap::<String, Vec<(String, &str)>>::new();
+    for (parent, known) in &*workflows {
+        for child in &known.children {
+            relatives.entry(parent.clone()).or_default().push((child.clone(), "parent"));
+            relatives.entry(child.clone()).or_default().push((parent.clone(), "child"));
+        }
+    }
+    let mut staying = Vec::from_iter(relatives.keys().cloned());
+    staying.retain(|id| workflows.entry(id.clone()).or_default().obstacle.is_some());
+    while let Some(id) = staying.pop() {
+        for (relative, role) in relatives.remove(&id).unwrap_or_default() {
+            let known = workflows.entry(relative.clone()).or_default();
+            known.obstacle.get_or_insert_with(|| format!("its {role} {id:?} can't be moved"));
+            staying.push(relative);
+        }
+    }
+}
+
+/// Returns the settings that the namespace has after the import.
+fn merged_settings(
+    original: rpc::DescribeNamespaceResponse,
+    attributes: &HashMap<String, i32>,
+    existing: Option<Namespace>,
+    leftovers: &mut SourceLeftovers,
+) -> Result<Namespace, ApiError> {
+    let (mut info, config) =
+        (original.namespace_info.unwrap_or_default(), original.config.unwrap_or_default());
+    let archival = [config.history_archival_state(), config.visibility_archival_state()];
+    let omissions = [
+        (original.is_global_namespace, "kvorum doesn't replicate it to other clusters"),
+        (
+            archival.contains(&ArchivalState::Enabled),
+            "kvorum has no archival, and archived runs are not copied",
+        ),
+        (config.bad_binaries.is_some_and(|it| !it.binaries.is_empty()), "its bad binaries are not copied"),
+        // These keys are settings, and one of them lets workflows write users' keys.
+        (
+            info.data.extract_if(|key, _| key.starts_with("kvorum.")).count() > 0,
+            "its data with the prefix kvorum. is not copied",
+        ),
+    ];
+    for (_, reason) in omissions.into_iter().filter(|(applies, _)| *applies) {
+        leftovers.warn("namespace", &info.name, reason);
+    }
+    // A shorter retention period would delete runs that the cluster already has.
+    let retention_ms = duration_ms(&config.workflow_execution_retention_ttl)
+        .max(existing.as_ref().map_or(0, |it| it.retention_ms));
+    let mut settings = Namespace::register(&rpc::RegisterNamespaceRequest {
+        namespace: info.name,
+        description: info.description,
+        owner_email: info.owner_email,
+        data: info.data,
+        workflow_execution_retention_period: duration(retention_ms),
+        ..Default::default()
+    })?;
+    settings.registration_id = rand::random();
+    if let Some(existing) = existing {
+        settings = existing.updated(&update_to(&settings))?;
+    }
+    for (name, value_type) in attributes {
+        if settings.attribute_type(name).is_some_and(|own| own as i32 != *value_type) {
+            return Err(ApiError::invalid(format!(
+                "the search attribute {name} has another type in kvorum: remove it there"
+            )));
+        }
+    }
+    if attributes.is_empty() { Ok(settings) } else { settings.with_search_attributes(attributes) }
+}
+
+fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
+    let (description, owner_email) = (settings.description.clone(), settings.owner.clone());
+    let data = settings.data.clone().into_iter().collect();
+    let config = NamespaceConfig {
+        workflow_execution_retention_ttl: duration(settings.retention_ms),
+        ..Default::default()
+    };
+    let info = UpdateNamespaceInfo { description, owner_email, data, ..Default::default() };
+    rpc::UpdateNamespaceRequest { update_info: Some(info), config: Some(config), ..Default::default() }
+}

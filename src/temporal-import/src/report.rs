@@ -1,0 +1,84 @@
+//! The results and the errors of an import.
+
+use serde::Serialize;
+
+use kvorum_types::Error;
+use kvorum_workflow::{ApiCode, ApiError};
+
+/// Receives the name of a step, the number of finished items, and their total if it is known.
+pub type StepProgress<'p> = &'p (dyn Fn(&str, usize, Option<usize>) + Sync);
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ImportedNamespace {
+    pub namespace: String,
+    /// Whether an earlier command has finished the copy. The numbers are then unknown.
+    pub copied_earlier: bool,
+    pub open_runs: Option<usize>,
+    pub closed_runs: Option<usize>,
+    pub schedules: Option<usize>,
+    /// The work that stays in the source.
+    pub obstacles: Vec<ImportFinding>,
+    /// The settings and details that are not copied.
+    pub warnings: Vec<ImportFinding>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct ImportFinding {
+    /// For example, `workflow`.
+    pub kind: &'static str,
+    pub id: String,
+    pub reason: String,
+}
+
+impl ImportFinding {
+    pub(crate) fn new(kind: &'static str, id: &str, reason: impl Into<String>) -> Self {
+        Self { kind, id: id.to_owned(), reason: reason.into() }
+    }
+}
+
+/// Why a workflow or a schedule was not copied.
+#[derive(Debug)]
+pub enum MoveError {
+    /// The original is in the middle of a step. A later attempt may succeed.
+    Unsettled(String),
+    Unmovable(String),
+    /// The whole import must stop.
+    Fatal(Error),
+}
+
+pub type MoveResult<T> = Result<T, MoveError>;
+
+impl MoveError {
+    /// Returns the reason for an obstacle, or the fatal error.
+    pub fn into_reason(self) -> Result<String, Error> {
+        match self {
+            Self::Unsettled(reason) | Self::Unmovable(reason) => Ok(reason),
+            Self::Fatal(error) => Err(error),
+        }
+    }
+}
+
+impl From<ApiError> for MoveError {
+    fn from(ApiError { code, message, .. }: ApiError) -> Self {
+        use ApiCode::*;
+        match code {
+            Aborted | NotFound => Self::Unsettled(message),
+            InvalidArgument | AlreadyExists | FailedPrecondition | Unimplemented => Self::Unmovable(message),
+            PermissionDenied | Unauthenticated => Self::Fatal(Error::denied(message)),
+            _ => Self::Fatal(Error::unavailable(message)),
+        }
+    }
+}
+
+impl From<Error> for MoveError {
+    fn from(error: Error) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+/// Outside of a single workflow or schedule, every error is fatal.
+impl From<MoveError> for Error {
+    fn from(error: MoveError) -> Self {
+        error.into_reason().map_or_else(|error| error, Self::invalid)
+    }
+}

@@ -1,0 +1,286 @@
+//! Checks and copies the runs of one workflow id.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::inspection::{HistoryInspection, check_description, shows_use};
+use crate::report::{MoveError, MoveResult};
+use crate::source::{SourcePages, SourceRun, TemporalSource, is_open};
+use crate::target::TargetNamespace;
+use kvorum_pacing::Backoff;
+use kvorum_temporal::WorkflowCall;
+use kvorum_types::Result;
+use kvorum_workflow::api::enums::HistoryEventFilterType::AllEvent;
+use kvorum_workflow::api::history::history_event::Attributes as Event;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::machine::{ImportProgress, RunImport, Workflow};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::unix_ms;
+use kvorum_workflow::{ObjectName, Proto, checks};
+
+/// A part of a history is sent when it reaches one of these limits.
+const PART_BYTES: usize = 512 * 1024;
+const PART_EVENTS: usize = 1_000;
+/// Covers the difference between the clocks, and the time that Temporal needs to apply a close policy.
+const CLOSE_MARGIN_MS: u64 = 60_000;
+
+/// What the import knows about a workflow id of the source.
+#[derive(Default)]
+pub struct KnownWorkflow {
+    /// By run id.
+    runs: BTreeMap<String, KnownRun>,
+    /// The open run that this command has copied, with its number of state transitions.
+    copied: Option<(String, i64)>,
+    /// The workflow ids of the pending children.
+    pub children: Vec<String>,
+    pub queues: BTreeSet<String>,
+    pub obstacle: Option<String>,
+    pub warnings: Vec<String>,
+    /// Whether a copied event shows that a client or a worker uses the source.
+    pub shows_use: bool,
+}
+
+#[derive(Default)]
+struct KnownRun {
+    started_ms: u64,
+    is_closed: bool,
+    /// Whether the run is closed and needs no more work.
+    is_finished: bool,
+}
+
+impl KnownWorkflow {
+    pub fn add(&mut self, info: &WorkflowExecutionInfo) {
+        let run = self.runs.entry(info.execution.clone().unwrap_or_default().run_id).or_default();
+        // Lists lag behind, and can show a closed run as open.
+        (run.started_ms, run.is_closed) = (unix_ms(&info.start_time), run.is_closed || !is_open(info));
+    }
+
+    pub fn count_runs(&self, is_closed: bool) -> usize {
+        self.runs.values().filter(|run| run.is_closed == is_closed).count()
+    }
+
+    pub fn needs_visit(&self) -> bool {
+        self.obstacle.is_none() && (self.runs.is_empty() || self.runs.values().any(|run| !run.is_finished))
+    }
+
+    /// Whether the target has a complete copy of an open run, which may be released.
+    pub fn is_releasable(&self) -> bool {
+        self.obstacle.is_none() && self.copied.is_some()
+    }
+
+    fn note_latest(&mut self, run: Option<&SourceRun>) {
+        (self.children, self.queues) = Default::default();
+        let Some(SourceRun { info, description, .. }) = run.filter(|run| is_open(&run.info)) else { return };
+        self.children.extend(description.pending_children.iter().map(|child| child.workflow_id.clone()));
+        let options = description.pending_activities.iter().filter_map(|it| it.activity_options.as_ref());
+        self.queues.extend(options.filter_map(|it| Some(it.task_queue.as_ref()?.name.clone())));
+        self.queues.insert(info.task_queue.clone());
+    }
+}
+
+pub struct RunCopier {
+    pub source: TemporalSource,
+    pub target: TargetNamespace,
+    /// The settings that the namespace has after the import.
+    pub settings: Namespace,
+    /// When the command began.
+    pub began_ms: u64,
+    /// Whether open runs are only rebuilt in memory.
+    pub is_trial: bool,
+}
+
+impl RunCopier {
+    /// Checks or copies a workflow, and records the outcome in `known`. Waits for an unsettled workflow up to `until`.
+    pub async fn visit(&self, id: &str, known: &mut KnownWorkflow, until: Instant) -> Result<()> {
+        let mut backoff = Backoff::BACKGROUND;
+        loop {
+            match self.attempt(id, known).await {
+                Ok(()) => return Ok(()),
+                Err(MoveError::Unsettled(_)) if Instant::now() < until => backoff.wait().await,
+                Err(error) => return error.into_reason().map(|reason| known.obstacle = Some(reason)),
+            }
+        }
+    }
+
+    async fn attempt(&self, id: &str, known: &mut KnownWorkflow) -> MoveResult<()> {
+        checks::id("WorkflowId", id)?;
+        let is_closed = !known.runs.is_empty() && known.count_runs(false) == 0;
+        let latest = if self.is_trial && is_closed { None } else { self.source.describe(id, "").await? };
+        known.note_latest(latest.as_ref());
+        if let Some(latest) = &latest {
+            self.add_chain(latest, known).await?;
+        }
+        let progress = self.progress(id, known).await?;
+        if !self.is_trial {
+            return self.copy_runs(id, latest, known, progress).await;
+        }
+        if let Some(run) = latest.filter(|run| is_open(&run.info)) {
+            self.copy_run(&run, known, &ImportProgress::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a run, and those of its predecessors that no list has shown yet.
+    async fn add_chain(&self, latest: &SourceRun, known: &mut KnownWorkflow) -> MoveResult<()> {
+        let mut earlier = None;
+        loop {
+            let run: &SourceRun = earlier.as_ref().unwrap_or(latest);
+            let is_new = !known.runs.contains_key(&run.run_id);
+            let first = if is_new { self.source.event(run, AllEvent).await? } else { None };
+            known.add(&run.info);
+            earlier = match first.and_then(|event| event.attributes) {
+                Some(Event::WorkflowExecutionStartedEventAttributes(it))
+                    if !it.continued_execution_run_id.is_empty() =>
+                {
+                    self.source.describe(&latest.workflow_id, &it.continued_execution_run_id).await?
+                }
+                _ => None,
+            };
+            if earlier.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the state of the workflow id in the target, and checks that it comes from the source.
+    async fn progress(&self, id: &str, known: &mut KnownWorkflow) -> MoveResult<ImportProgress> {
+        let progress = self.target.progress(id).await?;
+        let is_known =
+            |known: &KnownWorkflow| progress.run_id.is_empty() || known.runs.contains_key(&progress.run_id);
+        if !is_known(known)
+            && let Some(run) = self.source.describe(id, &progress.run_id).await?
+        {
+            known.add(&run.info);
+        }
+        if progress.is_held || (is_known(known) && !progress.is_running) {
+            return Ok(progress);
+        }
+        Err(MoveError::Unmovable(format!(
+            "kvorum has another workflow with this id: delete its run {}",
+            progress.run_id
+        )))
+    }
+
+    async fn copy_runs(
+        &self,
+        id: &str,
+        mut latest: Option<SourceRun>,
+        known: &mut KnownWorkflow,
+        mut progress: ImportProgress,
+    ) -> MoveResult<()> {
+        let latest_id = latest.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
+        // The run that the target has begun comes first, and the source's latest run last.
+        let unfinished = known.runs.iter().filter(|(_, run)| !run.is_finished);
+        let order = unfinished
+            .map(|(id, run)| (*id == latest_id, *id != progress.run_id, run.started_ms, id.clone()));
+        let copied = known.copied.take();
+        for (is_latest, _, _, run_id) in BTreeSet::from_iter(order) {
+            let is_begun = run_id == progress.run_id && progress.is_held;
+            if !is_begun && self.target.has_run(id, &run_id).await? {
+                known.runs.entry(run_id).and_modify(|run| (run.is_closed, run.is_finished) = (true, true));
+                continue;
+            }
+            let run = if is_latest { latest.take() } else { self.source.describe(id, &run_id).await? };
+            let Some(run) = run else {
+                // The run has been deleted from the source.
+                known.runs.remove(&run_id);
+                continue;
+            };
+            if !is_begun && (progress.is_held || (!latest_id.is_empty() && progress.run_id == latest_id)) {
+                // The target's latest run has been deleted from the source, or must be copied again after this run.
+                self.target.workflow::<()>(id, WorkflowCall::Delete(progress.run_id.clone())).await?;
+                known.runs.entry(progress.run_id).and_modify(|run| run.is_finished = false);
+                return Box::pin(self.attempt(id, known)).await;
+            }
+            let state = Some((run_id.clone(), run.info.state_transition_count));
+            if !is_begun || state != copied {
+                progress = self.copy_run(&run, known, &progress).await?;
+            }
+            known.copied = state.filter(|_| progress.is_held);
+            if progress.is_held && !is_latest {
+                return Err(MoveError::Unsettled("its runs have changed during the copy".to_owned()));
+            }
+            known
+                .runs
+                .entry(run_id)
+                .and_modify(|run| (run.is_closed, run.is_finished) = (!progress.is_held, !progress.is_held));
+        }
+        Ok(())
+    }
+
+    /// Sends the events that the target lacks, and the description of an open run.
+    async fn copy_run(
+        &self,
+        run: &SourceRun,
+        known: &mut KnownWorkflow,
+        before: &ImportProgress,
+    ) -> MoveResult<ImportProgress> {
+        let is_open = is_open(&run.info);
+        if is_open {
+            check_description(run)?;
+        }
+        let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
+        let copied_id = if before.run_id == run.run_id { before.last_event_id } else { 0 };
+        let (mut part, mut part_bytes) = (self.empty_part(run, before), 0);
+        let (mut pages, mut inspection) = (SourcePages::default(), HistoryInspection::default());
+        while let Some(events) = self.source.events(run, AllEvent, &mut pages).await? {
+            for event in events {
+                inspection.add(&self.settings.name, &event);
+                if event.event_id > copied_id {
+                    known.shows_use |= shows_use(&event);
+                    part_bytes += event.encoded_len();
+                    part.events.push(Proto(event));
+                }
+                if part_bytes >= PART_BYTES || part.events.len() >= PART_EVENTS {
+                    self.send(&mut trial, part).await?;
+                    (part, part_bytes) = (self.empty_part(run, before), 0);
+                }
+            }
+        }
+        known.warnings = if is_open { inspection.finish(run)? } else { callback_warnings(run) };
+        part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
+        let progress = self.send(&mut trial, part).await?;
+        if progress.is_held != is_open {
+            return Err(MoveError::Unmovable(format!("the history of its run {} is incomplete", run.run_id)));
+        }
+        Ok(progress)
+    }
+
+    fn empty_part(&self, run: &SourceRun, before: &ImportProgress) -> RunImport {
+        let mut requests = run.description.workflow_extended_info.iter().flat_map(|it| &it.request_id_infos);
+        let started_ms = unix_ms(&run.info.start_time);
+        RunImport {
+            run_id: run.run_id.clone(),
+            previous_run_id: before.run_id.clone(),
+            request_id: requests
+                .find(|(_, it)| it.event_id == 1)
+                .map(|(id, _)| id.clone())
+                .unwrap_or_default(),
+            started_ms,
+            execution_ms: unix_ms(&run.info.execution_time).max(started_ms),
+            informs_children: unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms,
+            ..RunImport::default()
+        }
+    }
+
+    async fn send(&self, trial: &mut Workflow, part: RunImport) -> MoveResult<ImportProgress> {
+        if !self.is_trial {
+            return Ok(self.target.workflow(&trial.name.id, WorkflowCall::Import(part)).await?);
+        }
+        let mut transition = trial.begin(self.began_ms, 0);
+        let progress = transition.import(&part)?;
+        transition.finish();
+        Ok(progress)
+    }
+}
+
+fn callback_warnings(closed: &SourceRun) -> Vec<String> {
+    use kvorum_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
+    let is_pending =
+        closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked));
+    Vec::from_iter(
+        is_pending.then(|| "Temporal is still delivering a completion callback, and kvorum won't".to_owned()),
+    )
+}

@@ -1,0 +1,101 @@
+//! Checks and copies schedules.
+//!
+//! The original keeps starting workflows. The copy continues from the moment of the description, so the target needs exactly
+//! the workflows that were started before. Schedules are therefore copied last, each with its latest workflows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::time::Instant;
+
+use crate::report::{MoveError, MoveResult};
+use crate::runs::{KnownWorkflow, RunCopier};
+use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource, is_open};
+use kvorum_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
+use kvorum_temporal::ScheduleCall;
+use kvorum_workflow::api::enums::HistoryEventFilterType::CloseEvent;
+use kvorum_workflow::api::schedule::ScheduleInfo;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::attributes::{SCHEDULED_BY_ID, format_second};
+use kvorum_workflow::{ApiResult, ignore_not_found};
+
+/// Covers the difference between the clocks, and the delay of lists.
+const START_MARGIN_MS: u64 = 600_000;
+
+pub fn wall_time_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
+    let (mut ids, mut pages) = (BTreeSet::new(), SourcePages::default());
+    while let Some(next_page_token) = pages.advance() {
+        let (namespace, maximum_page_size) = (source.namespace.clone(), PAGE_ENTRIES);
+        let request =
+            rpc::ListSchedulesRequest { namespace, maximum_page_size, next_page_token, ..Default::default() };
+        let page: rpc::ListSchedulesResponse = source.call(request).await?;
+        ids.extend(page.schedules.into_iter().map(|entry| entry.schedule_id));
+        pages.token = page.next_page_token;
+    }
+    Ok(ids)
+}
+
+/// Checks or copies a schedule. Returns the number of its buffered starts, or `None` if it has been deleted.
+pub async fn visit_schedule(
+    copier: &RunCopier,
+    id: &str,
+    workflows: &mut BTreeMap<String, KnownWorkflow>,
+) -> MoveResult<Option<i64>> {
+    let RunCopier { source, target, .. } = copier;
+    let (mut started, since) =
+        (BTreeSet::new(), format_second(copier.began_ms.saturating_sub(START_MARGIN_MS)));
+    let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
+    let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
+    source.visit_runs(&query, |run| started.extend(run.execution.clone().map(|it| it.workflow_id))).await?;
+
+    let request =
+        rpc::DescribeScheduleRequest { namespace: source.namespace.clone(), schedule_id: id.to_owned() };
+    let original: Option<rpc::DescribeScheduleResponse> = ignore_not_found(source.call(request).await)?;
+    let Some(original) = original else { return Ok(None) };
+    let info = original.info.clone().unwrap_or_default();
+    let mut record = ScheduleRecord::import(id, original, &copier.settings, wall_time_ms())?;
+    if target.schedule::<bool>(id, ScheduleCall::IsHeld).await? == Some(false) {
+        return Err(MoveError::Unmovable("kvorum has another schedule with this id: delete it".to_owned()));
+    }
+
+    let recent = info.recent_actions.iter().filter_map(|action| action.start_workflow_result.as_ref());
+    started.extend(recent.chain(&info.running_workflows).map(|run| run.workflow_id.clone()));
+    let until = Instant::now() + source.patience;
+    for workflow_id in started {
+        let known = workflows.entry(workflow_id.clone()).or_default();
+        if known.needs_visit() {
+            copier.visit(&workflow_id, known, until).await?;
+        }
+        if known.obstacle.is_some() && info.running_workflows.iter().any(|run| run.workflow_id == workflow_id)
+        {
+            return Err(MoveError::Unmovable(format!("its running workflow {workflow_id:?} can't be moved")));
+        }
+    }
+    if !copier.is_trial {
+        add_outcomes(copier, &info, &mut record).await?;
+        target.schedule::<()>(id, ScheduleCall::Import(Box::new(record))).await?;
+    }
+    Ok(Some(info.buffer_size))
+}
+
+/// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.
+async fn add_outcomes(copier: &RunCopier, info: &ScheduleInfo, record: &mut ScheduleRecord) -> ApiResult<()> {
+    for started in info.recent_actions.iter().filter_map(|action| action.start_workflow_result.as_ref()) {
+        if let Some(run) = copier.source.describe(&started.workflow_id, "").await?
+            && !is_open(&run.info)
+            && let Some(progress) =
+                copier.source.event(&run, CloseEvent).await?.and_then(ScheduledRunProgress::from_event)
+        {
+            record.import_progress(progress);
+        }
+    }
+    if let Some(running) = record.tracked_run() {
+        // The first run of a long chain may have reached the end of its retention period.
+        let run_id = copier.target.progress(&running.workflow_id).await?.run_id;
+        record.import_progress(ScheduledRunProgress::Continued(run_id));
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! The namespace in kvorum that receives the copy. The calls go directly to the engines, and need `admin cluster`.
+
+use std::time::Duration;
+
+use prost::Message;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::source::SourcePages;
+use kvorum_client::Client;
+use kvorum_pacing::Backoff;
+use kvorum_temporal::{
+    EngineRouter, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
+};
+use kvorum_workflow::api::schedule::ScheduleListEntry;
+use kvorum_workflow::api::service::DescribeWorkflowExecutionResponse;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::machine::ImportProgress;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
+
+pub struct TargetNamespace {
+    router: EngineRouter,
+    name: String,
+    patience: Duration,
+}
+
+impl TargetNamespace {
+    pub fn new(client: Client, name: &str, patience: Duration) -> Self {
+        Self { router: EngineRouter::new(client), name: name.to_owned(), patience }
+    }
+
+    async fn retry<T, F: Future<Output = ApiResult<T>>>(&self, attempt: impl FnMut() -> F) -> ApiResult<T> {
+        let until = Instant::now() + self.patience;
+        // After `Aborted`, the source must be read again.
+        let may_retry = |error: &ApiError| {
+            error.is_temporary() && error.code != ApiCode::Aborted && Instant::now() < until
+        };
+        Backoff::BACKGROUND.retry(attempt, may_retry).await
+    }
+
+    async fn call<R: DeserializeOwned>(&self, call: ShardCall) -> ApiResult<R> {
+        self.retry(|| self.router.call(call.partition().unwrap_or(0), &call)).await
+    }
+
+    pub async fn settings(&self) -> ApiResult<Option<Namespace>> {
+        self.call(ShardCall::ReadNamespace(self.name.clone())).await
+    }
+
+    pub async fn change(&self, change: NamespaceChange) -> ApiResult<Namespace> {
+        self.call(ShardCall::ChangeNamespace(self.name.clone(), Box::new(change))).await
+    }
+
+    pub async fn workflow<R: DeserializeOwned>(&self, id: &str, call: WorkflowCall) -> ApiResult<R> {
+        self.call(ShardCall::Workflow(ObjectName::new(&self.name, id), Box::new(call))).await
+    }
+
+    /// Returns `None` if the schedule doesn't exist.
+    pub async fn schedule<R: DeserializeOwned>(&self, id: &str, call: ScheduleCall) -> ApiResult<Option<R>> {
+        ignore_not_found(
+            self.call(ShardCall::Schedule(ObjectName::new(&self.name, id), Box::new(call))).await,
+        )
+    }
+
+    pub async fn progress(&self, id: &str) -> ApiResult<ImportProgress> {
+        self.workflow(id, WorkflowCall::ImportProgress).await
+    }
+
+    pub async fn has_run(&self, id: &str, run_id: &str) -> ApiResult<bool> {
+        let call = WorkflowCall::Describe(run_id.to_owned());
+        Ok(ignore_not_found(self.workflow::<Proto<DescribeWorkflowExecutionResponse>>(id, call).await)?
+            .is_some())
+    }
+
+    /// Deletes the latest run of a workflow id if it is held.
+    pub async fn discard(&self, id: &str) -> ApiResult<()> {
+        let progress = self.progress(id).await?;
+        if progress.is_held {
+            ignore_not_found(self.workflow::<()>(id, WorkflowCall::Delete(progress.run_id)).await)?;
+        }
+        Ok(())
+    }
+
+    pub async fn open_workflow_ids(&self, settings: &Namespace) -> ApiResult<Vec<String>> {
+        let scan = ListScan::new(ListKind::Runs, settings, "ExecutionStatus IN ('Running', 'Paused')");
+        self.ids(scan, |run: WorkflowExecutionInfo| run.execution.unwrap_or_default().workflow_id).await
+    }
+
+    pub async fn schedule_ids(&self, settings: &Namespace) -> ApiResult<Vec<String>> {
+        self.ids(ListScan::new(ListKind::Schedules, settings, ""), |entry: ScheduleListEntry| {
+            entry.schedule_id
+        })
+        .await
+    }
+
+    async fn ids<T: Message + Default>(
+        &self,
+        mut scan: ListScan,
+        id_of: fn(T) -> String,
+    ) -> ApiResult<Vec<String>> {
+        let (mut ids, mut pages) = (Vec::new(), SourcePages::default());
+        while let Some(token) = pages.advance() {
+            scan.after = token.into();
+            let (entries, token) = self.retry(|| self.router.list::<T>(scan.clone())).await?;
+            ids.extend(entries.into_iter().map(id_of));
+            pages.token = token;
+        }
+        Ok(ids)
+    }
+}
