@@ -62,6 +62,8 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     const SKIPS_TO_RECORDS: bool = false;
     /// Whether tasks can have turns. A new leader then reads the rows of all such tasks in the background.
     const HAS_FAIRNESS: bool = false;
+    /// How long a commit may wait for others on a busy shard. This saves CPU time, but adds latency.
+    const MAX_COMMIT_DELAY: Duration = Duration::ZERO;
     const RETENTION_INTERVAL: Duration;
 
     // Pure functions of the state.

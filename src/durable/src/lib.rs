@@ -25,6 +25,7 @@
 mod agenda;
 mod background;
 mod clock;
+mod group_commit;
 mod locks;
 mod own_writes;
 mod pollers;

@@ -13,6 +13,7 @@ use crate::background::BackgroundWork;
 use crate::cache_budget::CacheBudget;
 use crate::clock::EngineClock;
 use crate::engine::ProcessEngine;
+use crate::group_commit::GroupCommit;
 use crate::locks::ObjectLocks;
 use crate::own_writes::OwnWrites;
 use crate::queues::{QueueFigures, TaskQueues};
@@ -48,6 +49,7 @@ pub struct Driver<E: ProcessEngine> {
     pub(super) processes: ObjectLocks<CachedProcess<E::State>>,
     pub(super) records: RecordWork,
     pub(super) background: BackgroundWork,
+    pub(super) commits: GroupCommit,
     pub(super) own_writes: OwnWrites,
     /// The processes whose outbox is being delivered.
     pub(super) delivering: Mutex<HashSet<Bytes>>,
@@ -80,6 +82,7 @@ impl<E: ProcessEngine> Driver<E> {
             processes: ObjectLocks::default(),
             records: RecordWork::default(),
             background: BackgroundWork::default(),
+            commits: GroupCommit::default(),
             own_writes: OwnWrites::default(),
             delivering: Mutex::default(),
             busy: Mutex::default(),

@@ -42,6 +42,7 @@ impl ProcessEngine for WorkflowEngine {
 
     const ROWS: ProcessRows = WORKFLOW_ROWS;
     const RECORD_KINDS: &[u8] = &[WORKFLOW_SCHEDULE, WORKFLOW_BATCH, WORKFLOW_NAMESPACE];
+    const MAX_COMMIT_DELAY: Duration = Duration::from_millis(3);
     const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
     fn timer(CachedWorkflow { workflow, .. }: &CachedWorkflow) -> Option<ProcessTimer> {
