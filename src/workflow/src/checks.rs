@@ -56,6 +56,7 @@ pub fn queue(queue: &Option<TaskQueue>) -> ApiResult<&str> {
     let name = &queue.as_ref().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?.name;
     require(!name.is_empty(), "missing task queue name")?;
     require(name.len() <= MAX_ID_BYTES, "taskQueue length exceeds limit")?;
+    require(!name.contains('\0'), "task queue name cannot contain a zero byte")?;
     require(!name.starts_with("/_sys/"), "task queue name cannot start with reserved prefix /_sys/")?;
     Ok(name)
 }
@@ -125,9 +126,6 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     }
     if !request.completion_callbacks.is_empty() {
         return Err(ApiError::unimplemented("completion callbacks, which belong to Nexus"));
-    }
-    if request.versioning_override.is_some() {
-        return Err(ApiError::unimplemented("worker versioning"));
     }
     match (request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
         (Reuse::TerminateIfRunning, Conflict::Unspecified) => {

@@ -18,6 +18,7 @@ pub mod limits;
 pub mod attributes;
 pub mod calendar;
 pub mod checks;
+pub mod deployment;
 pub mod queue_settings;
 
 pub mod namespace;

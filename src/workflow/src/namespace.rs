@@ -11,6 +11,7 @@ use crate::api::namespace::{NamespaceConfig, NamespaceInfo, namespace_info};
 use crate::api::{Duration, common, details, operator, replication, service};
 use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, type_name};
 use crate::checks::require;
+use crate::deployment::Deployments;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::{MAX_PAYLOAD_BYTES, WorkflowLimits};
 use crate::queue_settings::QueueSettings;
@@ -50,6 +51,7 @@ pub struct Namespace {
     /// The values are those of `IndexedValueType`.
     custom_attributes: BTreeMap<String, i32>,
     pub queues: QueueSettings,
+    pub deployments: Deployments,
 }
 
 #[derive(Serialize, Deserialize)]

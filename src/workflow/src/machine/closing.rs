@@ -10,8 +10,8 @@ use super::tasks::SERVER_IDENTITY;
 use super::transition::WorkflowTransition;
 use crate::api::common::Payloads;
 use crate::api::enums::{
-    ContinueAsNewInitiator as Initiator, ParentClosePolicy, RetryState, TimeoutType,
-    WorkflowExecutionStatus as Status,
+    ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade, ParentClosePolicy,
+    RetryState, TimeoutType, WorkflowExecutionStatus as Status,
 };
 use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes};
@@ -98,6 +98,7 @@ impl WorkflowTransition<'_> {
             }
         }
         workflow.activities.clear();
+        workflow.routes.clear();
         workflow.timers.clear();
         workflow.children.clear();
         workflow.buffered.clear();
@@ -114,13 +115,14 @@ impl WorkflowTransition<'_> {
     pub(super) fn successor(
         &mut self,
         initiator: Initiator,
+        upgrade: Upgrade,
         delay_ms: u64,
         base: StartedAttributes,
     ) -> StartedAttributes {
         let original_execution_run_id = self.new_uuid();
         let (run, name) = (self.run(), &self.workflow.name);
         let namespace = run.parent.as_ref().map(|_| name.namespace.clone());
-        StartedAttributes {
+        let mut next = StartedAttributes {
             workflow_id: name.id.clone(),
             original_execution_run_id,
             first_execution_run_id: run.first_id.clone(),
@@ -142,7 +144,9 @@ impl WorkflowTransition<'_> {
             root_workflow_execution: unwrapped(&run.root),
             priority: unwrapped(&run.priority),
             ..base
-        }
+        };
+        self.workflow.pass_on_versions(&mut next, upgrade, self.now_ms);
+        next
     }
 
     /// Returns the next run of the cron schedule, if the workflow has one.
@@ -157,7 +161,12 @@ impl WorkflowTransition<'_> {
             Ok(result) => (base.last_completion_result, base.continued_failure) = (result.clone(), None),
             Err(failure) => base.continued_failure.clone_from(failure),
         }
-        Some(self.successor(Initiator::CronSchedule, delay_ms, StartedAttributes { attempt: 1, ..base }))
+        Some(self.successor(
+            Initiator::CronSchedule,
+            Upgrade::Unspecified,
+            delay_ms,
+            StartedAttributes { attempt: 1, ..base },
+        ))
     }
 
     /// Returns the run that follows a failure: another attempt, or else the next run of the cron schedule.
@@ -170,7 +179,10 @@ impl WorkflowTransition<'_> {
             Ok(delay_ms) => {
                 let attempt = base.attempt.saturating_add(1);
                 let base = StartedAttributes { attempt, continued_failure: failure.clone(), ..base };
-                (RetryState::InProgress, Some(self.successor(Initiator::Retry, delay_ms, base)))
+                (
+                    RetryState::InProgress,
+                    Some(self.successor(Initiator::Retry, Upgrade::Unspecified, delay_ms, base)),
+                )
             }
             Err(state) => (state, self.cron_successor(Err(failure))),
         }

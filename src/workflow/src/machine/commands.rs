@@ -17,6 +17,7 @@ use crate::api::queue::TaskQueue;
 use crate::api::{execution, normal_queue};
 use crate::calendar::check_cron;
 use crate::checks::{self, require};
+use crate::deployment::check_override;
 use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_OUTBOX, MAX_PAYLOAD_BYTES, MAX_PENDING_TIMERS, MIN_RUN_MS};
 use crate::namespace::namespace_id;
@@ -298,6 +299,7 @@ impl WorkflowTransition<'_> {
         checks::priority(&it.priority)?;
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
+        it.versioning_override.iter_mut().try_for_each(check_override)?;
         let timeouts = [it.workflow_execution_timeout, it.workflow_run_timeout, it.workflow_task_timeout];
         timeouts.iter().try_for_each(|timeout| checks::not_negative("workflow timeout", timeout))?;
         let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
@@ -317,6 +319,7 @@ impl WorkflowTransition<'_> {
             control: it.control,
             workflow_task_completed_event_id: task_id,
             workflow_id_reuse_policy: it.workflow_id_reuse_policy,
+            versioning_override: it.versioning_override,
             retry_policy: it.retry_policy,
             cron_schedule: it.cron_schedule,
             header: it.header,
@@ -417,7 +420,7 @@ impl WorkflowTransition<'_> {
         mut it: command::ContinueAsNewWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<()> {
-        let run = self.run();
+        let (run, upgrade) = (self.run(), it.initial_versioning_behavior());
         let workflow_type =
             it.workflow_type.filter(|kind| !kind.name.is_empty()).or_else(|| run.workflow_type());
         checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;
@@ -448,7 +451,7 @@ impl WorkflowTransition<'_> {
             search_attributes: it.search_attributes,
             ..Default::default()
         };
-        let next = self.successor(ContinueAsNewInitiator::Workflow, delay_ms, base);
+        let next = self.successor(ContinueAsNewInitiator::Workflow, upgrade, delay_ms, base);
         let continued = history::WorkflowExecutionContinuedAsNewEventAttributes {
             new_execution_run_id: next.original_execution_run_id.clone(),
             workflow_type: next.workflow_type.clone(),
@@ -459,6 +462,7 @@ impl WorkflowTransition<'_> {
             workflow_task_completed_event_id: task_id,
             backoff_start_interval: it.backoff_start_interval,
             initiator: it.initiator,
+            initial_versioning_behavior: upgrade.into(),
             last_completion_result: next.last_completion_result.clone(),
             header: next.header.clone(),
             memo: next.memo.clone(),

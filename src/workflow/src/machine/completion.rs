@@ -20,6 +20,7 @@ use crate::api::service::{
 };
 use crate::api::{unpack, update};
 use crate::checks::{self, is_oversized, require};
+use crate::deployment::WorkerVersion;
 use crate::error::{ApiError, ApiResult};
 use crate::time::duration_ms;
 use crate::token::WorkerToken;
@@ -109,10 +110,14 @@ impl WorkflowTransition<'_> {
         } else if self.has_waiting_updates() {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
-        let eager_ids = eager_ids.into_iter().take(MAX_EAGER_ACTIVITIES);
+        let eager_ids = Vec::from_iter(
+            eager_ids.into_iter().take(MAX_EAGER_ACTIVITIES).filter(|id| self.workflow.may_run_eagerly(*id)),
+        );
         response.activity_tasks =
-            eager_ids.filter_map(|id| self.start_activity(id, &request.identity)).collect();
-        if request.return_new_workflow_task {
+            eager_ids.into_iter().filter_map(|id| self.start_activity(id, &request.identity)).collect();
+        if request.return_new_workflow_task
+            && self.workflow.may_keep_worker(request.force_create_new_workflow_task)
+        {
             response.workflow_task = self.start_task(&request.identity, true);
         }
         Ok(response)
@@ -141,19 +146,31 @@ impl WorkflowTransition<'_> {
         request: &RespondWorkflowTaskCompletedRequest,
     ) -> i64 {
         self.record_task();
-        self.record(WorkflowTaskCompletedEventAttributes {
+        let version = WorkerVersion::of_worker(&request.deployment_options).unwrap_or_default();
+        let id = self.record(WorkflowTaskCompletedEventAttributes {
+            versioning_behavior: version.as_ref().map_or(0, |_| request.versioning_behavior().into()),
+            deployment_version: version.as_ref().map(WorkerVersion::message),
+            worker_deployment_name: request
+                .deployment_options
+                .as_ref()
+                .map(|it| it.deployment_name.clone())
+                .unwrap_or_default(),
             scheduled_event_id: task.scheduled_id,
             started_event_id: start.event_id,
             identity: request.identity.clone(),
             binary_checksum: request.binary_checksum.clone(),
             worker_version: request.worker_version_stamp.clone().or_else(|| {
                 let build_id = request.deployment_options.as_ref()?.build_id.clone();
-                (!build_id.is_empty()).then_some(WorkerVersionStamp { build_id, use_versioning: false })
+                (!build_id.is_empty())
+                    .then_some(WorkerVersionStamp { build_id, use_versioning: version.is_some() })
             }),
             sdk_metadata: request.sdk_metadata.clone(),
             metering_metadata: request.metering_metadata,
             ..Default::default()
-        })
+        });
+        // A worker that reports another version than it polls with must not cause endless attempts to move the run.
+        self.run_mut().versions.completed_route = self.run().versions.route.clone();
+        id
     }
 
     /// Applies the commands and the messages. Returns the activities that the worker wants to execute itself.

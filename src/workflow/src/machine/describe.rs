@@ -54,6 +54,8 @@ impl WorkflowRun {
             search_attributes: details.map(|details| details.search_attributes.0.clone()),
             task_queue: self.queue.clone(),
             first_run_id: self.first_id.clone(),
+            versioning_info: self.versions.describe(false),
+            worker_deployment_name: self.versions.effective().map(|it| it.deployment).unwrap_or_default(),
             priority: unwrapped(&self.priority),
             ..Default::default()
         }
@@ -93,7 +95,11 @@ impl WorkflowRun {
         });
         DescribeWorkflowExecutionResponse {
             execution_config: Some(config),
-            workflow_execution_info: Some(self.info(name, details)),
+            workflow_execution_info: Some(WorkflowExecutionInfo {
+                versioning_info: self.versions.describe(self.is_task_running()),
+                auto_reset_points: Some(self.auto_reset_points(None).unwrap_or_default()),
+                ..self.info(name, details)
+            }),
             workflow_extended_info: Some(extended),
             pending_workflow_task: task,
             ..Default::default()

@@ -45,9 +45,15 @@ impl WorkflowTransition<'_> {
         let from = &message.from;
         let sender = execution(&from.workflow_id, &from.run_id);
         match &message.body {
-            MessageBody::StartChild { request, root } => {
+            MessageBody::StartChild { request, root }
+            | MessageBody::StartVersionedChild { request, root, .. } => {
+                let versions = if let MessageBody::StartVersionedChild { versions, .. } = &message.body {
+                    Some(&**versions)
+                } else {
+                    None
+                };
                 if !self.is_repeated_start(request) {
-                    self.begin_chain(request, Some((from, root)))?;
+                    self.begin_chain(request, Some((from, root, versions)))?;
                     self.schedule_task();
                 }
                 return Ok(self.run().first_id.clone());
@@ -181,7 +187,9 @@ impl WorkflowTransition<'_> {
         if message.from.run_id != self.run().id || !self.run().is_running() {
             return;
         }
-        if let (MessageBody::StartChild { .. }, Ok(run_id)) = (&message.body, receipt) {
+        if let (MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. }, Ok(run_id)) =
+            (&message.body, receipt)
+        {
             self.note_child_start(message.from.initiated_id, run_id);
             self.schedule_task();
         } else if let Some(outcome) = outcome(&self.workflow.name.namespace, message, receipt.as_ref().err())
@@ -203,11 +211,18 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
     }
     let target = |run_id| execution(&message.to, run_id);
     match (&message.body, error) {
-        (MessageBody::StartChild { request, .. }, _) => {
+        (MessageBody::StartChild { request, .. } | MessageBody::StartVersionedChild { request, .. }, _) => {
+            let is_unknown_version = request.versioning_override.is_some()
+                && error.is_some_and(|error| error.code == ApiCode::FailedPrecondition);
+            let cause = if is_unknown_version {
+                StartCause::InvalidVersioningOverride
+            } else {
+                StartCause::WorkflowAlreadyExists
+            };
             event!(StartChildWorkflowExecutionFailedEventAttributes {
                 workflow_id: message.to.clone(),
                 workflow_type: request.workflow_type.clone(),
-                cause: StartCause::WorkflowAlreadyExists.into()
+                cause: cause.into()
             })
         }
         (MessageBody::Signal { run_id, .. }, None) => {

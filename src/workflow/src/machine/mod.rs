@@ -22,6 +22,7 @@ mod describe;
 mod rows;
 mod tracking;
 
+mod older_rows;
 mod transition;
 
 mod tasks;
@@ -36,6 +37,7 @@ mod commands;
 mod messages;
 mod rebuild;
 mod timers;
+mod versions;
 
 mod completion;
 
@@ -53,3 +55,4 @@ pub use state::{
 };
 pub use transition::WorkflowTransition;
 pub use updates::{abandoned_update, update_id};
+pub use versions::{check_options, pinned_runs_query};

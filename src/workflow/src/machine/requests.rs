@@ -19,6 +19,7 @@ use crate::api::service::{
 use crate::api::{execution, normal_queue};
 use crate::calendar::next_cron_ms;
 use crate::checks::require;
+use crate::deployment::{InheritedVersions, check_override};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::namespace::namespace_id;
 use crate::time::{duration, duration_ms, timestamp};
@@ -50,7 +51,10 @@ impl WorkflowTransition<'_> {
         self.begin_chain(request, None)?;
         signal.into_iter().try_for_each(|signal| self.signal(signal))?;
         self.schedule_task();
-        let is_eager = request.request_eager_execution;
+        let is_eager = self.workflow.accepts_eager_start(request);
+        if is_eager {
+            self.route_workflow_task();
+        }
         let eager_workflow_task = is_eager.then(|| self.start_task(&request.identity, false)).flatten();
         Ok(StartWorkflowExecutionResponse { eager_workflow_task, ..self.start_response(true) })
     }
@@ -90,14 +94,20 @@ impl WorkflowTransition<'_> {
     }
 
     /// Applies the policies for an id that is in use, and records the first event of a new chain of runs. `parent` also
-    /// contains the root of the tree of workflows.
+    /// contains the root of the tree of workflows, and the parent's versions.
     pub(super) fn begin_chain(
         &mut self,
         request: &StartWorkflowExecutionRequest,
-        parent: Option<(&ParentRun, &WorkflowExecution)>,
+        parent: Option<(&ParentRun, &WorkflowExecution, Option<&InheritedVersions>)>,
     ) -> ApiResult<()> {
         self.free_id(request)?;
-        let (run_id, request) = (self.new_uuid(), request.clone());
+        let is_eager = self.workflow.accepts_eager_start(request);
+        let (run_id, mut request) = (self.new_uuid(), request.clone());
+        request.versioning_override.iter_mut().try_for_each(check_override)?;
+        self.check_overriding_version(
+            &request.versioning_override,
+            request.task_queue.as_ref().map_or("", |queue| &queue.name),
+        )?;
         let execution_ms = duration_ms(&request.workflow_execution_timeout);
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             execution_ms,
@@ -108,7 +118,7 @@ impl WorkflowTransition<'_> {
             .map_or(duration_ms(&request.workflow_start_delay), |next_ms| next_ms - self.now_ms);
         let namespace = parent.map(|_| self.workflow.name.namespace.clone());
         let has_cron = !request.cron_schedule.is_empty();
-        let started = history::WorkflowExecutionStartedEventAttributes {
+        let mut started = history::WorkflowExecutionStartedEventAttributes {
             workflow_id: self.workflow.name.id.clone(),
             workflow_type: request.workflow_type,
             task_queue: normal_queue(&request.task_queue.unwrap_or_default().name),
@@ -132,15 +142,19 @@ impl WorkflowTransition<'_> {
             memo: request.memo,
             search_attributes: request.search_attributes,
             priority: request.priority,
-            eager_execution_accepted: request.request_eager_execution && delay_ms == 0,
+            versioning_override: request.versioning_override,
+            eager_execution_accepted: is_eager && delay_ms == 0,
             parent_workflow_namespace_id: namespace.as_deref().map(namespace_id).unwrap_or_default(),
             parent_workflow_namespace: namespace.unwrap_or_default(),
             parent_workflow_execution: parent
-                .and_then(|(parent, _)| execution(&parent.workflow_id, &parent.run_id)),
-            parent_initiated_event_id: parent.map_or(0, |(parent, _)| parent.initiated_id),
-            root_workflow_execution: parent.map(|(_, root)| root.clone()),
+                .and_then(|(parent, ..)| execution(&parent.workflow_id, &parent.run_id)),
+            parent_initiated_event_id: parent.map_or(0, |(parent, ..)| parent.initiated_id),
+            root_workflow_execution: parent.map(|(_, root, _)| root.clone()),
             ..Default::default()
         };
+        if let Some((_, _, Some(versions))) = parent {
+            versions.add_to(&mut started);
+        }
         self.workflow.request_ids.clear();
         self.replace_run(run_id, request.request_id);
         self.append(HistoryEvent {

@@ -1,5 +1,7 @@
 //! The stored state of a workflow. Add variants only at the end of an enum, and don't change the fields of a struct.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::table::{StoredMap, TrackedMap};
@@ -12,8 +14,11 @@ use crate::api::history::{
 use crate::api::sdk::UserMetadata;
 use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::update;
+use crate::api::workflow::ResetPoints;
+use crate::deployment::{InheritedVersions, RunVersions, TaskRoute};
 use crate::keys::ObjectName;
 use crate::limits::WorkflowLimits;
+use crate::namespace::Namespace;
 use crate::proto::Proto;
 
 /// The state of a workflow id. The default is the state of an id that is not in use.
@@ -23,6 +28,8 @@ pub struct Workflow {
     pub head: WorkflowHead,
     /// The limits of the namespace. They are not stored with the workflow.
     pub limits: WorkflowLimits,
+    /// The settings of the namespace, which the engine updates before each transition.
+    pub settings: Arc<Namespace>,
     /// By the id of the event that has scheduled the activity.
     pub(super) activities: TrackedMap<i64, PendingActivity>,
     pub(super) timers: TrackedMap<String, PendingTimer>,
@@ -40,6 +47,8 @@ pub struct Workflow {
     pub(super) restart: TrackedMap<(), RestartAttributes>,
     /// Present until an imported run is released. Contains the id of its last event, or 0 while the run is incomplete.
     pub(super) hold: TrackedMap<(), u64>,
+    /// By the id of the event that has scheduled the task.
+    pub(super) routes: TrackedMap<i64, TaskRoute>,
 }
 
 /// The part of the state that every transition reads and writes.
@@ -48,8 +57,6 @@ pub struct WorkflowHead {
     pub run: WorkflowRun,
     /// The number of runs so far.
     pub(super) runs: u64,
-    /// Unused, but part of the stored format.
-    wake_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -100,6 +107,9 @@ pub struct WorkflowRun {
     pub sticky: Option<StickyQueue>,
     /// Why the latest workflow task suggests continue-as-new. Its event must not change with the limits.
     pub(super) continuation_reasons: Vec<i32>,
+    pub versions: RunVersions,
+    /// The points in this run have an empty run id.
+    pub(super) reset_points: Proto<ResetPoints>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -194,7 +204,6 @@ type RestartAttributes = Proto<WorkflowExecutionStartedEventAttributes>;
 kvorum_types::stored!(
     BufferedEvent,
     RestartAttributes,
-    WorkflowHead,
     RunDetails,
     UpdateProgress,
     OutboxMessage,
@@ -281,6 +290,11 @@ pub enum MessageBody {
     /// If the child has closed, it answers with `ChildClosed`.
     AskChild {
         first_run_id: String,
+    },
+    StartVersionedChild {
+        request: Box<Proto<StartWorkflowExecutionRequest>>,
+        root: Proto<WorkflowExecution>,
+        versions: Box<InheritedVersions>,
     },
 }
 
@@ -384,7 +398,7 @@ impl Workflow {
     }
 
     /// The position of a map in this list is part of the keys of its rows.
-    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 10] {
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 11] {
         let Self {
             activities,
             timers,
@@ -396,9 +410,10 @@ impl Workflow {
             details,
             restart,
             hold,
+            routes,
             ..
         } = self;
-        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart, hold]
+        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart, hold, routes]
     }
 
     /// Whether the latest run is being imported, and must not act yet.

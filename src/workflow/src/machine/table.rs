@@ -65,6 +65,10 @@ impl<K: Ord + Clone, V: Clone> TrackedMap<K, V> {
         self.retain(|_| false);
     }
 
+    pub fn has_changed(&self, key: &K) -> bool {
+        self.before.contains_key(key)
+    }
+
     pub fn changed_keys(&self) -> impl Iterator<Item = &K> {
         self.before.keys()
     }

@@ -65,6 +65,7 @@ impl WorkflowTransition<'_> {
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
         let messages = self.update_messages(event_id - 1);
         self.suggest_continuation(event_id);
+        self.offer_upgrade();
         let start = WorkflowTaskStart {
             event_id,
             at_ms: self.now_ms,

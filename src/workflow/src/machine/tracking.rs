@@ -72,6 +72,7 @@ impl Workflow {
                 self.track_updates(id, attributes);
             }
         }
+        self.track_versions(event, attributes);
     }
 
     fn track_start(
@@ -111,7 +112,7 @@ impl Workflow {
         });
     }
 
-    fn change_details(&mut self, change: impl FnOnce(&mut RunDetails)) {
+    pub(super) fn change_details(&mut self, change: impl FnOnce(&mut RunDetails)) {
         let mut details = self.details.remove(&()).unwrap_or_default();
         change(&mut details);
         if details != RunDetails::default() {
@@ -182,6 +183,7 @@ impl Workflow {
             cron_schedule: child.cron_schedule,
             header: child.header,
             memo: child.memo,
+            versioning_override: child.versioning_override,
             search_attributes: child.search_attributes,
             user_metadata: event.user_metadata.clone(),
             priority: child.priority.or_else(|| unwrapped(&run.priority)),
@@ -189,12 +191,14 @@ impl Workflow {
         };
         let own = || Proto(WorkflowExecution { workflow_id: self.name.id.clone(), run_id: run.id.clone() });
         let root = run.root.clone().unwrap_or_else(own);
-        self.send(
-            id,
-            child.workflow_id,
-            id,
-            MessageBody::StartChild { request: Box::new(Proto(request)), root },
-        );
+        let versions = self.inherited_versions(&request.task_queue, Default::default());
+        let request = Box::new(Proto(request));
+        let start = if versions == Default::default() {
+            MessageBody::StartChild { request, root }
+        } else {
+            MessageBody::StartVersionedChild { request, root, versions: Box::new(versions) }
+        };
+        self.send(id, child.workflow_id, id, start);
     }
 
     /// Adds a message to the outbox. `position` orders the messages of a run.

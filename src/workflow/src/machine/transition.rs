@@ -215,6 +215,7 @@ impl WorkflowTransition<'_> {
     /// Returns the tasks that may have become ready, or may no longer be ready.
     pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
         let activities = self.workflow.activities.changed_keys().copied().map(WorkflowTaskId::Activity);
+        let activities = activities.chain(self.workflow.rerouted_tasks());
         [WorkflowTaskId::Workflow].into_iter().chain(activities).collect()
     }
 
@@ -319,6 +320,7 @@ pub fn started_event(run: &WorkflowRun, scheduled_event_id: i64, start: &Workflo
         identity: start.identity.clone(),
         request_id: start.number.to_string(),
         history_size_bytes: start.history_bytes.cast_signed(),
+        target_worker_deployment_version_changed: run.versions.offered.is_some(),
         suggest_continue_as_new: !run.continuation_reasons.is_empty(),
         suggest_continue_as_new_reasons: run.continuation_reasons.clone(),
         ..Default::default()

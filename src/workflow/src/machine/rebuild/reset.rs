@@ -127,12 +127,15 @@ impl WorkflowTransition<'_> {
             if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
                 && !self.is_known_update(&event)
             {
-                self.record(event);
+                let worker_may_ignore =
+                    matches!(event, Event::WorkflowExecutionOptionsUpdatedEventAttributes(_));
+                self.append(HistoryEvent { worker_may_ignore, ..self.event(event) });
             }
         }
         if !base.is_running() {
             self.ask_children();
         }
+        self.apply_post_reset_operations(request)?;
         self.schedule_task();
         Ok(Some(new_run_id))
     }
@@ -216,13 +219,18 @@ fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
     (has_signals, has_updates)
 }
 
-/// Returns the event with which the new run receives a signal or an update from after the reset point.
+/// Returns the event with which the new run receives a signal, an update or a change of options from after the reset point.
 fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> Option<Event> {
     let (has_signals, has_updates) = reapplied_kinds(request);
     match event.attributes.as_ref()? {
         signal @ Event::WorkflowExecutionSignaledEventAttributes(_) if has_signals => Some(signal.clone()),
         update @ Event::WorkflowExecutionUpdateAdmittedEventAttributes(_) if has_updates => {
             Some(update.clone())
+        }
+        Event::WorkflowExecutionOptionsUpdatedEventAttributes(it)
+            if it.unset_versioning_override || it.versioning_override.is_some() =>
+        {
+            Some(it.clone().into())
         }
         Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) if has_updates => {
             let (request, origin) =

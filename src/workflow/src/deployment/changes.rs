@@ -1,0 +1,342 @@
+//! The requests that change a deployment. Repeating one has no further effect.
+
+use serde::{Deserialize, Serialize};
+
+use super::state::{Deployment, Deployments, Drainage, VersionState};
+use super::version::{UNVERSIONED, WorkerVersion};
+use crate::checks::require;
+use crate::error::{ApiCode, ApiError, ApiResult};
+use kvorum_types::codec;
+
+/// The maximum number of deployments of a namespace, of versions of a deployment, and of queues of a version.
+const MAX_ENTRIES: usize = 100;
+/// The maximum size of a namespace's deployments. Every node keeps a copy.
+const MAX_BYTES: usize = 1024 * 1024;
+const MAX_METADATA_BYTES: usize = 16 * 1024;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DeploymentRequest {
+    pub deployment: String,
+    /// Empty if the change concerns no version.
+    pub build_id: String,
+    pub identity: String,
+    pub change: DeploymentChange,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum DeploymentChange {
+    Create {
+        request_id: String,
+    },
+    CreateVersion {
+        request_id: String,
+    },
+    /// A worker polls a queue. `kind` is a `TaskQueueType`.
+    AddQueue {
+        name: String,
+        kind: i32,
+    },
+    Route(RoutingChange),
+    SetManager {
+        manager: String,
+        conflict_token: Vec<u8>,
+    },
+    /// The values are encoded payloads.
+    SetMetadata {
+        upserts: Vec<(String, Vec<u8>)>,
+        removals: Vec<String>,
+    },
+    /// The result of a count of the pinned runs that has begun at `at_ms`.
+    NoteRuns {
+        has_runs: bool,
+        at_ms: u64,
+    },
+    /// `is_automatic` is true if the version makes room for a new one.
+    DeleteVersion {
+        skips_drainage: bool,
+        has_pollers: bool,
+        is_automatic: bool,
+    },
+    Delete,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RoutingChange {
+    /// `None` makes the version current.
+    pub ramp_percent: Option<f32>,
+    pub conflict_token: Vec<u8>,
+    pub allows_no_pollers: bool,
+    /// Whether the current version has queues in use that this one doesn't poll.
+    pub lacks_queues: bool,
+}
+
+impl DeploymentRequest {
+    pub fn for_version(version: &WorkerVersion, identity: &str, change: DeploymentChange) -> Self {
+        let WorkerVersion { deployment, build_id } = version.clone();
+        Self { deployment, build_id, identity: identity.to_owned(), change }
+    }
+}
+
+fn check_limit(what: &str, value: usize, limit: usize) -> ApiResult<()> {
+    if value <= limit {
+        return Ok(());
+    }
+    let message = format!(
+        "the {what} would be {value}, over the limit of {limit}. Nothing was changed: delete unused ones"
+    );
+    Err(ApiError::new(ApiCode::ResourceExhausted, message))
+}
+
+fn check_repeated(stored_id: &str, request_id: &str, what: &str) -> ApiResult<()> {
+    if stored_id == request_id {
+        Ok(())
+    } else {
+        Err(ApiError::new(ApiCode::AlreadyExists, format!("{what} already exists")))
+    }
+}
+
+impl Deployments {
+    /// Returns the deployments after a request.
+    pub fn changed(mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<Self> {
+        use DeploymentChange as Change;
+        let (name, old_bytes) = (&request.deployment, codec::encode_message(&self).len());
+        let new = |request_id: &str| Deployment {
+            name: name.clone(),
+            request_id: request_id.to_owned(),
+            created_ms: now_ms,
+            conflict_token: now_ms,
+            modifier: request.identity.clone(),
+            ..Deployment::default()
+        };
+        let mut deployment = match (self.get(name).cloned(), &request.change) {
+            (Ok(deployment), _) => deployment,
+            (_, Change::Create { request_id }) => new(request_id),
+            (_, Change::AddQueue { .. } | Change::Route(RoutingChange { allows_no_pollers: true, .. })) => {
+                new("")
+            }
+            (_, Change::Delete | Change::DeleteVersion { .. } | Change::NoteRuns { .. }) => return Ok(self),
+            (Err(error), _) => return Err(error),
+        };
+        deployment.apply(request, now_ms)?;
+        match request.change {
+            Change::Delete => {
+                self.by_name.remove(name);
+                return Ok(self);
+            }
+            _ if self.by_name.get(name) == Some(&deployment) => return Ok(self),
+            // The shards only look for misplaced tasks in the queues of versions that are in use.
+            Change::DeleteVersion { skips_drainage: true, .. } | Change::NoteRuns { has_runs: false, .. }
+                if deployment.revision > self.propagated_revision =>
+            {
+                let message = "waiting tasks are still moving between versions. Nothing was changed: retry";
+                return Err(ApiError::new(ApiCode::Unavailable, message));
+            }
+            Change::AddQueue { .. } | Change::Route(_) => {
+                self.revision += 1;
+                deployment.revision = self.revision;
+            }
+            _ => {}
+        }
+        let has_grown = matches!(request.change, Change::AddQueue { .. } | Change::SetMetadata { .. })
+            || self.by_name.get(name).is_none_or(|old| old.versions.len() < deployment.versions.len());
+        check_limit("number of the deployment's versions", deployment.versions.len(), MAX_ENTRIES)?;
+        self.by_name.insert(name.clone(), deployment);
+        check_limit("number of the namespace's deployments", self.by_name.len(), MAX_ENTRIES)?;
+        // A rollback must also work at the limit.
+        if has_grown {
+            let size_bytes = codec::encode_message(&self).len();
+            check_limit("size of the namespace's versions in bytes", size_bytes, MAX_BYTES.max(old_bytes))?;
+        }
+        Ok(self)
+    }
+
+    /// If there is no room for a new version, returns the versions that may be deleted for it, the oldest first.
+    pub fn replaceable_versions(&self, new: &WorkerVersion) -> Vec<WorkerVersion> {
+        let is_full = |it: &&Deployment| it.versions.len() >= MAX_ENTRIES && self.version(new).is_none();
+        let versions =
+            self.by_name.get(&new.deployment).filter(is_full).into_iter().flat_map(Deployment::versions);
+        let mut unused = Vec::from_iter(versions.filter(|(_, state)| !state.is_in_use()));
+        unused.sort_by_key(|(_, state)| state.created_ms);
+        unused.into_iter().map(|(version, _)| version).collect()
+    }
+}
+
+impl Deployment {
+    fn apply(&mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<()> {
+        let DeploymentRequest { deployment, build_id, identity, change } = request;
+        match change {
+            DeploymentChange::Create { request_id } => {
+                check_repeated(
+                    &self.request_id,
+                    request_id,
+                    &format!("Worker Deployment with name {deployment:?}"),
+                )?;
+            }
+            DeploymentChange::CreateVersion { request_id } => {
+                let what = format!("Worker Deployment Version \"{deployment}.{build_id}\"");
+                check_repeated(
+                    &self.add_version(build_id, request_id, now_ms).request_id,
+                    request_id,
+                    &what,
+                )?;
+            }
+            DeploymentChange::AddQueue { name, kind } => {
+                let queues = &mut self.add_version(build_id, "", now_ms).queues;
+                queues.entry(name.clone()).or_default().insert(*kind);
+                check_limit("number of the version's task queues", queues.len(), MAX_ENTRIES)?;
+            }
+            DeploymentChange::Route(routing) => self.route(build_id, identity, routing, now_ms)?,
+            DeploymentChange::SetManager { manager, conflict_token } if *manager != self.manager => {
+                self.use_token(conflict_token, identity)?;
+                self.manager.clone_from(manager);
+            }
+            DeploymentChange::SetMetadata { upserts, removals } => {
+                let version = self.versions.get_mut(build_id).ok_or_else(VersionState::not_found)?;
+                version.metadata.extend(upserts.iter().cloned());
+                for name in removals {
+                    version.metadata.remove(name);
+                }
+                version.modifier.clone_from(identity);
+                let size_bytes = codec::encode_message(&version.metadata).len();
+                let message = format!(
+                    "the metadata would have {size_bytes} bytes, over the limit of {MAX_METADATA_BYTES}"
+                );
+                require(size_bytes <= MAX_METADATA_BYTES, &message)?;
+            }
+            DeploymentChange::NoteRuns { has_runs, at_ms } => {
+                let drainage = self.versions.get_mut(build_id).and_then(|it| it.drainage.as_mut());
+                if let Some(old) = drainage.filter(|it| *has_runs || it.checked_ms < *at_ms) {
+                    let changed_ms = if old.is_drained == *has_runs { now_ms } else { old.changed_ms };
+                    *old = Drainage { is_drained: !has_runs, changed_ms, checked_ms: now_ms };
+                }
+            }
+            DeploymentChange::DeleteVersion { skips_drainage, has_pollers, is_automatic } => {
+                if !is_automatic && self.versions.contains_key(build_id) {
+                    self.check_manager(identity)?;
+                    self.modifier.clone_from(identity);
+                }
+                self.delete_version(build_id, *skips_drainage, *has_pollers)?;
+            }
+            DeploymentChange::Delete if !self.versions.is_empty() => {
+                return Err(ApiError::precondition("deployment has versions, can't be deleted"));
+            }
+            DeploymentChange::Delete | DeploymentChange::SetManager { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn add_version(&mut self, build_id: &str, request_id: &str, created_ms: u64) -> &mut VersionState {
+        let new = VersionState { request_id: request_id.to_owned(), created_ms, ..VersionState::default() };
+        self.versions.entry(build_id.to_owned()).or_insert(new)
+    }
+
+    fn use_token(&mut self, token: &[u8], identity: &str) -> ApiResult<()> {
+        if !token.is_empty() && token != self.conflict_token() {
+            return Err(ApiError::precondition("conflict token mismatch"));
+        }
+        self.conflict_token += 1;
+        identity.clone_into(&mut self.modifier);
+        Ok(())
+    }
+
+    fn check_manager(&self, identity: &str) -> ApiResult<()> {
+        if self.manager.is_empty() || self.manager == identity {
+            return Ok(());
+        }
+        Err(ApiError::precondition(format!(
+            "ManagerIdentity '{}' is set and does not match user identity '{identity}'; to proceed, set your own identity \
+             as the ManagerIdentity, remove the ManagerIdentity, or wait for the other client to do so",
+            self.manager
+        )))
+    }
+
+    fn route(
+        &mut self,
+        build_id: &str,
+        identity: &str,
+        change: &RoutingChange,
+        now_ms: u64,
+    ) -> ApiResult<()> {
+        let (old_current, old_ramping) = (self.current.clone(), self.ramping.clone());
+        let (current, ramping, percent) = match change.ramp_percent {
+            None if self.is_ramping(build_id) => (build_id, None, 0.0),
+            None => (build_id, old_ramping.as_deref(), self.ramp_percent),
+            Some(percent) => {
+                (&*old_current, (!build_id.is_empty() || percent > 0.0).then_some(build_id), percent)
+            }
+        };
+        let is_same_ramp = (ramping, percent) == (old_ramping.as_deref(), self.ramp_percent);
+        if current == old_current && is_same_ramp {
+            return Ok(());
+        }
+        self.use_token(&change.conflict_token, identity)?;
+        if ramping == Some(current) {
+            let name = self.named(current).map_or(UNVERSIONED.to_owned(), |it| it.dotted());
+            return Err(ApiError::precondition(format!(
+                "requested ramping version {name} is already current"
+            )));
+        }
+        self.check_manager(identity)?;
+        if !build_id.is_empty() {
+            self.activate(build_id, change, now_ms)?;
+        }
+        for old in old_ramping
+            .iter()
+            .chain([&old_current])
+            .filter(|old| *old != current && Some(old.as_str()) != ramping)
+        {
+            if let Some(version) = self.versions.get_mut(old) {
+                (version.routed_ms, version.deactivated_ms) = (Some(now_ms), Some(now_ms));
+                version.drainage =
+                    Some(Drainage { is_drained: false, changed_ms: now_ms, checked_ms: now_ms });
+            }
+        }
+        if current != old_current {
+            (self.current, self.current_changed_ms) = (current.to_owned(), Some(now_ms));
+        }
+        if ramping != old_ramping.as_deref() {
+            (self.ramping, self.ramping_changed_ms) = (ramping.map(str::to_owned), Some(now_ms));
+        }
+        if !is_same_ramp {
+            (self.ramp_percent, self.percent_changed_ms) = (percent, Some(now_ms));
+        }
+        self.routing_changes += 1;
+        Ok(())
+    }
+
+    fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
+        let (name, is_current) = (&self.name, change.ramp_percent.is_none());
+        if !change.allows_no_pollers && !self.versions.contains_key(build_id) {
+            return Err(ApiError::not_found(format!(
+                "build ID '{build_id}' not found in Worker Deployment '{name}'"
+            )));
+        }
+        if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
+            let role = if is_current { "current" } else { "ramping" };
+            return Err(ApiError::precondition(format!(
+                "proposed {role} version '{name}:{build_id}' is missing active task queues from the current version; these \
+                 would become unversioned if it is set as the {role} version"
+            )));
+        }
+        let version = self.add_version(build_id, "", now_ms);
+        (version.routed_ms, version.deactivated_ms, version.drainage) = (Some(now_ms), None, None);
+        version.activated_ms.get_or_insert(now_ms);
+        if is_current {
+            version.last_current_ms = Some(now_ms);
+        }
+        Ok(())
+    }
+
+    fn delete_version(&mut self, build_id: &str, skips_drainage: bool, has_pollers: bool) -> ApiResult<()> {
+        let reason = match self.versions.remove(build_id) {
+            Some(_) if self.current == build_id || self.is_ramping(build_id) => "is current or ramping",
+            Some(version) if version.is_in_use() && !skips_drainage => "is draining",
+            Some(_) if has_pollers => "has active pollers",
+            _ => return Ok(()),
+        };
+        Err(ApiError::precondition(format!(
+            "version '{}:{build_id}' cannot be deleted since it {reason}",
+            self.name
+        )))
+    }
+}

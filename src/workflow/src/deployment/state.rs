@@ -1,0 +1,220 @@
+//! The stored deployments of a namespace, and the routing that follows from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::version::{WorkerVersion, versioned_queue};
+use crate::api::enums::TaskQueueType;
+use crate::error::{ApiError, ApiResult};
+
+/// The time between two counts of a draining version's runs, and before the first. It is longer than any workflow task,
+/// whose result can still pin a run.
+const DRAINAGE_INTERVAL_MS: u64 = 180_000;
+/// Makes the ramp independent of the partition, which is also a hash of the workflow id.
+const RAMP_SEED: u64 = 1;
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Deployments {
+    pub(super) by_name: BTreeMap<String, Deployment>,
+    /// Increases with each change that can affect the routing.
+    pub revision: u64,
+    /// The revision up to which all shards have moved their waiting tasks.
+    pub propagated_revision: u64,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Deployment {
+    pub(super) name: String,
+    pub(super) request_id: String,
+    pub(super) created_ms: u64,
+    /// By build id.
+    pub(super) versions: BTreeMap<String, VersionState>,
+    /// Here and in `ramping`, the empty build id stands for workers without versioning.
+    pub(super) current: String,
+    pub(super) ramping: Option<String>,
+    pub(super) ramp_percent: f32,
+    pub(super) current_changed_ms: Option<u64>,
+    pub(super) ramping_changed_ms: Option<u64>,
+    pub(super) percent_changed_ms: Option<u64>,
+    pub(super) routing_changes: i64,
+    /// The revision of the namespace's deployments at the last change of this one.
+    pub(super) revision: u64,
+    pub(super) conflict_token: u64,
+    pub(super) modifier: String,
+    pub manager: String,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct VersionState {
+    /// Empty unless a request has created the version explicitly.
+    pub(super) request_id: String,
+    pub(super) created_ms: u64,
+    /// The values are those of `TaskQueueType`.
+    pub(super) queues: BTreeMap<String, BTreeSet<i32>>,
+    /// The values are encoded payloads.
+    pub(super) metadata: BTreeMap<String, Vec<u8>>,
+    pub(super) modifier: String,
+    pub(super) routed_ms: Option<u64>,
+    pub(super) activated_ms: Option<u64>,
+    pub(super) last_current_ms: Option<u64>,
+    pub(super) deactivated_ms: Option<u64>,
+    pub(super) drainage: Option<Drainage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Drainage {
+    pub is_drained: bool,
+    pub changed_ms: u64,
+    pub checked_ms: u64,
+}
+
+/// Where the tasks of a queue go unless they are pinned. `None` stands for workers without versioning.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct QueueRouting {
+    pub current: Option<WorkerVersion>,
+    pub ramping: Option<WorkerVersion>,
+    pub ramp_percent: f32,
+    pub revision_number: i64,
+    pub changed_ms: u64,
+}
+
+impl QueueRouting {
+    /// All runs of a workflow id get the same version, and a higher percentage only adds ids to the ramp.
+    pub fn target(self, workflow_id: &str) -> Option<WorkerVersion> {
+        let position_percent =
+            (xxh3_64_with_seed(workflow_id.as_bytes(), RAMP_SEED) % 1_000_000) as f32 / 10_000.0;
+        if position_percent < self.ramp_percent { self.ramping } else { self.current }
+    }
+}
+
+impl VersionState {
+    pub(super) fn not_found() -> ApiError {
+        ApiError::not_found("Worker Deployment Version not found")
+    }
+
+    pub fn has_queue(&self, name: &str, kind: TaskQueueType) -> bool {
+        self.queues.get(name).is_some_and(|kinds| kinds.contains(&i32::from(kind)))
+    }
+
+    pub fn queues(&self) -> impl Iterator<Item = (&str, TaskQueueType)> {
+        self.queues.iter().flat_map(|(name, kinds)| {
+            kinds.iter().map(move |kind| (name.as_str(), TaskQueueType::try_from(*kind).unwrap_or_default()))
+        })
+    }
+
+    pub fn is_drained(&self) -> bool {
+        self.drainage.is_some_and(|drainage| drainage.is_drained)
+    }
+
+    /// Whether the version is current, ramping or draining.
+    pub fn is_in_use(&self) -> bool {
+        self.activated_ms.is_some() && !self.is_drained()
+    }
+}
+
+impl Deployment {
+    /// Returns `None` for the empty build id.
+    pub(super) fn named(&self, build_id: &str) -> Option<WorkerVersion> {
+        (!build_id.is_empty())
+            .then(|| WorkerVersion { deployment: self.name.clone(), build_id: build_id.to_owned() })
+    }
+
+    pub(super) fn is_ramping(&self, build_id: &str) -> bool {
+        self.ramping.as_deref() == Some(build_id)
+    }
+
+    pub fn versions(&self) -> impl Iterator<Item = (WorkerVersion, &VersionState)> {
+        self.versions.iter().filter_map(|(build_id, state)| Some((self.named(build_id)?, state)))
+    }
+
+    pub fn conflict_token(&self) -> Vec<u8> {
+        self.conflict_token.to_be_bytes().into()
+    }
+
+    fn routing(&self, queue: &str, kind: TaskQueueType) -> Option<QueueRouting> {
+        let member = |build_id: &str| {
+            self.versions
+                .get(build_id)
+                .filter(|it| it.has_queue(queue, kind))
+                .and_then(|_| self.named(build_id))
+        };
+        let (current, ramping) = (member(&self.current), self.ramping.as_deref().and_then(member));
+        (current.is_some() || ramping.is_some()).then_some(QueueRouting {
+            current,
+            ramping,
+            ramp_percent: self.ramp_percent,
+            revision_number: self.routing_changes,
+            changed_ms: self.current_changed_ms.max(self.percent_changed_ms).unwrap_or(0),
+        })
+    }
+}
+
+impl Deployments {
+    pub fn get(&self, name: &str) -> ApiResult<&Deployment> {
+        self.by_name.get(name).ok_or_else(|| {
+            ApiError::not_found(format!(
+                "no Worker Deployment found with name '{name}'; does your Worker Deployment have pollers?"
+            ))
+        })
+    }
+
+    pub fn version(&self, version: &WorkerVersion) -> Option<&VersionState> {
+        self.by_name.get(&version.deployment)?.versions.get(&version.build_id)
+    }
+
+    pub fn has_queue(&self, version: &WorkerVersion, queue: &str, kind: TaskQueueType) -> bool {
+        self.version(version).is_some_and(|state| state.has_queue(queue, kind))
+    }
+
+    pub fn versions(&self) -> impl Iterator<Item = (WorkerVersion, &VersionState)> {
+        self.by_name.values().flat_map(Deployment::versions)
+    }
+
+    /// If a queue is moving from one deployment to another, the more recent change decides.
+    pub fn routing(&self, queue: &str, kind: TaskQueueType) -> QueueRouting {
+        let mut all = Vec::from_iter(self.by_name.values().filter_map(|it| it.routing(queue, kind)));
+        all.sort_by_key(|routing| routing.changed_ms);
+        let merge = |older: QueueRouting, newer: QueueRouting| QueueRouting {
+            current: newer.current.or(older.current),
+            ..newer
+        };
+        all.into_iter().reduce(merge).unwrap_or_default()
+    }
+
+    /// Returns the internal queues whose tasks may have to move because of the changes after `revision`.
+    pub fn changed_queues(&self, revision: u64) -> BTreeSet<(String, TaskQueueType)> {
+        let changed = self.by_name.values().filter(|it| it.revision > revision);
+        let queues =
+            BTreeSet::from_iter(changed.flat_map(|it| it.versions.values()).flat_map(VersionState::queues));
+        let mut internal = BTreeSet::from_iter(queues.iter().map(|(name, kind)| ((*name).to_owned(), *kind)));
+        for (version, state) in self.versions().filter(|(_, state)| state.is_in_use()) {
+            let affected = state.queues().filter(|queue| queues.contains(queue));
+            internal.extend(affected.map(|(name, kind)| (versioned_queue(name, Some(&version)), kind)));
+        }
+        internal
+    }
+
+    /// Returns the internal queues of the current version that would lose their workers if `build_id` replaced it.
+    pub fn missing_queues(&self, deployment: &str, build_id: &str) -> Vec<(String, TaskQueueType)> {
+        let Some(it) = self.by_name.get(deployment).filter(|_| !build_id.is_empty()) else {
+            return Vec::new();
+        };
+        let (current, proposed) = (it.named(&it.current), it.versions.get(build_id));
+        let queues = it.versions.get(&it.current).into_iter().flat_map(VersionState::queues);
+        queues
+            .filter(|(name, kind)| proposed.is_none_or(|proposed| !proposed.has_queue(name, *kind)))
+            .filter(|(name, kind)| self.routing(name, *kind).current == current)
+            .map(|(name, kind)| (versioned_queue(name, current.as_ref()), kind))
+            .collect()
+    }
+
+    /// Returns the draining version whose runs must be counted next, and when.
+    pub fn next_drainage_check(&self) -> Option<(u64, WorkerVersion)> {
+        let due_ms = |state: &VersionState| {
+            Some(state.drainage.filter(|it| !it.is_drained)?.checked_ms + DRAINAGE_INTERVAL_MS)
+        };
+        self.versions().filter_map(|(version, state)| Some((due_ms(state)?, version))).min()
+    }
+}

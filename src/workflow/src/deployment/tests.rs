@@ -1,0 +1,82 @@
+//! Tests of the rules that take too long, or too many requests, for the comparison with Temporal.
+
+use std::collections::BTreeSet;
+
+use super::{DeploymentChange, DeploymentRequest, Deployments, RoutingChange, WorkerVersion};
+use crate::api::enums::TaskQueueType::Workflow;
+use crate::error::{ApiCode, ApiResult};
+
+fn version(name: &str) -> WorkerVersion {
+    WorkerVersion::requested(None, name).unwrap()
+}
+
+fn change(all: &mut Deployments, name: &str, change: DeploymentChange) -> ApiResult<()> {
+    *all = all.clone().changed(&DeploymentRequest::for_version(&version(name), "", change), all.revision)?;
+    Ok(())
+}
+
+fn poll(all: &mut Deployments, name: &str) -> ApiResult<()> {
+    change(all, name, DeploymentChange::AddQueue { name: "q".to_owned(), kind: Workflow.into() })
+}
+
+fn route(all: &mut Deployments, name: &str, ramp_percent: Option<f32>) {
+    poll(all, name).unwrap();
+    change(all, name, DeploymentChange::Route(RoutingChange { ramp_percent, ..Default::default() })).unwrap();
+}
+
+#[test]
+fn a_higher_percentage_only_adds_workflows_to_the_ramp() {
+    let (mut all, mut before) = (Deployments::default(), BTreeSet::new());
+    route(&mut all, "d:A", None);
+    for (percent, expected) in [(0.0, 0..=0), (10.0, 60..=140), (50.0, 440..=560), (100.0, 1000..=1000)] {
+        route(&mut all, "d:B", Some(percent));
+        let is_ramped = |id: &u32| all.routing("q", Workflow).target(&id.to_string()) == Some(version("d:B"));
+        let ramped = BTreeSet::from_iter((0..1000).filter(is_ramped));
+        assert!(
+            expected.contains(&ramped.len()) && ramped.is_superset(&before),
+            "{percent}: {}",
+            ramped.len()
+        );
+        before = ramped;
+    }
+}
+
+#[test]
+fn a_queue_can_move_to_another_deployment() {
+    let mut all = Deployments::default();
+    route(&mut all, "old:A", None);
+    let revision = all.revision;
+    route(&mut all, "new:A", Some(0.0));
+    assert_eq!(all.routing("q", Workflow).target("w"), Some(version("old:A")));
+    route(&mut all, "new:A", None);
+    assert_eq!(all.routing("q", Workflow).target("w"), Some(version("new:A")));
+    assert!(all.changed_queues(revision).contains(&("q\0old:A".to_owned(), Workflow)));
+}
+
+#[test]
+fn a_version_is_drained_only_after_its_tasks_have_moved_and_by_a_recent_count() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:A", None);
+    route(&mut all, "d:B", None);
+    let count = |all: &mut Deployments, has_runs, at_ms| {
+        change(all, "d:A", DeploymentChange::NoteRuns { has_runs, at_ms }).map_err(|error| error.code)?;
+        Ok(all.next_drainage_check().is_none())
+    };
+    assert_eq!(count(&mut all, false, 100), Err(ApiCode::Unavailable));
+    all.propagated_revision = all.revision;
+    assert_eq!(count(&mut all, false, 0), Ok(false));
+    assert_eq!(count(&mut all, false, 100), Ok(true));
+    assert_eq!(count(&mut all, true, 0), Ok(false));
+}
+
+#[test]
+fn the_oldest_unused_version_makes_room() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:0", None);
+    for number in 1..100 {
+        assert_eq!(all.replaceable_versions(&version("d:new")), []);
+        poll(&mut all, &format!("d:{number}")).unwrap();
+    }
+    assert_eq!(poll(&mut all, "d:new").unwrap_err().code, ApiCode::ResourceExhausted);
+    assert_eq!(all.replaceable_versions(&version("d:new"))[..2], [version("d:1"), version("d:2")]);
+}

@@ -1,0 +1,135 @@
+//! The name of a version, and its spellings in requests.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::deployment::{WorkerDeploymentOptions, WorkerDeploymentVersion};
+use crate::api::enums::{VersioningBehavior, WorkerVersioningMode};
+use crate::api::workflow::VersioningOverride;
+use crate::api::workflow::versioning_override::{Override, PinnedOverride, PinnedOverrideBehavior};
+use crate::checks::require;
+use crate::error::{ApiError, ApiResult};
+
+/// Stands for workers without versioning in the API's older fields.
+pub const UNVERSIONED: &str = "__unversioned__";
+const MAX_NAME_BYTES: usize = 255;
+
+/// A deployment and a build id. Displayed as `DEPLOYMENT:BUILD`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct WorkerVersion {
+    pub deployment: String,
+    pub build_id: String,
+}
+
+impl WorkerVersion {
+    pub fn new(deployment: &str, build_id: &str) -> ApiResult<Self> {
+        check_deployment_name(deployment)?;
+        check_name("build id", build_id)?;
+        Ok(Self { deployment: deployment.to_owned(), build_id: build_id.to_owned() })
+    }
+
+    /// Returns the version that a request names, either as a message or in its older text field.
+    pub fn requested(message: Option<&WorkerDeploymentVersion>, text: &str) -> ApiResult<Self> {
+        let parts = message.map(|it| (&*it.deployment_name, &*it.build_id)).or(text.split_once(['.', ':']));
+        let missing = || ApiError::invalid("a version needs a deployment name and a build id");
+        parts.ok_or_else(missing).and_then(|(deployment, build_id)| Self::new(deployment, build_id))
+    }
+
+    /// Returns `None` for a worker without versioning.
+    pub fn of_worker(options: &Option<WorkerDeploymentOptions>) -> ApiResult<Option<Self>> {
+        let options =
+            options.as_ref().filter(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
+        options.map(|it| Self::new(&it.deployment_name, &it.build_id)).transpose()
+    }
+
+    pub fn worker_options(&self) -> WorkerDeploymentOptions {
+        WorkerDeploymentOptions {
+            deployment_name: self.deployment.clone(),
+            build_id: self.build_id.clone(),
+            worker_versioning_mode: WorkerVersioningMode::Versioned.into(),
+        }
+    }
+
+    pub fn message(&self) -> WorkerDeploymentVersion {
+        WorkerDeploymentVersion { deployment_name: self.deployment.clone(), build_id: self.build_id.clone() }
+    }
+
+    /// The spelling in the API's older fields.
+    pub fn dotted(&self) -> String {
+        format!("{}.{}", self.deployment, self.build_id)
+    }
+}
+
+impl From<&WorkerDeploymentVersion> for WorkerVersion {
+    fn from(message: &WorkerDeploymentVersion) -> Self {
+        Self { deployment: message.deployment_name.clone(), build_id: message.build_id.clone() }
+    }
+}
+
+impl std::fmt::Display for WorkerVersion {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}:{}", self.deployment, self.build_id)
+    }
+}
+
+fn check_name(what: &str, name: &str) -> ApiResult<()> {
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with("__") || name.contains('\0') {
+        return Err(ApiError::invalid(format!(
+            "the {what} must have 1 to {MAX_NAME_BYTES} bytes, contain no zero byte, and not start with '__'"
+        )));
+    }
+    Ok(())
+}
+
+pub fn check_deployment_name(name: &str) -> ApiResult<()> {
+    require(!name.contains('.'), "worker deployment name cannot contain '.'")?;
+    require(!name.contains(':'), "worker deployment name cannot contain ':'")?;
+    check_name("worker deployment name", name)
+}
+
+/// Returns the name of the internal queue from which only one version takes tasks.
+pub fn versioned_queue(name: &str, version: Option<&WorkerVersion>) -> String {
+    version.map_or_else(|| name.to_owned(), |version| format!("{name}\0{version}"))
+}
+
+/// The inverse of [`versioned_queue`].
+pub fn base_queue(name: &str) -> &str {
+    name.split_once('\0').map_or(name, |(base, _)| base)
+}
+
+/// Checks an override, and converts its older fields.
+#[expect(deprecated, reason = "older SDKs only send these fields")]
+pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
+    let checked = match (it.r#override.take(), it.behavior()) {
+        (Some(Override::Pinned(pinned)), _) => {
+            require(pinned.version.is_some(), "must provide version if override is pinned.")?;
+            require(pinned.behavior != 0, "must specify pinned override behavior if override is pinned.")?;
+            WorkerVersion::requested(pinned.version.as_ref(), "")?;
+            Override::Pinned(pinned)
+        }
+        (Some(Override::OneTime(once)), _) => {
+            WorkerVersion::requested(once.target_deployment_version.as_ref(), "")?;
+            Override::OneTime(once)
+        }
+        (Some(Override::AutoUpgrade(true)), _) | (_, VersioningBehavior::AutoUpgrade) => {
+            Override::AutoUpgrade(true)
+        }
+        (_, VersioningBehavior::Pinned) => Override::Pinned(PinnedOverride {
+            behavior: PinnedOverrideBehavior::Pinned.into(),
+            version: Some(WorkerVersion::requested(None, &it.pinned_version)?.message()),
+        }),
+        (_, VersioningBehavior::Unspecified) => {
+            return Err(ApiError::invalid("override behavior is required"));
+        }
+    };
+    *it = VersioningOverride { r#override: Some(checked), ..Default::default() };
+    Ok(())
+}
+
+/// Returns the version to which a checked override sends its run.
+pub fn override_version(it: &VersioningOverride) -> Option<WorkerVersion> {
+    match it.r#override.as_ref()? {
+        Override::Pinned(pinned) => pinned.version.as_ref().map(Into::into),
+        Override::OneTime(once) => once.target_deployment_version.as_ref().map(Into::into),
+        Override::AutoUpgrade(_) => None,
+    }
+}
