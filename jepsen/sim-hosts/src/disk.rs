@@ -46,13 +46,13 @@ impl Default for DiskBehavior {
 }
 
 #[derive(Clone)]
-pub enum Inode {
+pub enum DiskInode {
     Directory,
     File(Arc<Mutex<FileContents>>),
     Store(Arc<Mutex<NumberedRows>>),
 }
 
-impl Inode {
+impl DiskInode {
     pub fn length(&self) -> u64 {
         match self {
             Self::Directory => 0,
@@ -74,7 +74,7 @@ impl Inode {
     }
 }
 
-pub type InodesByPath = BTreeMap<PathBuf, Inode>;
+pub type InodesByPath = BTreeMap<PathBuf, DiskInode>;
 
 /// A copy of all files of a disk.
 #[derive(Clone, Default)]
@@ -103,7 +103,7 @@ impl MachineDisk {
     }
 
     pub fn used_bytes(&self) -> u64 {
-        self.inodes.values().map(Inode::length).sum()
+        self.inodes.values().map(DiskInode::length).sum()
     }
 
     pub fn free_bytes(&self) -> u64 {
@@ -121,12 +121,12 @@ impl MachineDisk {
         Ok(())
     }
 
-    pub fn get(&self, path: &Path) -> io::Result<Inode> {
-        let root = path.parent().is_none().then_some(Inode::Directory);
+    pub fn get(&self, path: &Path) -> io::Result<DiskInode> {
+        let root = path.parent().is_none().then_some(DiskInode::Directory);
         root.or_else(|| self.inodes.get(path).cloned()).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    pub fn get_or_create(&mut self, path: &Path, new: Inode) -> io::Result<Inode> {
+    pub fn get_or_create(&mut self, path: &Path, new: DiskInode) -> io::Result<DiskInode> {
         if let (Err(_), Some(parent)) = (self.get(path), path.parent()) {
             self.get(parent)?;
             self.change(path).insert(path.to_owned(), new);
@@ -152,7 +152,7 @@ impl MachineDisk {
             self.inodes = inodes;
         }
         for inode in self.inodes.values() {
-            if let Inode::File(file) = inode {
+            if let DiskInode::File(file) = inode {
                 file.lock().cut_power();
             }
         }

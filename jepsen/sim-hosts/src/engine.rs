@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::disk::{DiskBehavior, Inode};
+use crate::disk::{DiskBehavior, DiskInode};
 use crate::stored_rows::{NumberedRows, bounds};
 use crate::world;
 use kvorum_platform::reached;
@@ -46,12 +46,12 @@ struct SimulatedEngine {
 pub fn open(directory: &Path) -> io::Result<SharedEngine> {
     let inode = world::with(|world| {
         let disk = world.disk_effect("open the store", &[], 0)?;
-        disk.get_or_create(directory, Inode::Directory)?;
-        let inode = disk.get_or_create(&directory.join("rows"), Inode::Store(Arc::default()));
+        disk.get_or_create(directory, DiskInode::Directory)?;
+        let inode = disk.get_or_create(&directory.join("rows"), DiskInode::Store(Arc::default()));
         disk.sync_dir(directory);
         inode
     });
-    let Inode::Store(rows) = inode? else { return Err(io::ErrorKind::InvalidData.into()) };
+    let DiskInode::Store(rows) = inode? else { return Err(io::ErrorKind::InvalidData.into()) };
     rows.lock().recover();
     let engine =
         Arc::new_cyclic(|this| SimulatedEngine { this: this.clone(), rows, ..SimulatedEngine::default() });

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::disk::{DISK_BYTES, Inode, MachineDisk};
+use crate::disk::{DISK_BYTES, DiskInode, MachineDisk};
 use crate::file_contents::FileContents;
 use crate::world;
-use kvorum_platform::fs::{DataFile, FileOperations, FileSystem, FileSystemSpace, OpenMode};
+use kvorum_platform::fs::{FileHandle, FileOperations, FileSystem, FileSystemSpace, OpenMode};
 
 pub struct SimulatedFileSystem;
 
-fn find(path: &Path) -> io::Result<Inode> {
+fn find(path: &Path) -> io::Result<DiskInode> {
     world::with(|world| world.current().disk.get(path))
 }
 
@@ -22,18 +22,18 @@ fn change<T>(event: &str, path: &Path, act: impl FnOnce(&mut MachineDisk) -> io:
 }
 
 impl FileSystem for SimulatedFileSystem {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DataFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         let inode = match mode {
             OpenMode::Read | OpenMode::Write => find(path)?,
             OpenMode::Create | OpenMode::Truncate => {
-                change("create", path, |disk| disk.get_or_create(path, Inode::File(Arc::default())))?
+                change("create", path, |disk| disk.get_or_create(path, DiskInode::File(Arc::default())))?
             }
         };
-        let Inode::File(contents) = inode else { return Err(io::ErrorKind::IsADirectory.into()) };
+        let DiskInode::File(contents) = inode else { return Err(io::ErrorKind::IsADirectory.into()) };
         if mode == OpenMode::Truncate {
             contents.lock().set_length(0);
         }
-        Ok(DataFile::Simulated(Box::new(SimulatedFile(contents))))
+        Ok(FileHandle::Simulated(Box::new(SimulatedFile(contents))))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -61,7 +61,7 @@ impl FileSystem for SimulatedFileSystem {
     fn create_dir_all(&self, directory: &Path) -> io::Result<()> {
         let Some(parent) = directory.parent().filter(|_| !self.contains(directory)) else { return Ok(()) };
         self.create_dir_all(parent)?;
-        change("create", directory, |disk| disk.get_or_create(directory, Inode::Directory).map(drop))
+        change("create", directory, |disk| disk.get_or_create(directory, DiskInode::Directory).map(drop))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

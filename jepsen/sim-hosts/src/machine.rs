@@ -9,7 +9,7 @@ use futures::FutureExt;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::disk::{DiskBehavior, DiskImage, Inode};
+use crate::disk::{DiskBehavior, DiskImage, DiskInode};
 use crate::network::{LinkBehavior, ip_of};
 use crate::world::{self, ArmedCrash, CrashKind, LiveProcess, MachineMode, MachineState, TURN};
 use kvorum_platform::thread::LocalJob;
@@ -211,9 +211,9 @@ impl Machine {
         self.with(|state| {
             let mut inodes = state.disk.inodes.iter().filter(|(path, _)| path.starts_with(&directory));
             inodes.any(|(_, inode)| match inode {
-                Inode::Directory => false,
-                Inode::File(file) => file.lock().flip_bit(),
-                Inode::Store(rows) => rows.lock().damage(),
+                DiskInode::Directory => false,
+                DiskInode::File(file) => file.lock().flip_bit(),
+                DiskInode::Store(rows) => rows.lock().damage(),
             })
         })
     }

@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant};
 
 use kvorum_core::disk_space::{DiskLevel, DiskUsage, START_RESERVE_BYTES, SpaceNeed};
 use kvorum_core::health::{Problem, ProblemKind};
-use kvorum_platform::fs::{DataFile, OpenMode, file_system};
+use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
 use kvorum_raft::Host;
 use kvorum_types::{Error, NodeId, Result};
 
@@ -61,7 +61,7 @@ pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
 }
 
 /// Writes and syncs bytes that a file system can't compress.
-fn occupy(file: &DataFile, offset: u64, size_bytes: u64) -> std::io::Result<()> {
+fn occupy(file: &FileHandle, offset: u64, size_bytes: u64) -> std::io::Result<()> {
     let mut contents = vec![0_u8; size_bytes as usize];
     rand::fill(contents.as_mut_slice());
     file.write_all_at(&contents, offset)?;

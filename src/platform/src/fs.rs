@@ -32,7 +32,7 @@ pub struct FileSystemSpace {
 }
 
 pub trait FileSystem: Sync {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DataFile>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle>;
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     fn length(&self, path: &Path) -> io::Result<u64>;
     /// Returns the paths of a directory's entries.
@@ -64,13 +64,13 @@ pub trait FileOperations: Send + Sync {
 }
 
 /// An open file.
-pub enum DataFile {
+pub enum FileHandle {
     Real(fs::File),
     #[cfg(feature = "sim")]
     Simulated(Box<dyn FileOperations>),
 }
 
-impl std::ops::Deref for DataFile {
+impl std::ops::Deref for FileHandle {
     type Target = dyn FileOperations;
 
     #[inline]
@@ -86,14 +86,14 @@ impl std::ops::Deref for DataFile {
 struct RealFileSystem;
 
 impl FileSystem for RealFileSystem {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DataFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         fs::OpenOptions::new()
             .read(true)
             .write(mode != OpenMode::Read)
             .create(matches!(mode, OpenMode::Create | OpenMode::Truncate))
             .truncate(mode == OpenMode::Truncate)
             .open(path)
-            .map(DataFile::Real)
+            .map(FileHandle::Real)
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

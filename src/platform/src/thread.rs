@@ -98,21 +98,28 @@ pub fn cpu_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Starts a thread without an async runtime. `work` may only await [`ThreadInbox::recv`], [`sleep`] and [`disk_delay`].
-/// Returns `None` in a simulation, where there is no thread to join.
-pub fn spawn_dedicated(
-    name: &str,
-    work: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<Option<std::thread::JoinHandle<()>>> {
-    if simulator().is_some() {
-        tokio::spawn(work.boxed());
-        return Ok(None);
+/// A thread without an async runtime.
+pub struct DedicatedThread(Option<std::thread::JoinHandle<()>>);
+
+impl DedicatedThread {
+    /// Starts the thread. `work` may only await [`ThreadInbox::recv`], [`sleep`] and [`disk_delay`].
+    pub fn spawn(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
+        if simulator().is_some() {
+            tokio::spawn(work.boxed());
+            return Ok(Self(None));
+        }
+        let run = move || work.now_or_never().expect("a dedicated thread blocks instead of yielding");
+        Ok(Self(Some(std::thread::Builder::new().name(name.to_owned()).spawn(run)?)))
     }
-    let run = move || work.now_or_never().expect("a dedicated thread blocks instead of yielding");
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(Some)
+
+    /// Blocks until the thread has ended. Returns immediately on the thread itself, and in a simulation.
+    pub fn join(&mut self) -> std::thread::Result<()> {
+        let other = self.0.take_if(|thread| thread.thread().id() != std::thread::current().id());
+        other.map_or(Ok(()), std::thread::JoinHandle::join)
+    }
 }
 
-/// Creates an unbounded queue to a [dedicated thread](spawn_dedicated).
+/// Creates an unbounded queue to a [`DedicatedThread`].
 pub fn queue<T>() -> (ThreadQueue<T>, ThreadInbox<T>) {
     let ((sender, receiver), changed) = (mpsc::channel(), Arc::new(Notify::new()));
     (ThreadQueue { sender, changed: changed.clone() }, ThreadInbox { receiver, changed })

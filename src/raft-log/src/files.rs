@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use kvorum_platform::fs::{DataFile, OpenMode, file_system};
+use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
 
@@ -188,7 +188,7 @@ impl SegmentDirectory for DiskSegments {
 }
 
 struct DiskSegment {
-    file: DataFile,
+    file: FileHandle,
     /// Where the next bytes are appended.
     end: AtomicU64,
     path: PathBuf,

@@ -18,7 +18,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
@@ -27,7 +26,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::reader::Log;
 use crate::TypeConfig;
-use kvorum_platform::thread::{self, ThreadInbox, ThreadQueue};
+use kvorum_platform::thread::{self, DedicatedThread, ThreadInbox, ThreadQueue};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_types::bugs::{self, Bug};
@@ -73,7 +72,7 @@ pub struct LogWriter {
     queue: ThreadQueue<WriterMessage>,
     stats: Arc<LogWriterStats>,
     failure: watch::Sender<Option<Error>>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<DedicatedThread>,
 }
 
 impl LogWriter {
@@ -92,7 +91,7 @@ impl LogWriter {
             stats: stats.clone(),
             failure: failure.clone(),
         };
-        let thread = thread::spawn_dedicated("log-writer", writer.run())
+        let thread = DedicatedThread::spawn("log-writer", writer.run())
             .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
         Ok(Arc::new(Self { segments, queue, stats, failure, thread: Mutex::new(thread) }))
     }
@@ -169,9 +168,7 @@ impl LogWriter {
     pub fn stop(&self) {
         // An error means that the thread has already ended.
         let _ = self.queue.send(WriterMessage::Stop);
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
+        if self.thread.lock().join().is_err() {
             tracing::error!("the log writer thread panicked");
         }
     }
@@ -181,14 +178,7 @@ impl LogWriter {
 /// wait if that thread itself drops the writer.
 impl Drop for LogWriter {
     fn drop(&mut self) {
-        let own = self
-            .thread
-            .get_mut()
-            .as_ref()
-            .is_some_and(|thread| thread.thread().id() == std::thread::current().id());
-        if !own {
-            self.stop();
-        }
+        self.stop();
     }
 }
 
