@@ -10,11 +10,14 @@ use serde::{Deserialize, Serialize};
 use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
+use kvorum_workflow::api::nexus::{self, EndpointSpec};
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::machine::{
     ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage, RunImport,
 };
 use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::nexus::answer::NexusOutcome;
+use kvorum_workflow::nexus::operation::CallbackReceiver;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::{ObjectName, Proto};
 
@@ -41,6 +44,7 @@ pub enum ShardCall {
     List(u8, Box<ListScan>),
     /// Contains the first partition to read. Returns a [`CountProgress`].
     CountRuns(u8, Box<ListScan>),
+    Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
     Batch(ObjectName, Box<BatchOperationCall>),
 }
@@ -53,6 +57,7 @@ impl ShardCall {
                 Some(name.partition())
             }
             Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => Some(0),
+            Self::Endpoints(_) => Some(0),
             Self::List(partition, _) | Self::CountRuns(partition, _) => Some(*partition),
             _ => None,
         }
@@ -64,6 +69,7 @@ impl ShardCall {
 pub enum WorkflowCall {
     /// Returns `Proto<StartWorkflowExecutionResponse>`.
     Start(Proto<rpc::StartWorkflowExecutionRequest>, Option<Proto<rpc::SignalWorkflowExecutionRequest>>),
+    /// Returns the id of the run.
     Signal(Proto<rpc::SignalWorkflowExecutionRequest>),
     Cancel(Proto<rpc::RequestCancelWorkflowExecutionRequest>),
     Terminate(Proto<rpc::TerminateWorkflowExecutionRequest>),
@@ -94,6 +100,9 @@ pub enum WorkflowCall {
     ForgetStickyQueue(String),
     /// Returns the id of the run if the message starts a child.
     Receive(OutboxMessage),
+    Nexus(NexusCall),
+    /// Contains the run id, and returns `Option<Proto<DescribeNexusOperationExecutionResponse>>`.
+    DescribeOperation(String, OperationWait, u64),
     /// Returns an `ImportProgress`.
     Import(RunImport),
     ImportProgress,
@@ -110,6 +119,7 @@ pub enum QueueKind {
     Workflow,
     Sticky,
     Activity,
+    Nexus,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -135,6 +145,7 @@ pub struct TaskPoll {
 pub enum DispatchedTask {
     Workflow(Box<Proto<rpc::PollWorkflowTaskQueueResponse>>),
     Activity(Box<Proto<rpc::PollActivityTaskQueueResponse>>),
+    Nexus(Box<Proto<rpc::PollNexusTaskQueueResponse>>),
 }
 
 impl DispatchedTask {
@@ -142,6 +153,7 @@ impl DispatchedTask {
         match self {
             Self::Workflow(task) => &task.task_token,
             Self::Activity(task) => &task.task_token,
+            Self::Nexus(task) => &task.task_token,
         }
     }
 }
@@ -158,6 +170,45 @@ pub struct QueueReport {
     pub backlog: usize,
     /// The identity of each recent worker, and the time of its last poll in milliseconds since 1970.
     pub workers: Vec<(String, u64)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum NexusCall {
+    /// Contains the namespace for which the worker is authorized.
+    Complete(WorkerToken, String, Box<Proto<nexus::Response>>),
+    Fail(WorkerToken, Box<Proto<rpc::RespondNexusTaskFailedRequest>>),
+    /// Contains the namespace of the run that sends the outcome.
+    Callback(String, Box<CallbackReceiver>, NexusOutcome),
+    Start(Box<Proto<rpc::StartNexusOperationExecutionRequest>>),
+    Cancel(Proto<rpc::RequestCancelNexusOperationExecutionRequest>),
+    Terminate(Proto<rpc::TerminateNexusOperationExecutionRequest>),
+}
+
+/// What a call about a standalone operation waits for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum OperationWait {
+    /// Contains the number of transitions that the client has seen.
+    Change(i64),
+    Start,
+    Close,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum EndpointCall {
+    /// Returns `Option<Proto<Endpoint>>`.
+    Find { id: String, name: String },
+    /// Returns `Proto<ListNexusEndpointsResponse>`.
+    List { from_id: String, max_entries: usize },
+    /// Contains the id, and returns `Option<Proto<Endpoint>>`.
+    Change(String, Box<EndpointChange>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum EndpointChange {
+    Create(Proto<EndpointSpec>),
+    /// Contains the expected version.
+    Update(i64, Proto<EndpointSpec>),
+    Delete,
 }
 
 /// The operations of a user's transaction on one workflow.

@@ -49,7 +49,6 @@ impl TemporalApi {
 fn unknown_method(path: &str) -> Status {
     let name = path.rsplit('/').next().unwrap_or_default();
     let feature = match () {
-        () if name.contains("Nexus") => ", because it has no Nexus",
         () if ["Deployment", "Versioning", "BuildId", "Reachability"]
             .iter()
             .any(|word| name.contains(word)) =>

@@ -9,6 +9,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
+use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
     Encoded, TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
 };
@@ -115,6 +116,17 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "ListScheduleMatchingTimes" Read schedules::matching_times;
         "ListSchedules" Read schedules::list;
         "CountSchedules" Read schedules::count;
+        "PollNexusTaskQueue" Write workers::poll_nexus_task;
+        "RespondNexusTaskCompleted" Write tasks::complete;
+        "RespondNexusTaskFailed" Write tasks::fail;
+        "StartNexusOperationExecution" Write operations::start;
+        "DescribeNexusOperationExecution" Read operations::describe;
+        "PollNexusOperationExecution" Read operations::poll;
+        "RequestCancelNexusOperationExecution" Write operations::cancel;
+        "TerminateNexusOperationExecution" Write operations::terminate;
+        "DeleteNexusOperationExecution" Write operations::delete;
+        "ListNexusOperationExecutions" Read operations::list;
+        "CountNexusOperationExecutions" Read operations::count;
         "StartBatchOperation" Write batches::start;
         "StopBatchOperation" Write batches::stop;
         "DescribeBatchOperation" Read batches::describe;
@@ -125,6 +137,11 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "RemoveSearchAttributes" Admin namespaces::remove_attributes;
         "ListSearchAttributes" Read namespaces::list_attributes;
         "DeleteNamespace" Cluster namespaces::delete;
+        "CreateNexusEndpoint" Cluster endpoints::create;
+        "UpdateNexusEndpoint" Cluster endpoints::update;
+        "DeleteNexusEndpoint" Cluster endpoints::delete;
+        "GetNexusEndpoint" Read endpoints::get;
+        "ListNexusEndpoints" Read endpoints::list;
     }
     "grpc.health.v1.Health" {
         "Check" Read cluster::health;

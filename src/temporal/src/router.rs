@@ -8,10 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use crate::calls::{ShardCall, WorkflowCall};
+use crate::calls::{EndpointCall, ShardCall, WorkflowCall};
 use kvorum_client::Client;
 use kvorum_types::codec;
-use kvorum_workflow::{ApiResult, ObjectName};
+use kvorum_workflow::api::{enums::EventType, nexus::Endpoint, service as rpc};
+use kvorum_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
+use kvorum_workflow::{ApiResult, ObjectName, Proto};
 
 /// The name of the feature whose engines answer the calls.
 pub const FEATURE: &str = "workflow";
@@ -42,6 +44,35 @@ impl EngineRouter {
 
     pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
         self.call(name.partition(), &ShardCall::Workflow(name.clone(), Box::new(call))).await
+    }
+
+    /// The two requests must have been checked.
+    pub(crate) async fn signal_with_start(
+        &self,
+        start: rpc::StartWorkflowExecutionRequest,
+        signal: rpc::SignalWorkflowExecutionRequest,
+    ) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
+        let (name, request_id) =
+            (ObjectName::new(&start.namespace, &start.workflow_id), start.request_id.clone());
+        let Proto(rpc::StartWorkflowExecutionResponse { run_id, first_execution_run_id, started, .. }) =
+            self.workflow(&name, WorkflowCall::Start(Proto(start), Some(Proto(signal)))).await?;
+        let signal_link =
+            Some(request_link(&name, &run_id, &request_id, EventType::WorkflowExecutionSignaled));
+        Ok(rpc::SignalWithStartWorkflowExecutionResponse {
+            run_id,
+            first_execution_run_id,
+            started,
+            signal_link,
+        })
+    }
+
+    /// Returns the Nexus endpoint with this id, or else the one with this name.
+    pub(crate) async fn find_endpoint(&self, id: &str, name: &str) -> ApiResult<Option<Endpoint>> {
+        if name.len() > MAX_NAME_BYTES {
+            return Ok(None);
+        }
+        let find = ShardCall::Endpoints(EndpointCall::Find { id: id.to_owned(), name: name.to_owned() });
+        Ok(self.call::<Option<Proto<Endpoint>>>(0, &find).await?.map(|endpoint| endpoint.0))
     }
 
     /// Sends a call to the shard that contains a partition. After a failure of a node, the call may arrive twice.
@@ -89,6 +120,7 @@ fn wait_ms(call: &ShardCall) -> u64 {
         ShardCall::Poll(poll) | ShardCall::Peek(poll) => poll.wait_ms,
         ShardCall::Workflow(_, call) => match **call {
             WorkflowCall::History(_, wait_ms)
+            | WorkflowCall::DescribeOperation(_, _, wait_ms)
             | WorkflowCall::Query(_, wait_ms)
             | WorkflowCall::Update(_, wait_ms)
             | WorkflowCall::UpdateWithStart(_, _, wait_ms) => wait_ms,

@@ -6,11 +6,14 @@ use crate::api::Duration;
 use crate::api::common::{Payloads, Priority, RetryPolicy};
 use crate::api::enums::{WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse};
 use crate::api::queue::TaskQueue;
-use crate::api::service::{SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest};
+use crate::api::service::{
+    SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
+};
 use crate::calendar;
 use crate::error::{ApiError, ApiResult};
 use crate::keys::ExecutionKind;
 use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
+use crate::nexus::callback::check_callbacks;
 use crate::time::{duration, duration_ms, is_negative};
 
 /// Fails with `InvalidArgument` unless the condition holds.
@@ -124,9 +127,11 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
         let has_delay = duration_ms(&request.workflow_start_delay) > 0;
         require(!has_delay, "CronSchedule and WorkflowStartDelay may not be used together.")?;
     }
-    if !request.completion_callbacks.is_empty() {
-        return Err(ApiError::unimplemented("completion callbacks, which belong to Nexus"));
-    }
+    check_callbacks(&mut request.completion_callbacks, &request.links)?;
+    require(
+        request.on_conflict_options.is_none_or(|it| it.attach_request_id || !it.attach_completion_callbacks),
+        "attaching request ID is required for attaching completion callbacks",
+    )?;
     match (request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
         (Reuse::TerminateIfRunning, Conflict::Unspecified) => {
             request.set_workflow_id_reuse_policy(Reuse::AllowDuplicate);
@@ -149,4 +154,52 @@ pub fn signal(request: &SignalWorkflowExecutionRequest) -> ApiResult<()> {
     id("SignalName", &request.signal_name)?;
     length("Identity", &request.identity)?;
     payloads(&request.input)
+}
+
+/// Splits a request into its start and its signal, and checks both.
+pub fn signal_with_start(
+    request: SignalWithStartWorkflowExecutionRequest,
+) -> ApiResult<(StartWorkflowExecutionRequest, SignalWorkflowExecutionRequest)> {
+    let mut start = StartWorkflowExecutionRequest {
+        namespace: request.namespace,
+        workflow_id: request.workflow_id,
+        workflow_type: request.workflow_type,
+        task_queue: request.task_queue,
+        input: request.input,
+        workflow_execution_timeout: request.workflow_execution_timeout,
+        workflow_run_timeout: request.workflow_run_timeout,
+        workflow_task_timeout: request.workflow_task_timeout,
+        identity: request.identity.clone(),
+        request_id: request.request_id,
+        workflow_id_reuse_policy: request.workflow_id_reuse_policy,
+        workflow_id_conflict_policy: request.workflow_id_conflict_policy,
+        retry_policy: request.retry_policy,
+        cron_schedule: request.cron_schedule,
+        memo: request.memo,
+        search_attributes: request.search_attributes,
+        header: request.header.clone(),
+        workflow_start_delay: request.workflow_start_delay,
+        user_metadata: request.user_metadata,
+        links: request.links.clone(),
+        versioning_override: request.versioning_override,
+        priority: request.priority,
+        ..Default::default()
+    };
+    self::start(&mut start)?;
+    let message = "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.";
+    require(start.workflow_id_conflict_policy() != Conflict::Fail, message)?;
+    if start.workflow_id_conflict_policy() == Conflict::Unspecified {
+        start.set_workflow_id_conflict_policy(Conflict::UseExisting);
+    }
+    let signal = SignalWorkflowExecutionRequest {
+        signal_name: request.signal_name,
+        input: request.signal_input,
+        identity: request.identity,
+        request_id: start.request_id.clone(),
+        header: request.header,
+        links: request.links,
+        ..Default::default()
+    };
+    self::signal(&signal)?;
+    Ok((start, signal))
 }

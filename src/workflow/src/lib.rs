@@ -14,6 +14,7 @@ mod error;
 pub mod keys;
 
 pub mod limits;
+pub mod nexus;
 
 pub mod attributes;
 pub mod calendar;

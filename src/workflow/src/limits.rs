@@ -27,6 +27,21 @@ pub const MAX_RESET_BYTES: usize = 12 * MIB;
 /// The maximum size of the failure of an activity's earlier attempt. A larger failure is shortened.
 pub const MAX_LAST_FAILURE_BYTES: usize = 4 * 1024;
 
+/// The maximum size of the headers of a Nexus operation.
+pub const MAX_NEXUS_HEADER_BYTES: usize = 8 * 1024;
+/// The maximum length of the token that a handler returns for an asynchronous operation.
+pub const MAX_OPERATION_TOKEN_BYTES: usize = 4 * 1024;
+/// The maximum number of completion callbacks of a run.
+pub const MAX_CALLBACKS: usize = 2_000;
+/// The maximum size of a callback with its links. Temporal limits the parts separately.
+pub const MAX_CALLBACK_BYTES: usize = 48 * 1024;
+/// The maximum total size of a run's callbacks. Temporal has a limit for the whole state of a run.
+pub const MAX_CALLBACKS_BYTES: usize = MIB;
+/// The maximum number of links in a request.
+pub const MAX_LINKS: usize = 10;
+/// The maximum size of a link.
+pub const MAX_LINK_BYTES: usize = 4_000;
+
 /// The default timeout of a workflow task.
 pub const DEFAULT_TASK_TIMEOUT_MS: u64 = 10_000;
 /// The maximum timeout of a workflow task.

@@ -216,6 +216,8 @@ impl Namespace {
             id: namespace_id(&self.name),
             capabilities: Some(namespace_info::Capabilities {
                 eager_workflow_start: true,
+                standalone_nexus_operation: true,
+                workflow_update_callbacks: true,
                 sync_update: true,
                 async_update: true,
                 ..Default::default()

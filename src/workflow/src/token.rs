@@ -28,6 +28,11 @@ pub enum TokenTask {
     /// The current attempt of the activity with this id.
     ActivityId(String),
     Query(u128),
+    /// A request of a Nexus operation. The token names the caller, but a worker of the handler has it.
+    Nexus {
+        scheduled_id: i64,
+        dispatch: u64,
+    },
 }
 
 impl WorkerToken {

@@ -115,7 +115,13 @@ impl WorkflowEngine {
         let call = match batch.effect(&run)? {
             BatchOperationEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
             BatchOperationEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
-            BatchOperationEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
+            BatchOperationEffect::Signal(request) => {
+                return self
+                    .router
+                    .workflow::<String>(&name, WorkflowCall::Signal(Proto(request)))
+                    .await
+                    .map(drop);
+            }
             BatchOperationEffect::Delete(request) => {
                 WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
             }

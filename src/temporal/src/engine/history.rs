@@ -175,6 +175,7 @@ impl WorkflowEngine {
         match task {
             DispatchedTask::Workflow(task) => self.add_history(run, task, is_sticky).await,
             DispatchedTask::Activity(task) => self.add_input(run, task).await,
+            DispatchedTask::Nexus(task) => self.add_nexus_input(run, task).await,
         }
     }
 }

@@ -9,6 +9,7 @@
 //! | `transition` | applying an operation to a workflow |
 //! | `workers`, `polls` | which workers are polling; giving tasks to them |
 //! | `outbox` | messages between workflows |
+//! | `nexus` | endpoints, operations and callbacks |
 //! | `changelog` | copies of the listing rows in users' keys |
 //! | `schedules`, `batches`, `namespaces` | the driver's records |
 //! | `listing`, `indexer`, `retention` | lists and counts, and their index; deleting old runs |
@@ -39,6 +40,7 @@ mod schedules;
 mod transactions;
 mod updates;
 
+mod nexus;
 mod polls;
 mod retention;
 

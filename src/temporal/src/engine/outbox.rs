@@ -10,7 +10,7 @@ use kvorum_durable::WorkKind;
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_types::codec;
 use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 /// The maximum number of messages of one workflow that are in transit.
 const BATCH_MESSAGES: usize = 32;
@@ -33,8 +33,7 @@ impl WorkflowEngine {
             .iter()
             .enumerate()
             .for_each(|(index, (_, message))| by_receiver.entry(&message.to).or_default().push(index));
-        let deliveries =
-            by_receiver.into_values().map(|indexes| self.deliver_in_order(&name.namespace, batch, indexes));
+        let deliveries = by_receiver.into_values().map(|indexes| self.deliver_in_order(name, batch, indexes));
         let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
         receipts.sort_by_key(|(index, _)| *index);
         let failure = receipts
@@ -55,17 +54,24 @@ impl WorkflowEngine {
     /// Delivers messages to one workflow, up to the first one that has to be retried.
     async fn deliver_in_order(
         &self,
-        namespace: &str,
+        sender: &ObjectName,
         batch: &OutboxMessages,
         indexes: Vec<usize>,
     ) -> Vec<(usize, MessageReceipt)> {
         let mut receipts = Vec::new();
         for index in indexes {
-            let message = batch[index].1.clone();
-            let receipt = self
-                .router
-                .workflow(&ObjectName::new(namespace, &message.to), WorkflowCall::Receive(message))
-                .await;
+            let (key, message) = &batch[index];
+            let receipt = match message.nexus() {
+                // An operation or a callback must not get lost, so every error causes a retry.
+                Some(nexus) => match Box::pin(self.deliver_nexus(sender, *key, nexus)).await {
+                    Ok(()) => Ok(String::new()),
+                    Err(error) => Err(ApiError::new(ApiCode::Unavailable, error.message)),
+                },
+                None => {
+                    let receiver = ObjectName::new(&sender.namespace, &message.to);
+                    self.router.workflow(&receiver, WorkflowCall::Receive(message.clone())).await
+                }
+            };
             let must_retry = receipt.as_ref().is_err_and(ApiError::is_temporary);
             receipts.push((index, receipt));
             if must_retry {

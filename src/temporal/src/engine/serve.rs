@@ -101,6 +101,7 @@ impl WorkflowEngine {
             ShardCall::CountRuns(partition, scan) => encode(
                 cancelled.run_until_cancelled(self.count_runs(partition, &scan)).await.ok_or_else(stopped)?,
             ),
+            ShardCall::Endpoints(call) => Box::pin(self.serve_endpoints(call)).await,
             ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
             ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
         }
@@ -116,9 +117,12 @@ impl WorkflowEngine {
             WorkflowCall::Start(request, signal) => {
                 encode(self.start(name, &request, signal.as_deref()).await.map(Proto))
             }
-            WorkflowCall::Signal(it) => {
-                encode(self.change_run(name, run_id_in(&it.workflow_execution), |run| run.signal(&it)).await)
-            }
+            WorkflowCall::Signal(it) => encode(
+                self.change_run(name, run_id_in(&it.workflow_execution), |run| {
+                    run.signal(&it).map(|()| run.workflow().run().id.clone())
+                })
+                .await,
+            ),
             WorkflowCall::Cancel(it) => {
                 match self.change_run(name, run_id_in(&it.workflow_execution), |run| run.cancel(&it)).await {
                     Err(error) if error == ApiError::completed() => encode(Ok(())),
@@ -166,6 +170,10 @@ impl WorkflowEngine {
                 encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
             }
             WorkflowCall::Receive(message) => encode(self.receive(name, &message).await),
+            WorkflowCall::Nexus(call) => Box::pin(self.serve_nexus(name, call)).await,
+            WorkflowCall::DescribeOperation(run_id, wait, wait_ms) => encode(
+                Box::pin(self.describe_operation(name, run_id, wait, &limit(wait_ms, cancelled))).await,
+            ),
             WorkflowCall::Import(part) => encode(self.change_run(name, "", |run| run.import(&part)).await),
             WorkflowCall::ImportProgress => {
                 encode(self.change_run(name, "", |run| Ok(run.workflow().import_progress())).await)
@@ -180,7 +188,7 @@ impl WorkflowEngine {
     }
 
     /// Applies an operation that is meant for the run `run_id`.
-    async fn change_run<T: Send>(
+    pub(super) async fn change_run<T: Send>(
         &self,
         name: &ObjectName,
         run_id: &str,

@@ -30,6 +30,8 @@ pub const WORKFLOW_ROWS: ProcessRows =
     ProcessRows { open: WORKFLOW_OPEN, closed: WORKFLOW_CLOSED, timer: WORKFLOW_TIMER, task: WORKFLOW_TASK };
 /// The ids of queries are random numbers from here up to `u64::MAX`.
 pub const FIRST_QUERY_ID: u64 = 1 << 63;
+/// The number of a Nexus task is this plus the id of its event.
+const FIRST_NEXUS_NUMBER: u64 = 1 << 62;
 
 /// Returns the key under which the driver knows a workflow.
 pub fn workflow_key(name: &ObjectName) -> Bytes {
@@ -40,6 +42,7 @@ pub fn task_number(task: WorkflowTaskId) -> u64 {
     match task {
         WorkflowTaskId::Workflow => 0,
         WorkflowTaskId::Activity(event_id) => event_id.cast_unsigned(),
+        WorkflowTaskId::Nexus(event_id) => FIRST_NEXUS_NUMBER + event_id.cast_unsigned(),
         WorkflowTaskId::Query(id) => id as u64,
     }
 }
@@ -47,7 +50,10 @@ pub fn task_number(task: WorkflowTaskId) -> u64 {
 pub fn task_with_number(number: u64) -> WorkflowTaskId {
     match number {
         0 => WorkflowTaskId::Workflow,
-        1..FIRST_QUERY_ID => WorkflowTaskId::Activity(number.cast_signed()),
+        1..FIRST_NEXUS_NUMBER => WorkflowTaskId::Activity(number.cast_signed()),
+        FIRST_NEXUS_NUMBER..FIRST_QUERY_ID => {
+            WorkflowTaskId::Nexus((number - FIRST_NEXUS_NUMBER).cast_signed())
+        }
         FIRST_QUERY_ID.. => WorkflowTaskId::Query(number.into()),
     }
 }

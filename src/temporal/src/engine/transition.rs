@@ -33,8 +33,13 @@ struct TransitionEffects {
 }
 
 pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask> {
-    let (ready, namespace) = (workflow.ready(task)?, &workflow.name.namespace);
-    let kind = if task == WorkflowTaskId::Workflow { QueueKind::Workflow } else { QueueKind::Activity };
+    let ready = workflow.ready(task)?;
+    let namespace = ready.namespace;
+    let kind = match task {
+        WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => QueueKind::Workflow,
+        WorkflowTaskId::Activity(_) => QueueKind::Activity,
+        WorkflowTaskId::Nexus(_) => QueueKind::Nexus,
+    };
     Some(ReadyTask {
         queue: queue_key(namespace, kind, ready.queue),
         preferred_queue: ready.sticky_queue.map(|name| queue_key(namespace, QueueKind::Sticky, name)),
@@ -60,6 +65,9 @@ pub fn start(
         }
         WorkflowTaskId::Activity(id) => {
             Some(DispatchedTask::Activity(Box::new(Proto(transition.start_activity(id, offer.worker())?))))
+        }
+        WorkflowTaskId::Nexus(id) => {
+            Some(DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))))
         }
         WorkflowTaskId::Query(_) => None,
     }

@@ -7,7 +7,9 @@ use kvorum_durable::WaitLimit;
 use kvorum_workflow::api::details::{
     MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
 };
-use kvorum_workflow::api::enums::{UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy};
+use kvorum_workflow::api::enums::{
+    EventType, UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy,
+};
 use kvorum_workflow::api::execution;
 use kvorum_workflow::api::failure::{Failure, MultiOperationExecutionAborted};
 use kvorum_workflow::api::history::history_event::Attributes;
@@ -18,6 +20,7 @@ use kvorum_workflow::api::service::{
 };
 use kvorum_workflow::api::update::{Outcome, UpdateRef, outcome};
 use kvorum_workflow::machine::{UpdateProgress, abandoned_update, run_id_in, update_id};
+use kvorum_workflow::nexus::links::request_link;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 fn failed(failure: Failure) -> Option<Outcome> {
@@ -61,6 +64,9 @@ impl WorkflowEngine {
         loop {
             let (progress, run) = self.update_progress(name, request, &run_id, must_send).await?;
             (run_id, must_send) = (run.run.id.clone(), false);
+            let request_id = request.request.as_ref().map_or("", |request| &request.request_id);
+            let link = (progress.is_some() && !request_id.is_empty())
+                .then(|| request_link(name, &run_id, request_id, EventType::WorkflowExecutionUpdateAccepted));
             let (stage, outcome) = match progress {
                 Some(progress) => self.update_stage(&run, &progress).await?,
                 None => match rejection(notices.drain(..).chain(changes.take()), id) {
@@ -91,6 +97,7 @@ impl WorkflowEngine {
             return Ok(UpdateWorkflowExecutionResponse {
                 update_ref,
                 outcome,
+                link,
                 stage: stage.into(),
                 ..Default::default()
             });
@@ -191,6 +198,8 @@ impl WorkflowEngine {
                 && (start.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::TerminateExisting
                     || !workflow.run().is_running())
             {
+                // This only attaches the callbacks.
+                transition.admit_update(&update).map_err(|error| multi_operation_error(1, error))?;
                 return Ok(transition.start_response(false));
             }
             let started = transition.start(&start, None).map_err(|error| multi_operation_error(0, error))?;

@@ -24,6 +24,7 @@ pub async fn system_info(
         // Only with this capability do workers report their build ids. Polls that ask for versioning are rejected.
         build_id_based_versioning: true,
         upsert_memo: true,
+        nexus: true,
         eager_workflow_start: true,
         sdk_metadata: true,
         count_group_by_execution_status: true,

@@ -10,6 +10,8 @@ mod call;
 pub mod batches;
 pub mod cluster;
 pub mod listing;
+pub mod nexus;
+
 pub mod namespaces;
 pub mod schedules;
 mod transactions;

@@ -1,6 +1,7 @@
 //! Calls about namespaces and their search attributes.
 
 use super::call::{NamespaceAccess, TemporalCall};
+use super::nexus::endpoints::check_not_target;
 use crate::calls::{NamespaceChange, ShardCall};
 use crate::listing::{check_page_token, page_entries};
 use kvorum_types::codec;
@@ -137,6 +138,7 @@ pub async fn delete(
     if name == DEFAULT_NAMESPACE {
         return Err(ApiError::precondition("the namespace default can't be deleted"));
     }
+    check_not_target(call, &name).await?;
     change(call, &name, NamespaceChange::Delete).await?;
     Ok(operator::DeleteNamespaceResponse { deleted_namespace: name })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::call::{Encoded, TemporalCall};
+use super::nexus::tasks::resolve_endpoints;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
 use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities, WorkflowExecution};
@@ -94,6 +95,20 @@ pub async fn poll_activity_task(
     }
 }
 
+#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
+pub async fn poll_nexus_task(
+    call: &TemporalCall,
+    request: rpc::PollNexusTaskQueueRequest,
+) -> ApiResult<rpc::PollNexusTaskQueueResponse> {
+    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
+    match poll(call, (request.namespace, QueueKind::Nexus, &request.task_queue), request.identity, None)
+        .await?
+    {
+        Some(DispatchedTask::Nexus(task)) => Ok(task.0),
+        _ => Ok(Default::default()),
+    }
+}
+
 pub async fn complete_task(
     call: &TemporalCall,
     mut request: rpc::RespondWorkflowTaskCompletedRequest,
@@ -103,6 +118,7 @@ pub async fn complete_task(
     if request.intermediate_page || request.page_number > 0 {
         return Err(ApiError::unimplemented("the completion of a workflow task in several pages"));
     }
+    resolve_endpoints(call, &mut request.commands).await?;
     let mut rejection = None;
     for command in request.commands.iter_mut().filter_map(|command| command.attributes.as_mut()) {
         let attributes = match command {
@@ -347,7 +363,7 @@ async fn queue_info(
     let kind = match kind {
         TaskQueueType::Unspecified | TaskQueueType::Workflow => QueueKind::Workflow,
         TaskQueueType::Activity => QueueKind::Activity,
-        TaskQueueType::Nexus => return Ok(TaskQueueTypeInfo::default()),
+        TaskQueueType::Nexus => QueueKind::Nexus,
     };
     let queue = QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() };
     let reports = call.router.call_all::<QueueReport>(|_| ShardCall::DescribeQueue(queue.clone())).await?;

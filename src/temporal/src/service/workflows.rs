@@ -6,13 +6,12 @@ use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::multi_operation_error;
 use kvorum_workflow::api::details::PermissionDeniedFailure;
-use kvorum_workflow::api::enums::{
-    UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy as Conflict,
-};
+use kvorum_workflow::api::enums::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
 use kvorum_workflow::api::service::{self as rpc, execute_multi_operation_request::operation::Operation};
 use kvorum_workflow::api::{execution, update};
 use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::machine::run_id_in;
+use kvorum_workflow::nexus::{callback::check_callbacks, links::request_link};
 use kvorum_workflow::time::duration_ms;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 
@@ -39,66 +38,28 @@ pub async fn start(
     call.send(&name, WorkflowCall::Start(Proto(request), None)).await
 }
 
-pub async fn signal(call: &TemporalCall, mut request: rpc::SignalWorkflowExecutionRequest) -> ApiResult<()> {
+pub async fn signal(
+    call: &TemporalCall,
+    mut request: rpc::SignalWorkflowExecutionRequest,
+) -> ApiResult<rpc::SignalWorkflowExecutionResponse> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::signal(&request)?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.send(&name, WorkflowCall::Signal(Proto(request))).await
+    let request_id = request.request_id.clone();
+    let run_id: String = call.send(&name, WorkflowCall::Signal(Proto(request))).await?;
+    let link = request_link(&name, &run_id, &request_id, EventType::WorkflowExecutionSignaled);
+    Ok(rpc::SignalWorkflowExecutionResponse { link: Some(link) })
 }
 
 pub async fn signal_with_start(
     call: &TemporalCall,
-    request: rpc::SignalWithStartWorkflowExecutionRequest,
+    mut request: rpc::SignalWithStartWorkflowExecutionRequest,
 ) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
-    let mut start = rpc::StartWorkflowExecutionRequest {
-        namespace: request.namespace,
-        workflow_id: request.workflow_id,
-        workflow_type: request.workflow_type,
-        task_queue: request.task_queue,
-        input: request.input,
-        workflow_execution_timeout: request.workflow_execution_timeout,
-        workflow_run_timeout: request.workflow_run_timeout,
-        workflow_task_timeout: request.workflow_task_timeout,
-        identity: request.identity.clone(),
-        request_id: request.request_id,
-        workflow_id_reuse_policy: request.workflow_id_reuse_policy,
-        workflow_id_conflict_policy: request.workflow_id_conflict_policy,
-        retry_policy: request.retry_policy,
-        cron_schedule: request.cron_schedule,
-        memo: request.memo,
-        search_attributes: request.search_attributes,
-        header: request.header.clone(),
-        workflow_start_delay: request.workflow_start_delay,
-        user_metadata: request.user_metadata,
-        links: request.links.clone(),
-        versioning_override: request.versioning_override,
-        priority: request.priority,
-        ..Default::default()
-    };
-    let name = check_start(call, &mut start).await?;
-    let message = "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.";
-    require(start.workflow_id_conflict_policy() != Conflict::Fail, message)?;
-    if start.workflow_id_conflict_policy() == Conflict::Unspecified {
-        start.set_workflow_id_conflict_policy(Conflict::UseExisting);
-    }
-    let signal = rpc::SignalWorkflowExecutionRequest {
-        signal_name: request.signal_name,
-        input: request.signal_input,
-        identity: request.identity,
-        request_id: start.request_id.clone(),
-        header: request.header,
-        links: request.links,
-        ..Default::default()
-    };
-    checks::signal(&signal)?;
-    let Proto(rpc::StartWorkflowExecutionResponse { run_id, first_execution_run_id, started, .. }) =
-        call.send(&name, WorkflowCall::Start(Proto(start), Some(Proto(signal)))).await?;
-    Ok(rpc::SignalWithStartWorkflowExecutionResponse {
-        run_id,
-        first_execution_run_id,
-        started,
-        signal_link: None,
-    })
+    call.namespace(&request.namespace).await?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    let (mut start, signal) = checks::signal_with_start(request)?;
+    check_start(call, &mut start).await?;
+    call.router.signal_with_start(start, signal).await
 }
 
 pub async fn cancel(
@@ -179,6 +140,8 @@ fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<
         update.input.as_ref().ok_or_else(|| ApiError::invalid("Update input is not set on request."))?;
     checks::id("Update name", &input.name)?;
     checks::payloads(&input.args)?;
+    checks::length("RequestId", &update.request_id)?;
+    check_callbacks(&mut update.completion_callbacks, &update.links)?;
     let policy = request.wait_policy.get_or_insert_default();
     match policy.lifecycle_stage() {
         Stage::Unspecified => policy.set_lifecycle_stage(Stage::Completed),

@@ -306,6 +306,8 @@ pub const WORKFLOW_SCHEDULE: u8 = 0x26;
 pub const WORKFLOW_BATCH: u8 = 0x27;
 /// The kind of rows that store the namespaces of workflows.
 pub const WORKFLOW_NAMESPACE: u8 = 0x28;
+/// The kind of rows that store Nexus endpoints.
+pub const WORKFLOW_ENDPOINT: u8 = 0x30;
 /// The kind of rows that list the next timer of each workflow, sorted by time.
 pub const WORKFLOW_TIMER: u8 = 0x29;
 /// The kind of rows that list the ready tasks of workflows, sorted by queue, priority and age.

@@ -148,7 +148,9 @@ impl WorkflowTransition<'_> {
                 Some(found.ok_or_else(unknown)?)
                     .filter(|(_, activity)| may_be_waiting || is_running(activity))
             }
-            TokenTask::Workflow(_) | TokenTask::Query(_) => return Err(token::malformed()),
+            TokenTask::Workflow(_) | TokenTask::Query(_) | TokenTask::Nexus { .. } => {
+                return Err(token::malformed());
+            }
         };
         let late = || {
             ApiError::not_found(
@@ -352,8 +354,10 @@ impl WorkflowTransition<'_> {
 
     /// Makes a task ready again, because it didn't reach its worker.
     pub fn return_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
-        if let TokenTask::Workflow(_) = token.task {
-            return self.return_workflow_task(token);
+        match token.task {
+            TokenTask::Workflow(_) => return self.return_workflow_task(token),
+            TokenTask::Nexus { .. } => return self.return_nexus_task(token),
+            _ => {}
         }
         let (id, activity) = self.activity_of(token, false)?;
         if activity.cancel_event_id > 0 {

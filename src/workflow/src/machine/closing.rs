@@ -53,6 +53,8 @@ impl WorkflowTransition<'_> {
             );
         }
         workflow.updates.clear();
+        workflow.callbacks.clear();
+        workflow.request_events.clear();
         workflow.head.runs += 1;
     }
 
@@ -69,6 +71,7 @@ impl WorkflowTransition<'_> {
             self.workflow.send(self.run().last_event_id + 1, parent.workflow_id, parent.initiated_id, closed);
         }
         let metadata = self.workflow.details.get(&()).and_then(|details| unwrapped(&details.metadata));
+        self.close_callbacks(successor.is_none().then_some(&event));
         self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
         // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
@@ -99,6 +102,7 @@ impl WorkflowTransition<'_> {
         }
         workflow.activities.clear();
         workflow.routes.clear();
+        workflow.operations.clear();
         workflow.timers.clear();
         workflow.children.clear();
         workflow.buffered.clear();
@@ -129,6 +133,7 @@ impl WorkflowTransition<'_> {
             continued_execution_run_id: run.id.clone(),
             initiator: initiator.into(),
             identity: String::new(),
+            completion_callbacks: self.inherited_callbacks(),
             eager_execution_accepted: false,
             first_workflow_task_backoff: duration(delay_ms),
             workflow_execution_timeout: duration(run.execution_timeout_ms)
@@ -262,6 +267,8 @@ impl WorkflowTransition<'_> {
             workflow.details.clear();
             workflow.updates.clear();
             workflow.request_ids.clear();
+            workflow.callbacks.clear();
+            workflow.request_events.clear();
         }
         is_latest
     }

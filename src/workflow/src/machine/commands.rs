@@ -142,7 +142,18 @@ impl WorkflowTransition<'_> {
                 }
                 .into())
             }
-            _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented("Nexus operations"))),
+            Command::ScheduleNexusOperationCommandAttributes(it) => {
+                let cause = Cause::BadScheduleNexusOperationAttributes;
+                check_size(cause, "ScheduleNexusOperationCommandAttributes.Input", size_of(&it.input))?;
+                let (count, limit) =
+                    (self.workflow.operations.len(), self.workflow.limits.pending_nexus_operations);
+                check_count(Cause::PendingNexusOperationsLimitExceeded, "nexus operations", count, limit)?;
+                self.schedule_operation(it, task_id).map_err(bad(cause))
+            }
+            Command::RequestCancelNexusOperationCommandAttributes(it) => self
+                .cancel_operation(it.scheduled_event_id, task_id)
+                .map_err(bad(Cause::BadRequestCancelNexusOperationAttributes)),
+            _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented("this command"))),
         }
     }
 

@@ -1,16 +1,17 @@
 //! Describes runs in the messages of Temporal's API.
 
 use super::state::{ActivityPhase, PendingActivity, RunDetails, Workflow, WorkflowRun};
-use crate::api::common::{ActivityType, Link, WorkflowType, link};
+use crate::api::common::{ActivityType, Link, WorkflowType};
 use crate::api::enums::{EventType, PendingActivityState, PendingWorkflowTaskState};
 use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::api::workflow::{
-    PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, WorkflowExecutionConfig,
-    WorkflowExecutionExtendedInfo, WorkflowExecutionInfo,
+    PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, RequestIdInfo,
+    WorkflowExecutionConfig, WorkflowExecutionExtendedInfo, WorkflowExecutionInfo,
 };
 use crate::api::{execution, normal_queue};
 use crate::keys::ObjectName;
 use crate::namespace::namespace_id;
+use crate::nexus::links::event_link;
 use crate::proto::unwrapped;
 use crate::time::{duration, timestamp};
 
@@ -21,15 +22,7 @@ impl WorkflowRun {
 
     /// Returns a link to the first event.
     pub(super) fn link(&self, name: &ObjectName) -> Link {
-        use link::workflow_event::{EventReference, Reference};
-        let first = EventReference { event_id: 1, event_type: EventType::WorkflowExecutionStarted.into() };
-        let event = link::WorkflowEvent {
-            namespace: name.namespace.clone(),
-            workflow_id: name.id.clone(),
-            run_id: self.id.clone(),
-            reference: Some(Reference::EventRef(first)),
-        };
-        Link { variant: Some(link::Variant::WorkflowEvent(event)) }
+        event_link(name, &self.id, 1, EventType::WorkflowExecutionStarted)
     }
 
     pub(super) fn info(&self, name: &ObjectName, details: Option<&RunDetails>) -> WorkflowExecutionInfo {
@@ -74,7 +67,16 @@ impl WorkflowRun {
             default_workflow_task_timeout: duration(self.task_timeout_ms),
             user_metadata: details.and_then(|details| unwrapped(&details.metadata)),
         };
+        let start = RequestIdInfo {
+            event_type: EventType::WorkflowExecutionStarted.into(),
+            event_id: 1,
+            buffered: false,
+        };
         let extended = WorkflowExecutionExtendedInfo {
+            request_id_infos: (!self.request_id.is_empty())
+                .then(|| (self.request_id.clone(), start))
+                .into_iter()
+                .collect(),
             execution_expiration_time: self.expires_ms.and_then(timestamp),
             run_expiration_time: self.run_expires_ms().and_then(timestamp),
             cancel_requested: self.is_cancel_requested,
@@ -119,7 +121,7 @@ impl Workflow {
         DescribeWorkflowExecutionResponse {
             pending_activities: self.activities.values().map(activity_info).collect(),
             pending_children: children.collect(),
-            ..self.run().describe(&self.name, self.details.get(&()))
+            ..self.with_nexus(self.run().describe(&self.name, self.details.get(&())))
         }
     }
 }

@@ -19,12 +19,18 @@ use crate::api::execution;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::namespace::namespace_id;
+use crate::nexus::operation::NexusMessage;
 use crate::proto::Proto;
 
 /// The receiver's answer to a message. For a started child, it contains the id of the child's first run.
 pub type MessageReceipt = ApiResult<String>;
 
 impl OutboxMessage {
+    /// Returns the body of a Nexus message. Each kind has its own function for its result, and `confirm` ignores them.
+    pub fn nexus(&self) -> Option<&NexusMessage> {
+        if let MessageBody::Nexus(message) = &self.body { Some(message) } else { None }
+    }
+
     /// If the message asks for the result of a child, returns the child's first run. The engine answers such a message,
     /// because the result is in a history.
     pub fn asked_child(&self) -> Option<&str> {
@@ -85,7 +91,7 @@ impl WorkflowTransition<'_> {
             MessageBody::ChildClosed { parent_run_id, first_run_id, event } => {
                 self.close_child(from, (parent_run_id, first_run_id), event);
             }
-            MessageBody::AskChild { .. } => {}
+            MessageBody::AskChild { .. } | MessageBody::Nexus(_) => {}
         }
         Ok(String::new())
     }
@@ -180,7 +186,12 @@ impl WorkflowTransition<'_> {
 
     /// Removes a delivered message from the outbox, and records its outcome. `message` is what was delivered.
     pub fn confirm(&mut self, key: MessageKey, message: &OutboxMessage, receipt: &MessageReceipt) {
-        if self.workflow.outbox.get(&key).is_none_or(|stored| stored.from != message.from) {
+        if self
+            .workflow
+            .outbox
+            .get(&key)
+            .is_none_or(|stored| stored.from != message.from || stored.nexus().is_some())
+        {
             return;
         }
         self.workflow.outbox.remove(&key);
@@ -252,7 +263,10 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
             })
         }
         (
-            MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. } | MessageBody::AskChild { .. },
+            MessageBody::ParentClosed { .. }
+            | MessageBody::ChildClosed { .. }
+            | MessageBody::AskChild { .. }
+            | MessageBody::Nexus(_),
             _,
         ) => None,
     }

@@ -33,6 +33,8 @@ mod activities;
 mod requests;
 mod updates;
 
+mod nexus;
+
 mod commands;
 mod messages;
 mod rebuild;
@@ -47,6 +49,7 @@ mod tests;
 pub use activities::{ActivityControl, ActivityReport, ActivitySelector, ActivityStatus};
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
+pub use nexus::{describe_operation, listed_operation};
 pub use rebuild::{ImportProgress, ResetSource, RunImport, reset_run_id};
 pub use requests::run_id_in;
 pub use rows::{ClosedRun, WorkflowChange, head_keys};

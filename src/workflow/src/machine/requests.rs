@@ -8,8 +8,8 @@ use super::transition::WorkflowTransition;
 use crate::api::common::{Link, WorkflowExecution};
 use crate::api::details::WorkflowExecutionAlreadyStartedFailure;
 use crate::api::enums::{
-    ContinueAsNewInitiator, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy as Conflict,
-    WorkflowIdReusePolicy as Reuse,
+    ContinueAsNewInitiator, EventType, WorkflowExecutionStatus as Status,
+    WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse,
 };
 use crate::api::history::{self, HistoryEvent};
 use crate::api::service::{
@@ -22,6 +22,7 @@ use crate::checks::require;
 use crate::deployment::{InheritedVersions, check_override};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::namespace::namespace_id;
+use crate::nexus::links::request_link;
 use crate::time::{duration, duration_ms, timestamp};
 
 impl WorkflowTransition<'_> {
@@ -38,13 +39,17 @@ impl WorkflowTransition<'_> {
         if signal.is_some() && self.knows_request(&request.request_id) {
             return Ok(self.start_response(false));
         }
+        // A repeated request must not start a second run if the first one has closed in the meantime.
+        if request.on_conflict_options.is_some() && self.knows_request(&request.request_id) {
+            return self.attach(request);
+        }
         if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting {
             match signal {
                 Some(signal) => {
                     self.signal(signal)?;
                     self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
                 }
-                None => self.attach(request)?,
+                None => return self.attach(request),
             }
             return Ok(self.start_response(false));
         }
@@ -76,21 +81,31 @@ impl WorkflowTransition<'_> {
     }
 
     /// Records in the history that a request has found the running workflow, if the request asks for this.
-    fn attach(&mut self, request: &StartWorkflowExecutionRequest) -> ApiResult<()> {
-        let Some(options) = request.on_conflict_options.filter(|options| options.attach_request_id) else {
-            return Ok(());
-        };
+    fn attach(
+        &mut self,
+        request: &StartWorkflowExecutionRequest,
+    ) -> ApiResult<StartWorkflowExecutionResponse> {
+        let Some(options) = request.on_conflict_options else { return Ok(self.start_response(false)) };
         if !self.knows_request(&request.request_id) {
             self.note_request(&request.request_id)?;
-            let attached_request_id = request.request_id.clone();
-            let updated = history::WorkflowExecutionOptionsUpdatedEventAttributes {
-                attached_request_id,
-                ..Default::default()
-            };
+            let mut updated = history::WorkflowExecutionOptionsUpdatedEventAttributes::default();
+            if options.attach_request_id {
+                updated.attached_request_id.clone_from(&request.request_id);
+            }
+            if options.attach_completion_callbacks {
+                self.check_callback_limit(&request.completion_callbacks)?;
+                updated.attached_completion_callbacks.clone_from(&request.completion_callbacks);
+            }
             let links = if options.attach_links { request.links.clone() } else { Vec::new() };
             self.deliver(HistoryEvent { worker_may_ignore: true, links, ..self.event(updated) });
         }
-        Ok(())
+        let mut response = self.start_response(false);
+        if options.attach_request_id {
+            let kind = EventType::WorkflowExecutionOptionsUpdated;
+            response.link =
+                Some(request_link(&self.workflow.name, &response.run_id, &request.request_id, kind));
+        }
+        Ok(response)
     }
 
     /// Applies the policies for an id that is in use, and records the first event of a new chain of runs. `parent` also
@@ -124,6 +139,7 @@ impl WorkflowTransition<'_> {
             task_queue: normal_queue(&request.task_queue.unwrap_or_default().name),
             input: request.input,
             header: request.header,
+            completion_callbacks: request.completion_callbacks,
             identity: request.identity,
             original_execution_run_id: run_id.clone(),
             first_execution_run_id: run_id.clone(),
@@ -157,6 +173,7 @@ impl WorkflowTransition<'_> {
         }
         self.workflow.request_ids.clear();
         self.replace_run(run_id, request.request_id);
+        self.check_callback_limit(&started.completion_callbacks)?;
         self.append(HistoryEvent {
             user_metadata: request.user_metadata,
             links: request.links,
@@ -193,7 +210,7 @@ impl WorkflowTransition<'_> {
         ))
     }
 
-    fn knows_request(&self, request_id: &str) -> bool {
+    pub(super) fn knows_request(&self, request_id: &str) -> bool {
         self.workflow.request_ids.contains_key(&xxh3_128(request_id.as_bytes()))
     }
 

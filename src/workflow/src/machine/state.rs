@@ -19,6 +19,7 @@ use crate::deployment::{InheritedVersions, RunVersions, TaskRoute};
 use crate::keys::ObjectName;
 use crate::limits::WorkflowLimits;
 use crate::namespace::Namespace;
+use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
 use crate::proto::Proto;
 
 /// The state of a workflow id. The default is the state of an id that is not in use.
@@ -35,6 +36,12 @@ pub struct Workflow {
     pub(super) timers: TrackedMap<String, PendingTimer>,
     /// By the id of the event that has initiated the child.
     pub(super) children: TrackedMap<i64, PendingChild>,
+    /// By the id of the event that has scheduled the Nexus operation.
+    pub(super) operations: TrackedMap<i64, PendingOperation>,
+    /// Numbered from 1.
+    pub(super) callbacks: TrackedMap<u64, AttachedCallback>,
+    /// The type and the id of the event that a request has caused, if links refer to the request.
+    pub(super) request_events: TrackedMap<String, (u64, i64)>,
     /// In the order of arrival.
     pub(super) buffered: TrackedMap<u64, BufferedEvent>,
     pub(super) outbox: TrackedMap<MessageKey, OutboxMessage>,
@@ -291,6 +298,8 @@ pub enum MessageBody {
     AskChild {
         first_run_id: String,
     },
+    /// The engine finds the receivers, which may be in other namespaces.
+    Nexus(Box<NexusMessage>),
     StartVersionedChild {
         request: Box<Proto<StartWorkflowExecutionRequest>>,
         root: Proto<WorkflowExecution>,
@@ -304,6 +313,8 @@ pub enum WorkflowTaskId {
     Workflow,
     /// Contains the id of the event that has scheduled the activity.
     Activity(i64),
+    /// Contains the id of the event that has scheduled the operation.
+    Nexus(i64),
     /// Queries are not stored, so only the engine knows them.
     Query(u128),
 }
@@ -311,6 +322,8 @@ pub enum WorkflowTaskId {
 /// A task that waits for a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadyWork<'w> {
+    /// The namespace of the queue. For a Nexus request, it may not be that of the workflow.
+    pub namespace: &'w str,
     pub queue: &'w str,
     /// The queue to prefer while its worker is polling.
     pub sticky_queue: Option<&'w str>,
@@ -398,22 +411,23 @@ impl Workflow {
     }
 
     /// The position of a map in this list is part of the keys of its rows.
-    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 11] {
-        let Self {
-            activities,
-            timers,
-            children,
-            buffered,
-            outbox,
-            updates,
-            request_ids,
-            details,
-            restart,
-            hold,
-            routes,
-            ..
-        } = self;
-        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart, hold, routes]
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 14] {
+        [
+            &mut self.activities,
+            &mut self.timers,
+            &mut self.children,
+            &mut self.buffered,
+            &mut self.outbox,
+            &mut self.updates,
+            &mut self.request_ids,
+            &mut self.details,
+            &mut self.restart,
+            &mut self.hold,
+            &mut self.routes,
+            &mut self.operations,
+            &mut self.callbacks,
+            &mut self.request_events,
+        ]
     }
 
     /// Whether the latest run is being imported, and must not act yet.
@@ -434,12 +448,14 @@ impl Workflow {
     pub fn is_busy(&self) -> bool {
         self.run().has_task()
             || !self.outbox.is_empty()
+            || self.operations.values().any(|it| matches!(it.phase, NexusPhase::Ready | NexusPhase::Running))
             || self.activities.values().any(|activity| activity.phase != ActivityPhase::BackingOff)
     }
 
-    /// Whether a worker is running a workflow task or an activity.
+    /// Whether a worker is running a task of the workflow.
     pub fn has_running_task(&self) -> bool {
         self.run().is_task_running()
+            || self.operations.values().any(|it| it.phase == NexusPhase::Running)
             || self.activities.values().any(|activity| matches!(activity.phase, ActivityPhase::Running(_)))
     }
 
@@ -456,6 +472,7 @@ impl Workflow {
         [WorkflowTaskId::Workflow]
             .into_iter()
             .chain(self.activities.keys().copied().map(WorkflowTaskId::Activity))
+            .chain(self.operations.keys().copied().map(WorkflowTaskId::Nexus))
     }
 
     /// Returns where a task waits for a worker, or `None` if it isn't ready.
@@ -464,6 +481,7 @@ impl Workflow {
         let key = |priority: &Option<Proto<Priority>>| {
             priority.as_ref().map(|it| it.priority_key).filter(|key| *key > 0)
         };
+        let mut namespace = &self.name.namespace;
         let (queue, sticky_queue, own_key, ready_ms) = match task {
             WorkflowTaskId::Workflow => {
                 let task = run.task.as_ref().filter(|task| task.started.is_none())?;
@@ -474,17 +492,23 @@ impl Workflow {
                     self.activities.get(&id).filter(|activity| activity.phase == ActivityPhase::Ready)?;
                 (&activity.queue, None, key(&activity.priority), activity.ready_ms)
             }
+            WorkflowTaskId::Nexus(id) => {
+                let operation = self.operations.get(&id).filter(|it| it.phase == NexusPhase::Ready)?;
+                namespace = &operation.target.namespace;
+                (&operation.target.queue, None, None, operation.phase_ms)
+            }
             WorkflowTaskId::Query(_) => return None,
         };
         let priority_key = own_key.or(key(&run.priority)).unwrap_or(3).min(5) as u8;
-        Some(ReadyWork { queue, sticky_queue, priority_key, ready_ms })
+        Some(ReadyWork { namespace, queue, sticky_queue, priority_key, ready_ms })
     }
 
     /// Returns when the next timer fires, or the next timeout expires.
     pub fn due_ms(&self) -> Option<u64> {
         let run = Some(self.run()).filter(|_| !self.is_held())?;
         let of_run = [run.run_expires_ms(), run.task_due_ms(), run.is_delayed.then_some(run.execution_ms)];
-        let timers = self.timers.values().map(|timer| timer.due_ms);
+        let operations = self.operations.values().filter_map(PendingOperation::due_ms);
+        let timers = self.timers.values().map(|timer| timer.due_ms).chain(operations);
         let activities = self.activities.values().filter_map(PendingActivity::due_ms);
         of_run.into_iter().flatten().chain(timers).chain(activities).min().filter(|_| run.is_running())
     }

@@ -24,6 +24,7 @@ impl WorkflowTransition<'_> {
         if is_due(self.run().task_due_ms()) {
             self.time_out_task();
         }
+        self.tick_operations();
         let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= now_ms);
         let mut timers: Vec<_> =
             timers.map(|(id, timer)| (timer.due_ms, timer.started_id, id.clone())).collect();

@@ -21,6 +21,7 @@ impl Workflow {
     pub(super) fn track(&mut self, event: &HistoryEvent) {
         let Some(attributes) = &event.attributes else { return };
         let (id, at_ms) = (event.event_id, unix_ms(&event.event_time));
+        self.track_nexus(event, attributes);
         if let Some(scheduled_id) = closed_activity(attributes) {
             self.activities.remove(&scheduled_id);
         }

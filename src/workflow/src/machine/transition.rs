@@ -168,6 +168,7 @@ impl WorkflowTransition<'_> {
         for mut event in events.into_iter().chain(results) {
             let id = self.run().last_event_id + 1;
             event.event_id = id;
+            self.workflow.track_request_id(&event);
             match &mut event.attributes {
                 Some(Event::ActivityTaskStartedEventAttributes(it)) => {
                     _ = started_ids.insert(it.scheduled_event_id, id)
@@ -216,7 +217,8 @@ impl WorkflowTransition<'_> {
     pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
         let activities = self.workflow.activities.changed_keys().copied().map(WorkflowTaskId::Activity);
         let activities = activities.chain(self.workflow.rerouted_tasks());
-        [WorkflowTaskId::Workflow].into_iter().chain(activities).collect()
+        let operations = self.workflow.operations.changed_keys().copied().map(WorkflowTaskId::Nexus);
+        [WorkflowTaskId::Workflow].into_iter().chain(activities).chain(operations).collect()
     }
 
     /// Ends the transition. If the engine can't commit the change, it must load the workflow again.

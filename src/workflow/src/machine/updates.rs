@@ -18,6 +18,7 @@ use crate::api::service::UpdateWorkflowExecutionRequest;
 use crate::api::{history, protocol, unpack, update};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::{MAX_PENDING_BYTES, WorkflowLimits};
+use crate::nexus::answer::NexusOutcome;
 use crate::proto::Proto;
 
 pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
@@ -39,12 +40,12 @@ pub fn abandoned_update() -> Failure {
 }
 
 impl WorkflowTransition<'_> {
-    /// Stores an update until a worker accepts or rejects it. Does nothing if the run knows the update already.
+    /// Stores an update until a worker accepts or rejects it. A known update only gets the callbacks.
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
         let (id, updates) = (update_id(request), &self.workflow.updates);
         match self.check_running(run_id_in(&request.workflow_execution), &request.first_execution_run_id) {
             Err(error) if error != ApiError::completed() => return Err(error),
-            _ if updates.contains_key(id) => return Ok(()),
+            _ if updates.contains_key(id) => return self.attach_to_update(id, request.request.as_ref()),
             checked => checked?,
         }
         if self.run().failed_tasks >= 2 {
@@ -83,6 +84,7 @@ impl WorkflowTransition<'_> {
             request: request.request.clone().map(Proto).map(Box::new),
         };
         self.workflow.updates.insert(id.to_owned(), admitted);
+        self.attach_to_update(id, request.request.as_ref())?;
         let kind = if self.run().completed_tasks == 0 {
             WorkflowTaskKind::Recorded
         } else {
@@ -112,15 +114,18 @@ impl WorkflowTransition<'_> {
                     return Ok(());
                 }
                 let acceptance: update::Acceptance = unpack(&body).ok_or_else(wrong_state)?;
-                self.record(history::WorkflowExecutionUpdateAcceptedEventAttributes {
+                let links = request.as_ref().map(|request| request.links.clone()).unwrap_or_default();
+                let accepted = self.event(history::WorkflowExecutionUpdateAcceptedEventAttributes {
                     protocol_instance_id: id.clone(),
                     accepted_request_message_id: acceptance.accepted_request_message_id,
                     accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
                     accepted_request: request.map(|request| request.0),
                 });
+                self.append(history::HistoryEvent { links, ..accepted });
             }
             Some(UpdateProgress::Accepted(accepted_event_id)) => {
                 let response: update::Response = unpack(&body).ok_or_else(wrong_state)?;
+                self.end_update_callbacks(id, || NexusOutcome::of_update(response.outcome.as_ref()));
                 let meta = Some(update::Meta { update_id: id.clone(), ..response.meta.unwrap_or_default() });
                 self.record(history::WorkflowExecutionUpdateCompletedEventAttributes {
                     meta,
@@ -136,6 +141,7 @@ impl WorkflowTransition<'_> {
 
     pub(super) fn reject_update(&mut self, id: &str, mut failure: Failure) {
         cut_causes(&mut failure);
+        self.end_update_callbacks(id, || NexusOutcome::failed(failure.clone()));
         self.workflow.updates.remove(id);
         self.rejections.push((id.to_owned(), failure));
     }

@@ -18,6 +18,7 @@ use crate::api::service::ResetWorkflowExecutionRequest;
 use crate::error::{ApiError, ApiResult};
 use crate::keys::ObjectName;
 use crate::limits::MAX_RESET_BYTES;
+use crate::machine::nexus::operation_result;
 use crate::machine::requests::run_id_in;
 use crate::machine::state::WorkflowRun;
 use crate::machine::tasks::SERVER_IDENTITY;
@@ -79,7 +80,11 @@ impl ResetSource {
 
     fn needs_later(&self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
         let cause = event.attributes.as_ref().and_then(|it| delivered_message(it).or(closed_child(it)));
-        let is_answer = cause.is_some_and(|id| id < request.workflow_task_finish_event_id);
+        let has_operations = request.reset_reapply_exclude_types().all(|it| it != Exclude::Nexus);
+        let operation = event.attributes.as_ref().and_then(operation_result).filter(|_| has_operations);
+        let is_answer = cause
+            .or(operation.map(|(id, _)| id))
+            .is_some_and(|id| id < request.workflow_task_finish_event_id);
         (is_answer && self.run_id == self.base.id) || reapplied(request, event).is_some()
     }
 }
@@ -116,6 +121,7 @@ impl WorkflowTransition<'_> {
                 self.close(Status::Terminated, self.event(terminated), None)
             }
         }
+        let callbacks = self.waiting_callbacks();
         let new_run_id = reset_run_id(&self.workflow.name, request);
         self.replace_run(new_run_id.clone(), self.run().request_id.clone());
         for event in &source.kept {
@@ -124,6 +130,7 @@ impl WorkflowTransition<'_> {
         self.restart_clocks(&request.request_id);
         self.fail_reset_task(request, &base.id)?;
         for event in later {
+            self.copy_operation_result(event);
             if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
                 && !self.is_known_update(&event)
             {
@@ -132,6 +139,7 @@ impl WorkflowTransition<'_> {
                 self.append(HistoryEvent { worker_may_ignore, ..self.event(event) });
             }
         }
+        self.adopt_callbacks(callbacks);
         if !base.is_running() {
             self.ask_children();
         }

@@ -1,0 +1,115 @@
+//! Delivers the Nexus messages in a workflow's outbox.
+
+use prost::{Message, Name};
+
+use crate::calls::{NexusCall, WorkflowCall};
+use crate::engine::state::WorkflowEngine;
+use kvorum_workflow::api::common::{Link, Payload};
+use kvorum_workflow::api::service::{
+    SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
+};
+use kvorum_workflow::machine::{MessageKey, WorkflowTransition};
+use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
+use kvorum_workflow::nexus::endpoint::target_of;
+use kvorum_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks};
+
+/// The maximum number of callbacks of one message that are sent before the progress is stored.
+const BATCH_CALLBACKS: usize = 64;
+
+impl WorkflowEngine {
+    /// Delivers a message, and stores its result. After an error, the message is still in the outbox.
+    pub(crate) async fn deliver_nexus(
+        &self,
+        sender: &ObjectName,
+        key: MessageKey,
+        message: &NexusMessage,
+    ) -> ApiResult<()> {
+        match message {
+            NexusMessage::FindEndpoint { id, name } => {
+                let target = self.find_target(id, name).await?;
+                self.confirm(sender, |it| it.confirm_endpoint(key, target.as_ref())).await
+            }
+            NexusMessage::SignalWithStart { request_id, link, input } => {
+                let answer = match self.signal_with_start(&sender.namespace, request_id, link, input).await {
+                    Err(error) if !error.is_temporary() => {
+                        NexusAnswer::handler_failed("BAD_REQUEST", &error.message)
+                    }
+                    answer => answer?,
+                };
+                self.confirm(sender, |it| it.confirm_system_operation(key, answer.clone())).await
+            }
+            NexusMessage::Callbacks { outcome, receivers } => {
+                let mut receipts = Vec::new();
+                for receiver in receivers.iter().take(BATCH_CALLBACKS) {
+                    match self.send_callback(&sender.namespace, receiver, outcome).await {
+                        Err(error) if error.is_temporary() && receipts.is_empty() => return Err(error),
+                        Err(error) if error.is_temporary() => break,
+                        receipt => receipts.push((receiver.number, receipt)),
+                    }
+                }
+                self.confirm(sender, |it| it.confirm_callbacks(key, &receipts)).await
+            }
+        }
+    }
+
+    async fn confirm(
+        &self,
+        sender: &ObjectName,
+        mut confirm: impl FnMut(&mut WorkflowTransition<'_>) + Send,
+    ) -> ApiResult<()> {
+        let confirmed = self.change(sender, |transition| {
+            confirm(transition);
+            Ok(())
+        });
+        confirmed.await.map(drop)
+    }
+
+    async fn find_target(&self, id: &str, name: &str) -> ApiResult<Option<NexusTarget>> {
+        let endpoint = self.router.find_endpoint(id, name).await?;
+        let Some(worker) = endpoint.as_ref().and_then(target_of) else { return Ok(None) };
+        Ok(Some(NexusTarget { namespace: worker.namespace.clone(), queue: worker.task_queue.clone() }))
+    }
+
+    async fn send_callback(
+        &self,
+        namespace: &str,
+        receiver: &CallbackReceiver,
+        outcome: &NexusOutcome,
+    ) -> ApiResult<()> {
+        let address = receiver.address.as_ref().ok_or_else(|| ApiError::invalid("invalid callback token"))?;
+        let call = NexusCall::Callback(namespace.to_owned(), Box::new(receiver.clone()), outcome.clone());
+        self.router.workflow(&address.caller, WorkflowCall::Nexus(call)).await
+    }
+
+    /// Executes the operation of the system endpoint, which only reaches the caller's namespace.
+    async fn signal_with_start(
+        &self,
+        namespace: &str,
+        request_id: &str,
+        link: &Link,
+        input: &Payload,
+    ) -> ApiResult<NexusAnswer> {
+        let mut request = SignalWithStartWorkflowExecutionRequest::decode(&input.data[..])
+            .map_err(|error| ApiError::invalid(format!("the input is malformed: {error}")))?;
+        let is_own = request.namespace.is_empty() || request.namespace == namespace;
+        checks::require(is_own, "Namespace in request does not match the namespace of the caller")?;
+        (request.namespace, request.request_id) = (namespace.to_owned(), request_id.to_owned());
+        request.links = vec![link.clone()];
+        let (mut start, signal) = checks::signal_with_start(request)?;
+        let namespace = self.namespaces.get(&self.router, namespace).await?;
+        self.namespaces.check_attributes(&self.router, &namespace, &mut start.search_attributes).await?;
+        let response = self.router.signal_with_start(start, signal).await?;
+        let metadata = [
+            ("encoding".to_owned(), b"binary/protobuf".to_vec()),
+            ("messageType".to_owned(), SignalWithStartWorkflowExecutionResponse::full_name().into_bytes()),
+            ("__temporal_system_payload".to_owned(), b"true".to_vec()),
+        ];
+        let result =
+            Payload { metadata: metadata.into(), data: response.encode_to_vec(), ..Payload::default() };
+        Ok(NexusAnswer::Finished(
+            NexusOutcome::Completed(Some(Proto(result))),
+            Vec::from_iter(response.signal_link),
+        ))
+    }
+}

@@ -1,0 +1,110 @@
+//! Stores the endpoints. Only the engine of the first partition receives these calls.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::calls::{EndpointCall, EndpointChange};
+use crate::engine::state::{WorkflowEngine, encode};
+use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
+use kvorum_workflow::api::nexus::Endpoint;
+use kvorum_workflow::api::operator::ListNexusEndpointsResponse;
+use kvorum_workflow::nexus::endpoint::{created, id_key, name_key, name_of, updated};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, Proto};
+
+fn decode(row: &[u8]) -> ApiResult<Endpoint> {
+    Endpoint::decode(row).map_err(|error| Error::corrupt(format!("an endpoint is damaged: {error}")).into())
+}
+
+fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
+    [id_key(&endpoint.id), name_key(name_of(endpoint))]
+}
+
+impl WorkflowEngine {
+    pub(crate) async fn serve_endpoints(&self, call: EndpointCall) -> ApiResult<Bytes> {
+        match call {
+            EndpointCall::Find { id, name } => {
+                let (_, endpoint) =
+                    self.read_endpoint(&[id_key(&id), name_key(&name)], ReadAt::Latest).await?;
+                Ok(encode(&endpoint.map(Proto)))
+            }
+            EndpointCall::List { from_id, max_entries } => {
+                Ok(encode(&Proto(self.list_endpoints(&from_id, max_entries).await?)))
+            }
+            EndpointCall::Change(id, change) => {
+                Ok(encode(&self.change_endpoint(&id, *change).await?.map(Proto)))
+            }
+        }
+    }
+
+    /// Returns the endpoint under the first of the keys that exists.
+    async fn read_endpoint(&self, keys: &[Bytes], at: ReadAt) -> ApiResult<(Timestamp, Option<Endpoint>)> {
+        let (at, rows) = self.store.read(keys, at).await?;
+        Ok((at, rows.into_iter().flatten().next().map(|row| decode(&row.value)).transpose()?))
+    }
+
+    async fn list_endpoints(
+        &self,
+        from_id: &str,
+        max_entries: usize,
+    ) -> ApiResult<ListNexusEndpointsResponse> {
+        let mut range = Some(KeyRange::new(id_key(from_id), KeyRange::prefix(id_key("")).end));
+        let (at, mut page) = (self.store.now().await?, ListNexusEndpointsResponse::default());
+        let mut size_bytes = 0;
+        while let Some(rows) = self.store.next_page(&mut range, at, max_entries + 1).await? {
+            for (_, row) in rows {
+                const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
+                let endpoint = decode(&row.value)?;
+                size_bytes += row.value.len();
+                if page.endpoints.len() == max_entries || size_bytes > MAX_PAGE_BYTES {
+                    return Ok(ListNexusEndpointsResponse {
+                        next_page_token: endpoint.id.into_bytes(),
+                        ..page
+                    });
+                }
+                page.endpoints.push(endpoint);
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns the endpoint after the change.
+    async fn change_endpoint(&self, id: &str, change: EndpointChange) -> ApiResult<Option<Endpoint>> {
+        let (at, old) = self.read_endpoint(&[id_key(id)], ReadAt::Latest).await?;
+        let (verb, new) = match (change, old.clone()) {
+            (EndpointChange::Create(spec), None) => ("creating", Some(created(id, spec.0, at.unix_ms()))),
+            // The id is random, so this is a repetition of the call.
+            (EndpointChange::Create(_), Some(_)) => return Ok(old),
+            (EndpointChange::Update(version, spec), Some(old)) => {
+                ("updating", Some(updated(old, version, spec.0, at.unix_ms())?))
+            }
+            (EndpointChange::Update(..), None) => {
+                return Err(ApiError::not_found(format!(
+                    "error updating Nexus endpoint. endpoint ID {id} not found"
+                )));
+            }
+            (EndpointChange::Delete, Some(_)) => ("deleting", None),
+            (EndpointChange::Delete, None) => {
+                return Err(ApiError::not_found(format!("error deleting nexus endpoint with ID: {id}")));
+            }
+        };
+        let mut writes = Vec::from_iter(old.iter().flat_map(keys_of).map(|key| TxnWrite::Delete { key }));
+        if let Some(new) = &new {
+            let (name, keys) = (name_of(new), keys_of(new));
+            let (_, owner) = self.read_endpoint(&[name_key(name)], ReadAt::Snapshot(at)).await?;
+            if owner.is_some_and(|owner| owner.id != id) {
+                let message =
+                    format!("error {verb} Nexus endpoint. Endpoint with name {name} already registered");
+                return Err(ApiError::new(ApiCode::AlreadyExists, message));
+            }
+            writes.retain(|write| !keys.contains(write.key()));
+            writes.extend(keys.map(|key| TxnWrite::Put { key, value: new.encode_to_vec().into() }));
+        }
+        let reads = writes.iter().map(|write| write.key().clone()).collect();
+        match self.store.commit(at, reads, writes).await {
+            Ok(_) => Ok(new),
+            // The sender repeats the call.
+            Err(error) if error.kind == ErrorKind::Conflict => Err(Error::unavailable(error.message).into()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Serves the answers of handlers, callbacks, and the calls about standalone operations.
+
+use bytes::Bytes;
+
+use crate::calls::{NexusCall, OperationWait};
+use crate::engine::history::RunSnapshot;
+use crate::engine::reads::is_run;
+use crate::engine::state::{WorkflowEngine, encode, workflow_key};
+use kvorum_durable::WaitLimit;
+use kvorum_types::Error;
+use kvorum_workflow::api::history::history_event::Attributes;
+use kvorum_workflow::api::nexus::request::Variant;
+use kvorum_workflow::api::service::{DescribeNexusOperationExecutionResponse, PollNexusTaskQueueResponse};
+use kvorum_workflow::machine::describe_operation;
+use kvorum_workflow::nexus::answer::NexusAnswer;
+use kvorum_workflow::token::{TokenTask, WorkerToken};
+use kvorum_workflow::{ApiResult, ObjectName, Proto};
+
+impl WorkflowEngine {
+    pub(crate) async fn serve_nexus(&self, name: &ObjectName, call: NexusCall) -> ApiResult<Bytes> {
+        match call {
+            NexusCall::Complete(token, namespace, response) => {
+                self.answer_nexus_task(&token, &namespace, NexusAnswer::of_response(response.0)?).await?;
+            }
+            NexusCall::Fail(token, request) => {
+                let namespace = request.namespace.clone();
+                self.answer_nexus_task(&token, &namespace, NexusAnswer::of_failure(request.0)?).await?;
+            }
+            NexusCall::Callback(namespace, receiver, outcome) => {
+                self.change(name, |it| it.receive_callback(&namespace, &receiver, outcome.clone())).await?;
+            }
+            NexusCall::Start(request) => {
+                let (response, _) =
+                    self.change(name, |it| it.start_standalone_operation(request.0.clone())).await?;
+                return Ok(encode(&Proto(response)));
+            }
+            NexusCall::Cancel(request) => {
+                self.change_run(name, &request.run_id, |it| it.cancel_standalone_operation(&request)).await?;
+            }
+            NexusCall::Terminate(request) => {
+                self.change_run(name, &request.run_id, |it| it.terminate_standalone_operation(&request))
+                    .await?;
+            }
+        }
+        Ok(encode(&()))
+    }
+
+    async fn answer_nexus_task(
+        &self,
+        token: &WorkerToken,
+        namespace: &str,
+        answer: NexusAnswer,
+    ) -> ApiResult<()> {
+        self.change(&token.workflow, |it| it.answer_nexus_task(token, namespace, answer.clone()))
+            .await
+            .map(drop)
+    }
+
+    pub(in crate::engine) async fn add_nexus_input(
+        &self,
+        run: &RunSnapshot,
+        task: &mut PollNexusTaskQueueResponse,
+    ) -> ApiResult<()> {
+        let request = task.request.as_mut().and_then(|request| request.variant.as_mut());
+        let (Some(Variant::StartOperation(start)), TokenTask::Nexus { scheduled_id, .. }) =
+            (request, WorkerToken::decode(&task.task_token, "")?.task)
+        else {
+            return Ok(());
+        };
+        match self.event(run, scheduled_id).await?.attributes {
+            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => start.payload = it.input,
+            _ => Err(Error::corrupt(format!(
+                "event {scheduled_id} of run {} is not an operation",
+                run.run.id
+            )))?,
+        }
+        Ok(())
+    }
+
+    /// Describes a standalone operation once it has closed or `wait` is satisfied. Returns `None` at the time limit.
+    pub(crate) async fn describe_operation(
+        &self,
+        name: &ObjectName,
+        mut run_id: String,
+        wait: OperationWait,
+        limit: &WaitLimit,
+    ) -> ApiResult<Option<Proto<DescribeNexusOperationExecutionResponse>>> {
+        let mut changes = self.waiters.subscribe(workflow_key(name), false);
+        let (description, run) = loop {
+            let (description, run) = self.change(name, |it| Ok(it.workflow().describe())).await?;
+            if !is_run(&run.run, &run_id) {
+                let (closed, run) = self.earlier_run(name, &run_id).await?;
+                break (closed.describe(name), run);
+            }
+            let is_satisfied = match wait {
+                OperationWait::Change(seen) => {
+                    description.workflow_execution_info.iter().any(|it| it.state_transition_count > seen)
+                }
+                OperationWait::Start => {
+                    description.pending_nexus_operations.iter().any(|it| !it.operation_token.is_empty())
+                }
+                OperationWait::Close => false,
+            };
+            if is_satisfied || !run.run.is_running() {
+                break (description, run);
+            }
+            run_id = run.run.id;
+            if changes.next(limit).await?.is_empty() {
+                return Ok(None);
+            }
+        };
+        let mut events = Vec::new();
+        self.visit_events(&run, &mut |event| {
+            events.push(event);
+            Ok(())
+        })
+        .await?;
+        Ok(Some(Proto(describe_operation(description, events, self.clock.now_ms()))))
+    }
+}

@@ -1,0 +1,181 @@
+//! The handler's side: attaches callbacks, and sends an outcome to them.
+
+use prost::Message;
+
+use crate::api::common::Callback;
+use crate::api::enums::CallbackState;
+use crate::api::history::workflow_execution_options_updated_event_attributes::WorkflowUpdateOptionsUpdate;
+use crate::api::history::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes as OptionsUpdated};
+use crate::api::update;
+use crate::error::{ApiError, ApiResult};
+use crate::limits::{MAX_CALLBACKS, MAX_CALLBACKS_BYTES};
+use crate::machine::retry::cut_causes;
+use crate::machine::state::{MessageBody, MessageKey, UpdateProgress};
+use crate::machine::transition::WorkflowTransition;
+use crate::machine::updates::abandoned_update;
+use crate::nexus::answer::NexusOutcome;
+use crate::nexus::callback::{CallbackAddress, operation_token};
+use crate::nexus::failures::handler_failure;
+use crate::nexus::operation::{AttachedCallback, CallbackReceiver, NexusMessage};
+use crate::time::timestamp;
+
+fn is_waiting(callback: &AttachedCallback) -> bool {
+    callback.info.state() == CallbackState::Standby
+}
+
+fn attachment(
+    update_id: &str,
+    request_id: &str,
+    attached_completion_callbacks: Vec<Callback>,
+) -> OptionsUpdated {
+    let (update_id, attached_request_id) = (update_id.to_owned(), request_id.to_owned());
+    if update_id.is_empty() {
+        return OptionsUpdated { attached_request_id, attached_completion_callbacks, ..Default::default() };
+    }
+    let update =
+        WorkflowUpdateOptionsUpdate { update_id, attached_request_id, attached_completion_callbacks };
+    OptionsUpdated { workflow_update_options: vec![update], ..Default::default() }
+}
+
+impl WorkflowTransition<'_> {
+    /// Checks that the run has room for further callbacks.
+    pub(crate) fn check_callback_limit(&self, added: &[Callback]) -> ApiResult<()> {
+        let attached = self.workflow.callbacks.values().filter_map(|it| it.info.callback.as_ref());
+        let count = self.workflow.callbacks.len();
+        if added.is_empty()
+            || (count + added.len() <= MAX_CALLBACKS
+                && attached.chain(added).map(Message::encoded_len).sum::<usize>() <= MAX_CALLBACKS_BYTES)
+        {
+            return Ok(());
+        }
+        Err(ApiError::precondition(format!(
+            "cannot attach more than {MAX_CALLBACKS} callbacks or {MAX_CALLBACKS_BYTES} bytes of callbacks to a \
+             workflow ({count} callbacks already attached)"
+        )))
+    }
+
+    /// Attaches a request's callbacks to a known update, unless the response can contain the outcome already.
+    pub(crate) fn attach_to_update(&mut self, id: &str, request: Option<&update::Request>) -> ApiResult<()> {
+        let Some(request) = request else { return Ok(()) };
+        let callbacks = &request.completion_callbacks;
+        if !self.run().is_running() || callbacks.iter().all(|it| self.workflow.has_callback(Some(it), id)) {
+            return Ok(());
+        }
+        match self.workflow.update(id) {
+            Some(UpdateProgress::Admitted { .. }) => {
+                self.check_callback_limit(callbacks)?;
+                self.workflow.add_update_callbacks(Some(request), timestamp(self.now_ms));
+            }
+            Some(UpdateProgress::Accepted(_)) => {
+                self.check_callback_limit(callbacks)?;
+                let event = self.event(attachment(id, &request.request_id, callbacks.clone()));
+                self.deliver(HistoryEvent { worker_may_ignore: true, links: request.links.clone(), ..event });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the callbacks that have not been sent yet.
+    pub(crate) fn waiting_callbacks(&self) -> Vec<AttachedCallback> {
+        self.workflow.callbacks.values().filter(|it| is_waiting(it)).cloned().collect()
+    }
+
+    /// Returns the callbacks that the next run of the chain takes over.
+    pub(crate) fn inherited_callbacks(&self) -> Vec<Callback> {
+        let of_run = self.waiting_callbacks().into_iter().filter(|it| it.update_id.is_empty());
+        of_run.filter_map(|it| it.info.0.callback).collect()
+    }
+
+    /// Gives the run that a reset has created the waiting callbacks of the run that it replaces.
+    pub(crate) fn adopt_callbacks(&mut self, waiting: Vec<AttachedCallback>) {
+        for AttachedCallback { info, update_id, .. } in waiting {
+            if !self.workflow.has_callback(info.callback.as_ref(), &update_id) {
+                let event = self.event(attachment(&update_id, "", Vec::from_iter(info.0.callback)));
+                self.append(HistoryEvent { worker_may_ignore: true, ..event });
+            }
+        }
+        self.abandon_update_callbacks(|progress| progress.is_none());
+    }
+
+    /// Sends the callbacks of a run that is about to close. `last_event` is `None` if the chain continues.
+    pub(crate) fn close_callbacks(&mut self, last_event: Option<&HistoryEvent>) {
+        self.abandon_update_callbacks(|_| true);
+        if let Some(event) = last_event {
+            self.send_callbacks("", || NexusOutcome::of_run(event.attributes.as_ref()));
+        }
+    }
+
+    fn abandon_update_callbacks(&mut self, is_lost: fn(Option<&UpdateProgress>) -> bool) {
+        for AttachedCallback { update_id, .. } in self.waiting_callbacks() {
+            match self.workflow.update(&update_id) {
+                _ if update_id.is_empty() => {}
+                // A reset has copied the update. The run that completed it has sent the callback.
+                Some(UpdateProgress::Completed(_)) => {
+                    self.workflow.callbacks.retain(|it| it.update_id != update_id)
+                }
+                progress if is_lost(progress) => {
+                    self.end_update_callbacks(&update_id, || NexusOutcome::failed(abandoned_update()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends the callbacks of an update that is about to end. Until it is accepted, the handler still waits for the
+    /// response, and learns the outcome from there.
+    pub(crate) fn end_update_callbacks(&mut self, id: &str, outcome: impl FnOnce() -> NexusOutcome) {
+        if let Some(UpdateProgress::Admitted { request: Some(_), .. }) = self.workflow.update(id) {
+            self.workflow.callbacks.retain(|it| it.update_id != id || !is_waiting(it));
+        } else {
+            self.send_callbacks(id, outcome);
+        }
+    }
+
+    fn send_callbacks(&mut self, update_id: &str, outcome: impl FnOnce() -> NexusOutcome) {
+        let waiting =
+            self.workflow.callbacks.iter().filter(|(_, it)| it.update_id == update_id && is_waiting(it));
+        let receivers = Vec::from_iter(waiting.map(|(number, it)| CallbackReceiver {
+            number: *number,
+            address: it.info.callback.as_ref().and_then(CallbackAddress::of),
+            token: it.info.callback.as_ref().map_or("", operation_token).to_owned(),
+            link: it.link.clone(),
+        }));
+        // The positions of all other messages are positive.
+        let Some(position) = receivers.first().map(|first| -first.number.cast_signed()) else { return };
+        for receiver in &receivers {
+            if let Some(callback) = self.workflow.callbacks.get_mut(&receiver.number) {
+                callback.info.set_state(CallbackState::Scheduled);
+            }
+        }
+        let mut outcome = outcome();
+        if let NexusOutcome::Failed(failure) = &mut outcome {
+            cut_causes(failure);
+        }
+        self.workflow.send_nexus(position, NexusMessage::Callbacks { outcome, receivers });
+    }
+
+    /// Removes receivers from the message `key`. `receipts` contains the number of each callback, and its final result.
+    pub fn confirm_callbacks(&mut self, key: MessageKey, receipts: &[(u64, ApiResult<()>)]) {
+        let workflow = &mut *self.workflow;
+        let Some(MessageBody::Nexus(message)) = workflow.outbox.get_mut(&key).map(|it| &mut it.body) else {
+            return;
+        };
+        let NexusMessage::Callbacks { receivers, .. } = &mut **message else { return };
+        receivers.retain(|receiver| receipts.iter().all(|(number, _)| *number != receiver.number));
+        if receivers.is_empty() {
+            workflow.outbox.remove(&key);
+        }
+        if key.0 != workflow.head.runs {
+            return;
+        }
+        for (number, receipt) in receipts {
+            let Some(AttachedCallback { info, .. }) = workflow.callbacks.get_mut(number) else { continue };
+            info.set_state(if receipt.is_ok() { CallbackState::Succeeded } else { CallbackState::Failed });
+            info.attempt = 1;
+            info.last_attempt_complete_time = timestamp(self.now_ms);
+            info.last_attempt_failure =
+                receipt.as_ref().err().map(|error| handler_failure("NOT_FOUND", &error.message));
+        }
+    }
+}

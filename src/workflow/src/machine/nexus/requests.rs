@@ -1,0 +1,330 @@
+//! The caller's side: gives requests to handlers, and applies their answers, callbacks and timeouts.
+
+use prost::Message;
+
+use crate::api::common::Link;
+use crate::api::enums::WorkflowExecutionStatus as Status;
+use crate::api::failure::{Failure, NexusOperationFailureInfo, failure::FailureInfo};
+use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
+use crate::api::nexus::{self, request};
+use crate::api::service::PollNexusTaskQueueResponse;
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::keys::ExecutionKind;
+use crate::limits::MAX_LAST_FAILURE_BYTES;
+use crate::machine::retry::{cut_causes, shortened, timeout_failure};
+use crate::machine::state::MessageKey;
+use crate::machine::transition::WorkflowTransition;
+use crate::nexus::answer::{NexusAnswer, NexusOutcome};
+use crate::nexus::callback::{CALLBACK_URL, CallbackAddress};
+use crate::nexus::failures::{failure, handler_failure, is_retryable};
+use crate::nexus::links::caller_url;
+use crate::nexus::operation::{
+    CallbackReceiver, NexusPhase, NexusTarget, PendingOperation, REQUEST_TIMEOUT_MS,
+};
+use crate::proto::Proto;
+use crate::time::{duration_ms, timestamp};
+use crate::token::{TokenTask, WorkerToken};
+
+/// A handler must give up this long before its request times out, so that its answer still arrives.
+const ANSWER_MARGIN_MS: u64 = 1_000;
+
+impl WorkflowTransition<'_> {
+    /// Removes an operation's message from the outbox. Returns whether the operation belongs to the latest run.
+    fn take_message(&mut self, key: MessageKey) -> bool {
+        self.workflow.outbox.remove(&key).is_some() && key.0 == self.workflow.head.runs
+    }
+
+    /// Applies the result of the message `FindEndpoint`. `target` is `None` if the endpoint doesn't exist.
+    pub fn confirm_endpoint(&mut self, key: MessageKey, target: Option<&NexusTarget>) {
+        if !self.take_message(key) {
+            return;
+        }
+        let Some(operation) = self.workflow.operations.get_mut(&key.1) else { return };
+        if let Some(target) = target {
+            operation.allow_namespace(&target.namespace);
+        }
+        match target {
+            _ if operation.phase != NexusPhase::Resolving => {}
+            Some(target) => {
+                operation.target.clone_from(target);
+                self.workflow.set_phase(key.1, NexusPhase::Ready, self.now_ms);
+            }
+            None => self.fail_request(key.1, handler_failure("NOT_FOUND", "endpoint not registered")),
+        }
+    }
+
+    /// Applies the result of the message `SignalWithStart`.
+    pub fn confirm_system_operation(&mut self, key: MessageKey, answer: NexusAnswer) {
+        if self.take_message(key) {
+            self.apply_answer(key.1, answer);
+        }
+    }
+
+    /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
+    pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
+        self.workflow.operations.get(&scheduled_id).filter(|it| it.phase == NexusPhase::Ready)?;
+        let operation = self.workflow.operations.get_mut(&scheduled_id)?;
+        let scheduled_time = timestamp(operation.phase_ms);
+        (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
+        operation.dispatches += 1;
+        let operation = self.workflow.operations.get(&scheduled_id)?;
+        let (it, mut header) = (&operation.scheduled, operation.scheduled.nexus_header.clone());
+        let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
+        let request_ms = operation.timeout().map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
+        let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
+        header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
+        let [total_ms, running_ms] =
+            [it.schedule_to_close_timeout, it.start_to_close_timeout].map(|timeout| {
+                Some(duration_ms(&timeout)).filter(|ms| *ms > 0 && operation.started_ms.is_none())
+            });
+        if let Some(ms) =
+            total_ms.map(|ms| left_ms(operation.scheduled_ms + ms)).into_iter().chain(running_ms).min()
+        {
+            header.entry("operation-timeout".to_owned()).or_insert_with(|| format!("{ms}ms"));
+        }
+        let request = nexus::Request {
+            header,
+            scheduled_time,
+            capabilities: Some(request::Capabilities { temporal_failure_responses: true }),
+            endpoint: it.endpoint.clone(),
+            variant: Some(self.request_of(scheduled_id, operation)),
+        };
+        let task = TokenTask::Nexus { scheduled_id, dispatch: operation.dispatches };
+        let token = WorkerToken { workflow: self.workflow.name.clone(), run_id: self.run().id.clone(), task };
+        Some(PollNexusTaskQueueResponse {
+            task_token: token.encode(),
+            request: Some(request),
+            ..Default::default()
+        })
+    }
+
+    #[expect(deprecated, reason = "older SDKs read `operation_id`")]
+    fn request_of(&self, scheduled_id: i64, pending: &PendingOperation) -> request::Variant {
+        let (service, operation) = (pending.scheduled.service.clone(), pending.scheduled.operation.clone());
+        if pending.started_ms.is_some() {
+            let (operation_id, operation_token) = (pending.token.clone(), pending.token.clone());
+            let cancel = nexus::CancelOperationRequest { service, operation, operation_id, operation_token };
+            return request::Variant::CancelOperation(cancel);
+        }
+        let (caller, request_id) = (self.workflow.name.clone(), pending.scheduled.request_id.clone());
+        request::Variant::StartOperation(nexus::StartOperationRequest {
+            service,
+            operation,
+            request_id: request_id.clone(),
+            links: vec![caller_url(&caller, &self.run().id, scheduled_id)],
+            callback: CALLBACK_URL.to_owned(),
+            callback_header: CallbackAddress { caller, request_id }.header(),
+            payload: None,
+        })
+    }
+
+    /// Returns the operation whose running request has this token. If `namespace` is given, the request must have
+    /// been sent there. All cases have the same error, which reveals nothing about the caller's namespace.
+    fn operation_of(&self, token: &WorkerToken, namespace: Option<&str>) -> ApiResult<i64> {
+        if let TokenTask::Nexus { scheduled_id, dispatch } = token.task
+            && let Some(it) = self.workflow.operations.get(&scheduled_id)
+            && (it.phase, it.dispatches, &token.run_id) == (NexusPhase::Running, dispatch, &self.run().id)
+            && namespace.is_none_or(|namespace| namespace == it.target.namespace)
+            && it.timeout().is_none_or(|(due_ms, _)| self.now_ms < due_ms)
+        {
+            return Ok(scheduled_id);
+        }
+        Err(ApiError::not_found("Nexus task not found or already expired"))
+    }
+
+    /// Makes a request ready again, because it didn't reach its worker.
+    pub(crate) fn return_nexus_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
+        let id = self.operation_of(token, None)?;
+        self.workflow.set_phase(id, NexusPhase::Ready, self.now_ms);
+        Ok(())
+    }
+
+    /// Applies the answer of a worker that may write to `namespace`.
+    pub fn answer_nexus_task(
+        &mut self,
+        token: &WorkerToken,
+        namespace: &str,
+        answer: NexusAnswer,
+    ) -> ApiResult<()> {
+        let id = self.operation_of(token, Some(namespace))?;
+        self.apply_answer(id, answer);
+        Ok(())
+    }
+
+    /// If the current request of an operation cancels it, returns the id of the event that has asked for this.
+    fn cancel_event_id(&self, id: i64) -> Option<i64> {
+        let operation = self.workflow.operations.get(&id)?;
+        Some(operation.started_ms.and(operation.cancel_event)?.0)
+    }
+
+    fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
+        match (answer, self.cancel_event_id(id)) {
+            (NexusAnswer::HandlerFailed(failure), _) => self.fail_request(id, *failure),
+            (NexusAnswer::Started(token, links), None) => self.note_operation_start(id, token, links),
+            (NexusAnswer::Finished(outcome, links), None) => {
+                self.end_nexus_attempt(id, None);
+                self.close_operation(id, outcome, links);
+            }
+            (NexusAnswer::CancelAccepted, Some(requested_event_id)) => {
+                self.end_nexus_attempt(id, None);
+                let completed = self.event(history::NexusOperationCancelRequestCompletedEventAttributes {
+                    requested_event_id,
+                    scheduled_event_id: id,
+                    workflow_task_completed_event_id: 0,
+                });
+                self.notify(HistoryEvent { worker_may_ignore: true, ..completed });
+            }
+            _ => self.fail_request(id, handler_failure("INTERNAL", "the response doesn't match the request")),
+        }
+    }
+
+    fn end_nexus_attempt(&mut self, id: i64, failure: Option<&Failure>) {
+        let Some(attempts) = self.workflow.operations.get_mut(&id).map(PendingOperation::attempts_mut) else {
+            return;
+        };
+        attempts.count = attempts.count.saturating_add(1);
+        attempts.last_ms = Some(self.now_ms);
+        attempts.last_failure = failure.map(|it| {
+            Proto(if it.encoded_len() > MAX_LAST_FAILURE_BYTES { shortened(it, false) } else { it.clone() })
+        });
+    }
+
+    fn fail_request(&mut self, id: i64, mut failure: Failure) {
+        cut_causes(&mut failure);
+        self.end_nexus_attempt(id, Some(&failure));
+        if is_retryable(&failure) {
+            self.workflow.set_phase(id, NexusPhase::BackingOff, self.now_ms);
+        } else if let Some(requested_event_id) = self.cancel_event_id(id) {
+            let failed = self.event(history::NexusOperationCancelRequestFailedEventAttributes {
+                requested_event_id,
+                scheduled_event_id: id,
+                workflow_task_completed_event_id: 0,
+                failure: Some(failure),
+            });
+            self.notify(HistoryEvent { worker_may_ignore: true, ..failed });
+        } else {
+            self.close_operation(id, NexusOutcome::failed(failure), Vec::new());
+        }
+    }
+
+    /// Records the start of an operation, unless it is known already.
+    #[expect(deprecated, reason = "older SDKs read `operation_id`")]
+    fn note_operation_start(&mut self, id: i64, token: String, links: Vec<Link>) {
+        let Some(operation) = self.workflow.operations.get(&id).filter(|it| it.started_ms.is_none()) else {
+            return;
+        };
+        let started = self.event(history::NexusOperationStartedEventAttributes {
+            scheduled_event_id: id,
+            request_id: operation.scheduled.request_id.clone(),
+            operation_id: token.clone(),
+            operation_token: token,
+        });
+        self.end_nexus_attempt(id, None);
+        self.notify(HistoryEvent { links, ..started });
+    }
+
+    /// Completes an operation with the outcome of a run in `namespace`.
+    pub fn receive_callback(
+        &mut self,
+        namespace: &str,
+        receiver: &CallbackReceiver,
+        outcome: NexusOutcome,
+    ) -> ApiResult<()> {
+        let request_id = receiver.address.as_ref().map(|address| &address.request_id);
+        let found =
+            self.workflow.operations.iter().find(|(_, it)| Some(&it.scheduled.request_id) == request_id);
+        match found {
+            Some((&id, it)) if it.handler_namespaces.iter().any(|allowed| allowed == namespace) => {
+                self.note_operation_start(id, receiver.token.clone(), vec![receiver.link.0.clone()]);
+                self.close_operation(id, outcome, Vec::new());
+                Ok(())
+            }
+            // Directly after a reset, the namespace of the handler may still be unknown.
+            Some((&id, _)) if self.workflow.outbox.contains_key(&(self.workflow.head.runs, id)) => {
+                Err(ApiError::new(ApiCode::Unavailable, "the operation is looking up its endpoint: retry"))
+            }
+            _ => Err(ApiError::not_found("operation not found")),
+        }
+    }
+
+    fn close_operation(&mut self, id: i64, outcome: NexusOutcome, links: Vec<Link>) {
+        let Some(operation) = self.workflow.operations.get(&id) else { return };
+        let (status, closed) = close_event(id, operation, outcome);
+        let event = HistoryEvent { links, ..self.event(closed) };
+        if self.workflow.name.kind() == ExecutionKind::NexusOperation {
+            self.close_standalone_operation(status, event);
+        } else {
+            self.notify(event);
+        }
+    }
+
+    /// Applies the timeouts of operations and requests, and begins the attempts that are due.
+    pub(crate) fn tick_operations(&mut self) {
+        let now_ms = self.now_ms;
+        let due =
+            self.workflow.operations.iter().filter(|(_, it)| it.due_ms().is_some_and(|ms| ms <= now_ms));
+        let due = Vec::from_iter(due.map(|(id, it)| (*id, it.phase, it.timeout())));
+        for (id, phase, timeout) in due {
+            let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
+            match (timeout.filter(|(due_ms, _)| *due_ms <= now_ms), phase) {
+                (Some((_, kind)), _) => {
+                    let cause = Failure {
+                        source: String::new(),
+                        ..timeout_failure("operation timed out", kind, None)
+                    };
+                    self.close_operation(id, NexusOutcome::TimedOut(Box::new(Proto(cause))), Vec::new());
+                }
+                (None, NexusPhase::Running) => self.fail_request(id, unanswered),
+                (None, NexusPhase::Ready) => {
+                    self.end_nexus_attempt(id, Some(&unanswered));
+                    self.workflow.find_endpoint(id);
+                }
+                (None, _) => self.workflow.find_endpoint(id),
+            }
+        }
+    }
+}
+
+/// Returns the event that closes an operation, and the status that it gives to a standalone operation.
+#[expect(deprecated, reason = "older SDKs read `operation_id`")]
+fn close_event(
+    scheduled_event_id: i64,
+    operation: &PendingOperation,
+    outcome: NexusOutcome,
+) -> (Status, Event) {
+    let (it, request_id) = (&operation.scheduled, operation.scheduled.request_id.clone());
+    let wrap = |mut cause: Failure| {
+        cut_causes(&mut cause);
+        let info = FailureInfo::NexusOperationExecutionFailureInfo(NexusOperationFailureInfo {
+            scheduled_event_id,
+            endpoint: it.endpoint.clone(),
+            service: it.service.clone(),
+            operation: it.operation.clone(),
+            operation_id: operation.token.clone(),
+            operation_token: operation.token.clone(),
+        });
+        Some(Failure {
+            cause: Some(Box::new(cause)),
+            ..failure("nexus operation completed unsuccessfully", info)
+        })
+    };
+    macro_rules! closed {
+        ($status:ident, $kind:ident { $field:ident: $value:expr }) => {
+            (Status::$status, history::$kind { scheduled_event_id, request_id, $field: $value }.into())
+        };
+    }
+    match outcome {
+        NexusOutcome::Completed(result) => {
+            closed!(Completed, NexusOperationCompletedEventAttributes { result: result.map(|it| it.0) })
+        }
+        NexusOutcome::Failed(cause) => {
+            closed!(Failed, NexusOperationFailedEventAttributes { failure: wrap(cause.0) })
+        }
+        NexusOutcome::Canceled(cause) => {
+            closed!(Canceled, NexusOperationCanceledEventAttributes { failure: wrap(cause.0) })
+        }
+        NexusOutcome::TimedOut(cause) => {
+            closed!(TimedOut, NexusOperationTimedOutEventAttributes { failure: wrap(cause.0) })
+        }
+    }
+}

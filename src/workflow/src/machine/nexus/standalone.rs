@@ -1,0 +1,258 @@
+//! Operations that a client starts without a workflow. Each is a run with this hidden history:
+//!
+//! ```text
+//! 1 WorkflowExecutionStarted, 2 NexusOperationScheduled, ..., MarkerRecorded, the event that closes the operation
+//! ```
+//!
+//! The marker keeps the description of the attempts, which no other event contains.
+
+use prost::Message;
+
+use crate::api::command::ScheduleNexusOperationCommandAttributes;
+use crate::api::common::{Payload, Payloads, WorkflowType};
+use crate::api::details::NexusOperationExecutionAlreadyStartedFailure;
+use crate::api::enums::{IndexedValueType, NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
+use crate::api::failure::{Failure, TerminatedFailureInfo, failure::FailureInfo};
+use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
+use crate::api::nexus::{
+    NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo, NexusOperationExecutionListInfo,
+};
+use crate::api::service::{self as rpc, describe_nexus_operation_execution_response::Outcome};
+use crate::api::workflow::{PendingNexusOperationInfo, WorkflowExecutionInfo};
+use crate::attributes::attribute_payload;
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::keys::ExecutionKind;
+use crate::machine::transition::WorkflowTransition;
+use crate::nexus::failures::failure;
+use crate::time::{duration, duration_ms, timestamp, unix_ms};
+
+const SCHEDULED_ID: i64 = 2;
+/// The search attributes by which lists find an operation's endpoint and service.
+const HIDDEN_ATTRIBUTES: [&str; 2] = ["Endpoint", "Service"];
+
+impl WorkflowTransition<'_> {
+    pub fn start_standalone_operation(
+        &mut self,
+        request: rpc::StartNexusOperationExecutionRequest,
+    ) -> ApiResult<rpc::StartNexusOperationExecutionResponse> {
+        let mut attributes = request.search_attributes.unwrap_or_default();
+        for (name, value) in HIDDEN_ATTRIBUTES.into_iter().zip([&*request.endpoint, &*request.service]) {
+            attributes
+                .indexed_fields
+                .insert(name.to_owned(), attribute_payload(IndexedValueType::Keyword, value));
+        }
+        let start = rpc::StartWorkflowExecutionRequest {
+            workflow_type: Some(WorkflowType { name: request.operation.clone() }),
+            identity: request.identity,
+            request_id: request.request_id,
+            // The policies of operations have the same numbers as the first policies of workflows.
+            workflow_id_reuse_policy: request.id_reuse_policy,
+            workflow_id_conflict_policy: request.id_conflict_policy.min(2),
+            search_attributes: Some(attributes),
+            user_metadata: request.user_metadata,
+            links: request.links,
+            ..Default::default()
+        };
+        let runs = self.workflow.head.runs;
+        let run_id = self.start(&start, None).map_err(|error| self.as_operation_conflict(error))?.run_id;
+        let started = self.workflow.head.runs != runs;
+        if started {
+            let command = ScheduleNexusOperationCommandAttributes {
+                endpoint: request.endpoint,
+                service: request.service,
+                operation: request.operation,
+                input: request.input,
+                nexus_header: request.nexus_header,
+                schedule_to_close_timeout: request.schedule_to_close_timeout,
+                schedule_to_start_timeout: request.schedule_to_start_timeout,
+                start_to_close_timeout: request.start_to_close_timeout,
+            };
+            let scheduled = self.schedule_operation(command, 0)?;
+            self.record(scheduled);
+        }
+        Ok(rpc::StartNexusOperationExecutionResponse { run_id, started })
+    }
+
+    fn as_operation_conflict(&self, error: ApiError) -> ApiError {
+        if error.code != ApiCode::AlreadyExists {
+            return error;
+        }
+        let (start_request_id, run_id) = (self.run().request_id.clone(), self.run().id.clone());
+        ApiError::new(error.code, "nexus operation execution already started")
+            .with_detail(&NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id })
+    }
+
+    /// Checks that the operation is running, and remembers the request. Returns false for a repeated request.
+    fn admit_operation_request(&mut self, run_id: &str, request_id: &str) -> ApiResult<bool> {
+        if self.knows_request(request_id) {
+            return Ok(false);
+        }
+        self.check_running(run_id, "")?;
+        self.note_request(request_id).map(|()| true)
+    }
+
+    pub fn cancel_standalone_operation(
+        &mut self,
+        request: &rpc::RequestCancelNexusOperationExecutionRequest,
+    ) -> ApiResult<()> {
+        if self.admit_operation_request(&request.run_id, &format!("cancel {}", request.request_id))? {
+            let cancel = (self.cancel_operation(SCHEDULED_ID, 0))
+                .map_err(|_| ApiError::precondition("cancellation already requested"))?;
+            let cause = request.reason.clone();
+            self.record(history::WorkflowExecutionCancelRequestedEventAttributes {
+                cause,
+                ..Default::default()
+            });
+            self.record(cancel);
+        }
+        Ok(())
+    }
+
+    pub fn terminate_standalone_operation(
+        &mut self,
+        request: &rpc::TerminateNexusOperationExecutionRequest,
+    ) -> ApiResult<()> {
+        if self.admit_operation_request(&request.run_id, &format!("terminate {}", request.request_id))? {
+            let (reason, identity) = (request.reason.clone(), request.identity.clone());
+            let terminated =
+                history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
+            self.close_standalone_operation(Status::Terminated, self.event(terminated));
+        }
+        Ok(())
+    }
+
+    pub(super) fn close_standalone_operation(&mut self, status: Status, event: HistoryEvent) {
+        let payloads = self.workflow.operations.iter().map(|(id, operation)| {
+            let last = PendingNexusOperationInfo {
+                state: 0,
+                next_attempt_schedule_time: None,
+                ..operation.info(*id)
+            };
+            Payload { data: last.encode_to_vec(), ..Payload::default() }
+        });
+        let details = [(String::new(), Payloads { payloads: payloads.collect() })].into();
+        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
+        self.close(status, event, None);
+    }
+}
+
+/// Converts the description of a standalone operation's run to an entry of a list.
+pub fn listed_operation(run: WorkflowExecutionInfo) -> NexusOperationExecutionListInfo {
+    let status = match run.status() {
+        Status::TimedOut => NexusOperationExecutionStatus::TimedOut.into(),
+        // The other statuses have the same numbers.
+        _ => run.status,
+    };
+    let (execution, mut attributes) =
+        (run.execution.unwrap_or_default(), run.search_attributes.unwrap_or_default());
+    let [endpoint, service] = HIDDEN_ATTRIBUTES.map(|name| {
+        let payload = attributes.indexed_fields.remove(name).unwrap_or_default();
+        serde_json::from_slice::<String>(&payload.data).unwrap_or_default()
+    });
+    NexusOperationExecutionListInfo {
+        operation_id: ExecutionKind::split(&execution.workflow_id).1.to_owned(),
+        run_id: execution.run_id,
+        endpoint,
+        service,
+        operation: run.r#type.unwrap_or_default().name,
+        schedule_time: run.start_time,
+        close_time: run.close_time,
+        status,
+        search_attributes: Some(attributes),
+        state_transition_count: run.state_transition_count,
+        execution_duration: run.execution_duration,
+        state_size_bytes: run.history_size_bytes,
+    }
+}
+
+/// Describes a standalone operation, given the description and all events of its run.
+pub fn describe_operation(
+    mut run: rpc::DescribeWorkflowExecutionResponse,
+    events: Vec<HistoryEvent>,
+    now_ms: u64,
+) -> rpc::DescribeNexusOperationExecutionResponse {
+    let (mut info, mut pending) =
+        (NexusOperationExecutionInfo::default(), run.pending_nexus_operations.pop());
+    let (mut input, mut outcome, mut reason) = (None, None, String::new());
+    let cause = |failure: Option<Failure>| Some(Outcome::Failure(*failure?.cause?));
+    for event in events {
+        info.links.extend(event.links);
+        let Some(attributes) = event.attributes else { continue };
+        match attributes {
+            Event::WorkflowExecutionStartedEventAttributes(it) => {
+                (info.identity, info.user_metadata) = (it.identity, event.user_metadata);
+            }
+            Event::NexusOperationScheduledEventAttributes(it) => {
+                (input, info.request_id, info.nexus_header) = (it.input, it.request_id, it.nexus_header);
+            }
+            Event::WorkflowExecutionCancelRequestedEventAttributes(it) => reason = it.cause,
+            Event::MarkerRecordedEventAttributes(it) => {
+                let payload = it.details.get("").and_then(|details| details.payloads.first());
+                pending = payload.and_then(|payload| Message::decode(&payload.data[..]).ok());
+            }
+            Event::NexusOperationCompletedEventAttributes(it) => {
+                outcome = Some(Outcome::Result(it.result.unwrap_or_default()));
+            }
+            Event::NexusOperationFailedEventAttributes(it) => outcome = cause(it.failure),
+            Event::NexusOperationCanceledEventAttributes(it) => outcome = cause(it.failure),
+            Event::NexusOperationTimedOutEventAttributes(it) => outcome = cause(it.failure),
+            Event::WorkflowExecutionTerminatedEventAttributes(it) => {
+                let kind =
+                    FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: it.identity });
+                outcome = Some(Outcome::Failure(failure(&it.reason, kind)));
+            }
+            _ => {}
+        }
+    }
+    let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
+    listed.execution_duration =
+        listed.execution_duration.or(duration(now_ms.saturating_sub(unix_ms(&listed.schedule_time))));
+    let (run_id, info) =
+        (listed.run_id.clone(), Some(complete(info, listed, pending.unwrap_or_default(), reason)));
+    rpc::DescribeNexusOperationExecutionResponse { run_id, info, input, outcome, ..Default::default() }
+}
+
+/// Adds the fields that don't come from events to `info`. `reason` belongs to the request to cancel.
+fn complete(
+    info: NexusOperationExecutionInfo,
+    listed: NexusOperationExecutionListInfo,
+    pending: PendingNexusOperationInfo,
+    reason: String,
+) -> NexusOperationExecutionInfo {
+    let total_ms = duration_ms(&pending.schedule_to_close_timeout);
+    NexusOperationExecutionInfo {
+        operation_id: listed.operation_id,
+        run_id: listed.run_id,
+        endpoint: listed.endpoint,
+        service: listed.service,
+        operation: listed.operation,
+        status: listed.status,
+        schedule_time: listed.schedule_time,
+        expiration_time: timestamp(unix_ms(&listed.schedule_time) + total_ms).filter(|_| total_ms > 0),
+        close_time: listed.close_time,
+        execution_duration: listed.execution_duration,
+        state_transition_count: listed.state_transition_count,
+        state_size_bytes: listed.state_size_bytes,
+        search_attributes: listed.search_attributes,
+        state: pending.state,
+        operation_token: pending.operation_token,
+        schedule_to_close_timeout: pending.schedule_to_close_timeout,
+        schedule_to_start_timeout: pending.schedule_to_start_timeout,
+        start_to_close_timeout: pending.start_to_close_timeout,
+        attempt: pending.attempt,
+        last_attempt_complete_time: pending.last_attempt_complete_time,
+        last_attempt_failure: pending.last_attempt_failure,
+        next_attempt_schedule_time: pending.next_attempt_schedule_time,
+        cancellation_info: pending.cancellation_info.map(|it| NexusOperationExecutionCancellationInfo {
+            requested_time: it.requested_time,
+            state: it.state,
+            attempt: it.attempt,
+            last_attempt_complete_time: it.last_attempt_complete_time,
+            last_attempt_failure: it.last_attempt_failure,
+            next_attempt_schedule_time: it.next_attempt_schedule_time,
+            blocked_reason: it.blocked_reason,
+            reason,
+        }),
+        ..info
+    }
+}

@@ -1,0 +1,222 @@
+//! The effect of each event on the pending operations, the callbacks, and the ids of requests.
+
+use crate::api::common::{Callback, Link};
+use crate::api::enums::{CallbackState, EventType};
+use crate::api::history::{
+    HistoryEvent, NexusOperationScheduledEventAttributes, history_event::Attributes as Event,
+};
+use crate::api::service::DescribeWorkflowExecutionResponse;
+use crate::api::workflow::callback_info::{self, Trigger, trigger::Variant};
+use crate::api::workflow::{CallbackInfo, RequestIdInfo};
+use crate::api::{Timestamp, update};
+use crate::machine::state::{MessageBody, Workflow};
+use crate::nexus::endpoint::SYSTEM_ENDPOINT;
+use crate::nexus::links::{event_link, namespace_of, request_link};
+use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
+use crate::proto::Proto;
+use crate::time::unix_ms;
+
+/// If the event closes an operation, returns the id of the event that has scheduled it, and its request id.
+pub fn closed_operation(event: &Event) -> Option<(i64, &str)> {
+    match event {
+        Event::NexusOperationCompletedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        Event::NexusOperationFailedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        Event::NexusOperationCanceledEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        Event::NexusOperationTimedOutEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        _ => None,
+    }
+}
+
+/// Like `closed_operation`, but also for the event that starts an operation.
+pub fn operation_result(event: &Event) -> Option<(i64, &str)> {
+    match event {
+        Event::NexusOperationStartedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        other => closed_operation(other),
+    }
+}
+
+impl Workflow {
+    pub(crate) fn track_nexus(&mut self, event: &HistoryEvent, attributes: &Event) {
+        self.track_operations(event, attributes);
+        self.track_callbacks(event.event_time, attributes);
+        self.track_request_id(event);
+    }
+
+    fn track_operations(&mut self, event: &HistoryEvent, attributes: &Event) {
+        match attributes {
+            Event::NexusOperationScheduledEventAttributes(it) => self.track_scheduled(event, it.clone()),
+            Event::NexusOperationStartedEventAttributes(it) => {
+                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else { return };
+                operation.token.clone_from(&it.operation_token);
+                (operation.started_ms, operation.phase) =
+                    (Some(unix_ms(&event.event_time)), NexusPhase::Idle);
+                // The handler has chosen these links. After a reset, only they tell where its workflow runs.
+                for namespace in event.links.iter().filter_map(namespace_of) {
+                    operation.allow_namespace(namespace);
+                }
+                if operation.cancel_event.is_some() {
+                    self.find_endpoint(it.scheduled_event_id);
+                }
+            }
+            Event::NexusOperationCancelRequestedEventAttributes(it) => {
+                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else { return };
+                operation.cancel_event = Some((event.event_id, unix_ms(&event.event_time)));
+                if operation.started_ms.is_some() {
+                    self.find_endpoint(it.scheduled_event_id);
+                }
+            }
+            Event::NexusOperationCancelRequestCompletedEventAttributes(it) => {
+                self.set_phase(it.scheduled_event_id, NexusPhase::Idle, unix_ms(&event.event_time));
+            }
+            Event::NexusOperationCancelRequestFailedEventAttributes(it) => {
+                self.set_phase(it.scheduled_event_id, NexusPhase::Idle, unix_ms(&event.event_time));
+            }
+            other => {
+                if let Some((id, _)) = closed_operation(other) {
+                    self.operations.remove(&id);
+                    self.outbox.remove(&(self.head.runs, id));
+                }
+            }
+        }
+    }
+
+    fn track_scheduled(&mut self, event: &HistoryEvent, mut it: NexusOperationScheduledEventAttributes) {
+        let (id, input, request_id) = (event.event_id, it.input.take(), it.request_id.clone());
+        let (is_system, scheduled_ms) = (it.endpoint == SYSTEM_ENDPOINT, unix_ms(&event.event_time));
+        self.operations
+            .insert(id, PendingOperation { scheduled: Proto(it), scheduled_ms, ..Default::default() });
+        if is_system {
+            let link = Proto(event_link(&self.name, &self.run().id, id, EventType::NexusOperationScheduled));
+            let input = Proto(input.unwrap_or_default());
+            self.send_nexus(id, NexusMessage::SignalWithStart { request_id, link, input });
+        } else {
+            self.find_endpoint(id);
+        }
+    }
+
+    pub(super) fn set_phase(&mut self, id: i64, phase: NexusPhase, at_ms: u64) {
+        if let Some(operation) = self.operations.get_mut(&id) {
+            (operation.phase, operation.phase_ms) = (phase, at_ms);
+        }
+    }
+
+    /// Begins an attempt. Each attempt looks up the endpoint, because its target can change.
+    pub(super) fn find_endpoint(&mut self, scheduled_id: i64) {
+        let Some(operation) = self.operations.get_mut(&scheduled_id) else { return };
+        operation.phase = NexusPhase::Resolving;
+        let (id, name) = (operation.scheduled.endpoint_id.clone(), operation.scheduled.endpoint.clone());
+        self.send_nexus(scheduled_id, NexusMessage::FindEndpoint { id, name });
+    }
+
+    /// Each message gets a receiver name of its own, so that it doesn't wait for other messages.
+    pub(super) fn send_nexus(&mut self, position: i64, message: NexusMessage) {
+        self.send(position, format!("nexus {position}"), position, MessageBody::Nexus(Box::new(message)));
+    }
+
+    fn track_callbacks(&mut self, time: Option<Timestamp>, attributes: &Event) {
+        match attributes {
+            Event::WorkflowExecutionStartedEventAttributes(it) if !it.completion_callbacks.is_empty() => {
+                self.add_callbacks(&it.completion_callbacks, "", &self.run().link(&self.name), time);
+            }
+            Event::WorkflowExecutionOptionsUpdatedEventAttributes(it) => {
+                let kind = EventType::WorkflowExecutionOptionsUpdated;
+                let link = request_link(&self.name, &self.run().id, &it.attached_request_id, kind);
+                self.add_callbacks(&it.attached_completion_callbacks, "", &link, time);
+                for update in &it.workflow_update_options {
+                    let link = request_link(&self.name, &self.run().id, &update.attached_request_id, kind);
+                    self.add_callbacks(&update.attached_completion_callbacks, &update.update_id, &link, time);
+                }
+            }
+            Event::WorkflowExecutionUpdateAdmittedEventAttributes(it) => {
+                self.add_update_callbacks(it.request.as_ref(), time);
+            }
+            Event::WorkflowExecutionUpdateAcceptedEventAttributes(it) => {
+                self.add_update_callbacks(it.accepted_request.as_ref(), time);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn add_update_callbacks(
+        &mut self,
+        request: Option<&update::Request>,
+        time: Option<Timestamp>,
+    ) {
+        if let Some(request @ update::Request { meta: Some(meta), .. }) = request
+            && !request.completion_callbacks.is_empty()
+        {
+            let kind = EventType::WorkflowExecutionUpdateAccepted;
+            let link = request_link(&self.name, &self.run().id, &request.request_id, kind);
+            self.add_callbacks(&request.completion_callbacks, &meta.update_id, &link, time);
+        }
+    }
+
+    pub(super) fn has_callback(&self, callback: Option<&Callback>, update_id: &str) -> bool {
+        self.callbacks.values().any(|it| it.update_id == update_id && it.info.callback.as_ref() == callback)
+    }
+
+    fn add_callbacks(
+        &mut self,
+        callbacks: &[Callback],
+        update_id: &str,
+        link: &Link,
+        time: Option<Timestamp>,
+    ) {
+        for callback in callbacks {
+            if self.has_callback(Some(callback), update_id) {
+                continue;
+            }
+            let variant = match update_id {
+                "" => Variant::WorkflowClosed(callback_info::WorkflowClosed {}),
+                _ => Variant::UpdateWorkflowExecutionCompleted(
+                    callback_info::UpdateWorkflowExecutionCompleted { update_id: update_id.to_owned() },
+                ),
+            };
+            let info = Proto(CallbackInfo {
+                callback: Some(callback.clone()),
+                trigger: Some(Trigger { variant: Some(variant) }),
+                registration_time: time,
+                state: CallbackState::Standby.into(),
+                ..Default::default()
+            });
+            let number = self.callbacks.keys().next_back().map_or(1, |last| last + 1);
+            let link = Proto(link.clone());
+            self.callbacks.insert(number, AttachedCallback { info, update_id: update_id.to_owned(), link });
+        }
+    }
+
+    /// Remembers which event a request has caused, if a link may refer to the request. Call this again when a buffered
+    /// event receives its id.
+    pub(crate) fn track_request_id(&mut self, event: &HistoryEvent) {
+        let request_id = match &event.attributes {
+            Some(Event::WorkflowExecutionOptionsUpdatedEventAttributes(it)) => {
+                let of_update = it.workflow_update_options.first().map(|it| &it.attached_request_id);
+                of_update.or(Some(&it.attached_request_id))
+            }
+            _ if event.links.is_empty() => None,
+            Some(Event::WorkflowExecutionSignaledEventAttributes(it)) => Some(&it.request_id),
+            Some(Event::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => {
+                it.accepted_request.as_ref().map(|request| &request.request_id)
+            }
+            _ => None,
+        };
+        if let Some(request_id) = request_id.filter(|id| !id.is_empty()) {
+            self.request_events.insert(request_id.clone(), (event.event_type as u64, event.event_id));
+        }
+    }
+
+    /// Adds the operations, the callbacks and the ids of requests to a description.
+    pub(crate) fn with_nexus(
+        &self,
+        mut it: DescribeWorkflowExecutionResponse,
+    ) -> DescribeWorkflowExecutionResponse {
+        it.pending_nexus_operations = self.operations.iter().map(|(id, it)| it.info(*id)).collect();
+        it.callbacks = self.callbacks.values().map(|callback| callback.info.0.clone()).collect();
+        let infos = &mut it.workflow_extended_info.get_or_insert_default().request_id_infos;
+        for (request_id, &(kind, event_id)) in self.request_events.iter() {
+            let info = RequestIdInfo { event_type: kind as i32, event_id, buffered: event_id == 0 };
+            infos.entry(request_id.clone()).or_insert(info);
+        }
+        it
+    }
+}

@@ -1,0 +1,163 @@
+//! The answers of handlers, and the outcomes of operations.
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::failures::{failure, from_nexus, handler_failure};
+use super::links::from_urls;
+use crate::api::common::{Link, Payload, Payloads};
+use crate::api::failure::{
+    ApplicationFailureInfo, CanceledFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo,
+};
+use crate::api::history::history_event::Attributes as Event;
+use crate::api::nexus::{self, response, start_operation_response::Variant};
+use crate::api::service::RespondNexusTaskFailedRequest;
+use crate::api::update;
+use crate::error::{ApiError, ApiResult};
+use crate::limits::{MAX_OPERATION_TOKEN_BYTES, MAX_PAYLOAD_BYTES};
+use crate::proto::Proto;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum NexusOutcome {
+    Completed(Option<Proto<Payload>>),
+    Failed(Box<Proto<Failure>>),
+    Canceled(Box<Proto<Failure>>),
+    TimedOut(Box<Proto<Failure>>),
+}
+
+impl NexusOutcome {
+    /// An operation has only one result, so further payloads are dropped.
+    fn completed(result: Option<&Payloads>) -> Self {
+        Self::Completed(result.and_then(|result| result.payloads.first()).cloned().map(Proto))
+    }
+
+    pub fn failed(failure: Failure) -> Self {
+        Self::Failed(Box::new(Proto(failure)))
+    }
+
+    /// Returns the outcome of an operation whose run has closed with this event.
+    pub fn of_run(close_event: Option<&Event>) -> Self {
+        match close_event {
+            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => Self::completed(it.result.as_ref()),
+            Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
+                Self::failed(it.failure.clone().unwrap_or_default())
+            }
+            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
+                let info = CanceledFailureInfo { details: it.details.clone(), identity: String::new() };
+                Self::unsuccessful(failure("operation canceled", FailureInfo::CanceledFailureInfo(info)))
+            }
+            Some(Event::WorkflowExecutionTimedOutEventAttributes(_)) => Self::failed(failure(
+                "operation exceeded internal timeout",
+                FailureInfo::TimeoutFailureInfo(Default::default()),
+            )),
+            _ => Self::failed(failure(
+                "operation terminated",
+                FailureInfo::TerminatedFailureInfo(Default::default()),
+            )),
+        }
+    }
+
+    pub fn of_update(outcome: Option<&update::Outcome>) -> Self {
+        match outcome.and_then(|outcome| outcome.value.as_ref()) {
+            Some(update::outcome::Value::Failure(failure)) => Self::failed(failure.clone()),
+            Some(update::outcome::Value::Success(result)) => Self::completed(Some(result)),
+            None => Self::Completed(None),
+        }
+    }
+
+    fn unsuccessful(failure: Failure) -> Self {
+        match failure.failure_info {
+            Some(FailureInfo::CanceledFailureInfo(_)) => Self::Canceled(Box::new(Proto(failure))),
+            _ => Self::failed(failure),
+        }
+    }
+}
+
+/// A handler's answer to a request.
+#[derive(Clone, PartialEq, Debug)]
+pub enum NexusAnswer {
+    /// Contains the token of the operation, whose outcome follows with a callback.
+    Started(String, Vec<Link>),
+    Finished(NexusOutcome, Vec<Link>),
+    CancelAccepted,
+    /// The request has failed. Depending on the failure, it is sent again.
+    HandlerFailed(Box<Failure>),
+}
+
+impl NexusAnswer {
+    pub fn handler_failed(kind: &str, message: &str) -> Self {
+        Self::HandlerFailed(Box::new(handler_failure(kind, message)))
+    }
+
+    #[expect(deprecated, reason = "older SDKs send `operation_id` and `operation_error`")]
+    pub fn of_response(response: nexus::Response) -> ApiResult<Self> {
+        if response.encoded_len() > MAX_PAYLOAD_BYTES {
+            return Ok(Self::oversized());
+        }
+        let start = match response.variant {
+            Some(response::Variant::CancelOperation(_)) => return Ok(Self::CancelAccepted),
+            Some(response::Variant::StartOperation(start)) => start.variant,
+            None => None,
+        };
+        let failure = match start {
+            None => return Ok(Self::handler_failed("INTERNAL", "empty outcome")),
+            Some(Variant::SyncSuccess(it)) => {
+                let outcome = NexusOutcome::Completed(it.payload.map(Proto));
+                return Ok(Self::Finished(outcome, from_urls(&it.links)));
+            }
+            Some(Variant::AsyncSuccess(it)) => {
+                let token = if it.operation_token.is_empty() { it.operation_id } else { it.operation_token };
+                return match token.len() {
+                    0 => Err(ApiError::invalid("missing operation token in response")),
+                    1..=MAX_OPERATION_TOKEN_BYTES => Ok(Self::Started(token, from_urls(&it.links))),
+                    bytes => Err(ApiError::invalid(format!(
+                        "operation token length exceeds allowed limit ({bytes}/{MAX_OPERATION_TOKEN_BYTES})"
+                    ))),
+                };
+            }
+            Some(Variant::Failure(failure)) => failure,
+            Some(Variant::OperationError(it)) => operation_error(it),
+        };
+        Ok(Self::Finished(NexusOutcome::unsuccessful(failure), Vec::new()))
+    }
+
+    #[expect(deprecated, reason = "older SDKs send `error`")]
+    pub fn of_failure(request: RespondNexusTaskFailedRequest) -> ApiResult<Self> {
+        let failure = match (request.failure, request.error) {
+            (Some(it @ Failure { failure_info: Some(FailureInfo::NexusHandlerFailureInfo(_)), .. }), _) => it,
+            (None, Some(error)) => {
+                let info = NexusHandlerFailureInfo {
+                    r#type: error.error_type,
+                    retry_behavior: error.retry_behavior,
+                };
+                let cause = from_nexus(error.failure.unwrap_or_default());
+                let outer = failure(&cause.message, FailureInfo::NexusHandlerFailureInfo(info));
+                Failure { cause: Some(Box::new(cause)), ..outer }
+            }
+            _ => {
+                return Err(ApiError::invalid(
+                    "request must contain error or failure with NexusHandlerFailureInfo",
+                ));
+            }
+        };
+        let fits = failure.encoded_len() <= MAX_PAYLOAD_BYTES;
+        Ok(if fits { Self::HandlerFailed(Box::new(failure)) } else { Self::oversized() })
+    }
+
+    fn oversized() -> Self {
+        let message = format!("the handler's response exceeds the size limit of {MAX_PAYLOAD_BYTES} bytes");
+        Self::handler_failed("BAD_REQUEST", &message)
+    }
+}
+
+fn operation_error(error: nexus::UnsuccessfulOperationError) -> Failure {
+    let mut failure = from_nexus(error.failure.unwrap_or_default());
+    if error.operation_state == "canceled" {
+        failure.failure_info = Some(FailureInfo::CanceledFailureInfo(Default::default()));
+    } else if failure.failure_info.is_none() {
+        let r#type = "OperationError".to_owned();
+        let info = ApplicationFailureInfo { r#type, non_retryable: true, ..Default::default() };
+        failure.failure_info = Some(FailureInfo::ApplicationFailureInfo(info));
+    }
+    failure
+}

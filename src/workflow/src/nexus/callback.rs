@@ -1,0 +1,92 @@
+//! Completion callbacks, with which a workflow or an update reports its outcome to a Nexus operation.
+
+use std::collections::HashMap;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::api::common::{Callback, Link, callback::Variant};
+use crate::error::{ApiError, ApiResult};
+use crate::keys::ObjectName;
+use crate::limits::{MAX_CALLBACK_BYTES, MAX_ID_BYTES, MAX_LINK_BYTES, MAX_LINKS};
+use kvorum_types::codec;
+
+/// The URL of all callbacks inside the cluster.
+pub const CALLBACK_URL: &str = "temporal://system";
+const ADDRESS_HEADER: &str = "temporal-callback-token";
+const TOKEN_HEADER: &str = "nexus-operation-token";
+
+/// Identifies the operation that a callback completes. It has no run id, so it stays valid after a reset.
+///
+/// An address is not a secret: the operation accepts outcomes only from the namespaces of its handler.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CallbackAddress {
+    pub caller: ObjectName,
+    pub request_id: String,
+}
+
+kvorum_types::stored!(CallbackAddress);
+
+impl CallbackAddress {
+    pub fn header(&self) -> HashMap<String, String> {
+        [(ADDRESS_HEADER.to_owned(), BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self)))].into()
+    }
+
+    /// Returns `None` if the callback has no valid address.
+    pub fn of(callback: &Callback) -> Option<Self> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(header(callback, ADDRESS_HEADER)?).ok()?;
+        let address: Self = codec::decode(&bytes, "the address of a callback").ok()?;
+        let (namespace, id) = (&address.caller.namespace, address.caller.public_id());
+        (!namespace.contains('\0') && namespace.len().max(id.len()) <= MAX_ID_BYTES).then_some(address)
+    }
+}
+
+/// Returns the token that the handler has chosen for the operation.
+pub fn operation_token(callback: &Callback) -> &str {
+    header(callback, TOKEN_HEADER).unwrap_or_default()
+}
+
+fn header<'c>(callback: &'c Callback, name: &str) -> Option<&'c str> {
+    let Some(Variant::Nexus(nexus)) = &callback.variant else { return None };
+    nexus.header.get(name).map(String::as_str)
+}
+
+/// Converts the names of headers to lower case.
+pub fn lowercase(header: HashMap<String, String>) -> HashMap<String, String> {
+    header.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect()
+}
+
+/// Checks the callbacks and the links of a request, and normalizes the callbacks' headers.
+pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<()> {
+    for callback in &mut *callbacks {
+        let size_bytes = callback.encoded_len();
+        if size_bytes > MAX_CALLBACK_BYTES {
+            return Err(ApiError::invalid(format!(
+                "callback exceeds allowed size of {MAX_CALLBACK_BYTES}, got {size_bytes}"
+            )));
+        }
+        match &mut callback.variant {
+            Some(Variant::Nexus(it)) if it.url == CALLBACK_URL => {
+                it.header = lowercase(std::mem::take(&mut it.header));
+            }
+            _ => {
+                return Err(ApiError::invalid(format!(
+                    "invalid url: kvorum sends callbacks only inside the cluster, to {CALLBACK_URL}"
+                )));
+            }
+        }
+    }
+    if links.len() > MAX_LINKS {
+        let count = links.len();
+        return Err(ApiError::invalid(format!(
+            "cannot attach more than {MAX_LINKS} links per request, got {count}"
+        )));
+    }
+    match links.iter().map(Message::encoded_len).find(|size_bytes| *size_bytes > MAX_LINK_BYTES) {
+        Some(size_bytes) => {
+            Err(ApiError::invalid(format!("link exceeds allowed size of {MAX_LINK_BYTES}, got {size_bytes}")))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,85 @@
+//! The failures of handlers and operations.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+
+use crate::api::common::{Payload, Payloads};
+use crate::api::enums::NexusHandlerErrorRetryBehavior as RetryBehavior;
+use crate::api::failure::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo};
+use crate::api::nexus;
+
+pub fn failure(message: &str, info: FailureInfo) -> Failure {
+    Failure { message: message.to_owned(), failure_info: Some(info), ..Failure::default() }
+}
+
+/// `kind` is a type from the Nexus specification, such as `NOT_FOUND`.
+pub fn handler_failure(kind: &str, message: &str) -> Failure {
+    let info = NexusHandlerFailureInfo { r#type: kind.to_owned(), retry_behavior: 0 };
+    failure(message, FailureInfo::NexusHandlerFailureInfo(info))
+}
+
+/// Whether a request is sent again after this failure of its handler.
+pub fn is_retryable(failure: &Failure) -> bool {
+    let Some(FailureInfo::NexusHandlerFailureInfo(info)) = &failure.failure_info else { return false };
+    match info.retry_behavior() {
+        RetryBehavior::Retryable => true,
+        RetryBehavior::NonRetryable => false,
+        RetryBehavior::Unspecified => !matches!(
+            &*info.r#type,
+            "BAD_REQUEST" | "UNAUTHENTICATED" | "UNAUTHORIZED" | "NOT_FOUND" | "NOT_IMPLEMENTED" | "CONFLICT"
+        ),
+    }
+}
+
+/// Converts a failure in the format of the Nexus specification, which older SDKs send.
+pub fn from_nexus(old: nexus::Failure) -> Failure {
+    let details: Value = serde_json::from_slice(&old.details).unwrap_or_default();
+    let base = match old.metadata.get("type").map(String::as_str) {
+        Some("temporal.api.failure.v1.Failure") => from_json(&details),
+        _ if old.metadata.is_empty() && old.details.is_empty() => Failure::default(),
+        _ => {
+            let payload = Payload {
+                metadata: [("encoding".to_owned(), b"json/plain".to_vec())].into(),
+                data: json!({ "metadata": old.metadata, "details": details }).to_string().into_bytes(),
+                ..Payload::default()
+            };
+            let (r#type, details) = ("NexusFailure".to_owned(), Some(Payloads { payloads: vec![payload] }));
+            let info = ApplicationFailureInfo { r#type, details, ..Default::default() };
+            failure("", FailureInfo::ApplicationFailureInfo(info))
+        }
+    };
+    let cause = old.cause.map(|cause| Box::new(from_nexus(*cause))).or(base.cause);
+    let stack_trace = if old.stack_trace.is_empty() { base.stack_trace } else { old.stack_trace };
+    Failure { message: old.message, stack_trace, cause, ..base }
+}
+
+/// Reads a failure in protobuf's JSON encoding. Of the kinds of failures, only application failures are kept.
+fn from_json(json: &Value) -> Failure {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let info = json.get("applicationFailureInfo").map(|info| ApplicationFailureInfo {
+        r#type: text(&info["type"]),
+        non_retryable: info["nonRetryable"].as_bool().unwrap_or(false),
+        details: (info["details"]["payloads"].as_array())
+            .map(|payloads| Payloads { payloads: payloads.iter().map(payload_from_json).collect() }),
+        ..Default::default()
+    });
+    Failure {
+        message: text(&json["message"]),
+        source: text(&json["source"]),
+        stack_trace: text(&json["stackTrace"]),
+        encoded_attributes: json.get("encodedAttributes").map(payload_from_json),
+        cause: json.get("cause").map(|cause| Box::new(from_json(cause))),
+        failure_info: info.map(FailureInfo::ApplicationFailureInfo),
+    }
+}
+
+fn payload_from_json(json: &Value) -> Payload {
+    let bytes =
+        |value: &Value| BASE64_STANDARD.decode(value.as_str().unwrap_or_default()).unwrap_or_default();
+    let metadata = json["metadata"].as_object().into_iter().flatten();
+    Payload {
+        metadata: metadata.map(|(name, value)| (name.clone(), bytes(value))).collect(),
+        data: bytes(&json["data"]),
+        ..Payload::default()
+    }
+}

@@ -1,0 +1,11 @@
+//! The parts of Nexus that don't depend on a workflow's state. docs/guides/nexus.md describes the behaviour.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod callback;
+pub mod endpoint;
+pub mod failures;
+pub mod links;
+
+pub mod answer;
+pub mod operation;
