@@ -124,10 +124,14 @@ pub enum SpaceNeed {
 }
 
 /// Returns the need of a write. Administration is always possible, and indexes must follow the deletions, so
-/// their keys have none.
+/// their keys have none. The deletion of a workflow also writes to the index of its list.
 fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
     let need = if deletes { SpaceNeed::Temporary } else { SpaceNeed::Lasting };
-    matches!(key.first(), Some(&(keyspace::USER | keyspace::SAGA))).then_some((key, need))
+    match key[..] {
+        [keyspace::SAGA, _, keyspace::WORKFLOW_LIST_INDEX, ..] => Some((key, SpaceNeed::Temporary)),
+        [keyspace::USER | keyspace::SAGA, ..] => Some((key, need)),
+        _ => None,
+    }
 }
 
 /// Returns the keys at which a transaction needs space.

@@ -9,9 +9,9 @@ use futures::{StreamExt, TryStreamExt};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use serde_json::json;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
-use tonic::{Code, Status};
 
 use crate::call::{EtcdApi, EtcdCall};
 use crate::cluster::health::{self, TextPage};
@@ -20,7 +20,7 @@ use crate::methods::{DIALECT, METHODS};
 use crate::node::EtcdNode;
 use crate::{cluster, errors, json};
 use kvorum_gateway::{
-    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcReplies, MessageStream, PortHandler, admit,
+    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcReplies, MessageStream, PortHandler, admit, http_status,
 };
 use kvorum_memory::{CallMemory, Purpose};
 
@@ -182,18 +182,4 @@ fn error_json(status: &Status) -> serde_json::Value {
         json["kvorum_error"] = details.into();
     }
     json
-}
-
-fn http_status(code: Code) -> StatusCode {
-    match code {
-        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
-    }
 }

@@ -14,6 +14,7 @@
 
 mod caller;
 mod http2;
+mod json;
 mod overload;
 mod responses;
 mod work;
@@ -36,6 +37,7 @@ pub use call::{AdmittedCall, CallHead, GatewayNode, admit};
 pub use caller::{Caller, Principal, UserRights, VerifiedToken, lacks};
 pub use connections::{CONNECTION_BYTES, ConnectionSlots, FileBudget};
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
+pub use json::{JsonScan, http_status};
 pub use layers::PortHandler;
 pub use messages::{FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, frame};
 pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};

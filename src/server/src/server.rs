@@ -73,6 +73,8 @@ impl Node {
                 #[cfg(feature = "temporal")]
                 temporal.map(|(listener, _)| {
                     let port = kvorum_temporal::TemporalApi::new(gateway.clone()).port();
+                    let settings =
+                        kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
                     kvorum_gateway::serve(listener, settings, port, core.stopping().clone())
                 }),
             ];

@@ -5,13 +5,14 @@ use std::sync::{Arc, LazyLock};
 use prost::Message;
 use tonic::{Code, Status};
 
+use crate::json::TemporalPort;
 use crate::methods::{METHODS, TemporalMethod};
 use crate::service::TemporalApi;
 use kvorum_gateway::{CallRoute, GrpcApi, GrpcDialect, GrpcMethod, GrpcReplies, MethodHandler, Rejection};
 use kvorum_memory::DecodeCosts;
 use kvorum_types::{Error, Result};
 use kvorum_workflow::ApiError;
-use kvorum_workflow::api::RpcStatus;
+use kvorum_workflow::api::{DESCRIPTORS, RpcStatus};
 use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 
 static DIALECT: GrpcDialect = GrpcDialect {
@@ -29,9 +30,9 @@ static DIALECT: GrpcDialect = GrpcDialect {
 
 impl TemporalApi {
     /// Returns the handler for the port of this API.
-    pub fn port(self: Arc<Self>) -> Arc<GrpcApi> {
+    pub fn port(self: Arc<Self>) -> Arc<TemporalPort> {
         let methods = METHODS.iter().map(|method| self.clone().bind(method)).collect();
-        GrpcApi::new(self.node.clone(), &DIALECT, methods)
+        Arc::new(TemporalPort(GrpcApi::new(self.node.clone(), &DIALECT, methods)))
     }
 
     fn bind(self: Arc<Self>, method: &'static TemporalMethod) -> GrpcMethod {
@@ -63,8 +64,7 @@ fn unknown_method(path: &str) -> Status {
 }
 
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
-    static COSTS: LazyLock<Result<DecodeCosts>> =
-        LazyLock::new(|| DecodeCosts::new(&[include_bytes!(env!("TEMPORAL_DESCRIPTORS"))]));
+    static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(&[DESCRIPTORS]));
     check_field_count(request)?;
     COSTS.as_ref().map_err(Error::clone)?.request(path).map_or(Ok(0), |cost| cost.decoded_bytes(request))
 }

@@ -23,6 +23,7 @@ mod service;
 
 mod feature;
 
+mod json;
 mod methods;
 
 mod http;
@@ -30,6 +31,7 @@ mod http;
 pub use calls::{ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
 pub use engine::WorkflowEngine;
 pub use feature::WorkflowFeature;
+pub use json::TemporalPort;
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
 pub use namespaces::NamespaceCache;

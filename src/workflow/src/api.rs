@@ -13,7 +13,7 @@ pub use temporalio_protos::temporal::api::{
 };
 
 /// The encoded `FileDescriptorSet` of the API. Tests use it to find all calls.
-pub const DESCRIPTORS: &[u8] = include_bytes!(env!("TEMPORAL_DESCRIPTORS"));
+pub static DESCRIPTORS: &[u8] = include_bytes!(env!("TEMPORAL_DESCRIPTORS"));
 
 /// Wraps a message together with the name of its type.
 pub fn pack<T: prost::Name>(message: &T) -> Any {

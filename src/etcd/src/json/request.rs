@@ -15,16 +15,13 @@ use tonic::body::Body;
 use crate::errors::{self, OrStatus};
 use crate::pb::DESCRIPTORS;
 use crate::semantics::check_budget;
-use kvorum_gateway::{frame, run_work};
+use kvorum_gateway::{JsonScan, frame, run_work};
 use kvorum_memory::{CallMemory, Purpose, Reservation};
 
 /// The time within which a request must arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A stream can keep an incomplete message of this size without a time limit.
 const MAX_IDLE_BYTES: usize = 1024;
-/// The memory for parsing an object or a list, and for each further element of it.
-const JSON_CONTAINER_BYTES: usize = 768;
-const JSON_ELEMENT_BYTES: usize = 128;
 /// The maximum memory for the objects, lists and elements of a request.
 const MAX_JSON_STRUCTURE_BYTES: usize = 32 * 1024 * 1024;
 
@@ -120,40 +117,6 @@ pub struct RequestBuffer {
     data: BytesMut,
     /// The state of the search for the end of a JSON object.
     json: JsonScan,
-}
-
-#[derive(Default)]
-struct JsonScan {
-    position: usize,
-    depth: usize,
-    in_string: bool,
-    is_escaped: bool,
-    /// The memory for the objects, lists and elements so far.
-    structure_bytes: usize,
-}
-
-impl JsonScan {
-    /// Continues the search, and returns its result once the first object is complete. Parsing an incomplete
-    /// object again after each read would take quadratic time.
-    fn find_end(&mut self, data: &[u8]) -> Option<Self> {
-        for byte in &data[self.position..] {
-            self.position += 1;
-            match byte {
-                _ if self.is_escaped => self.is_escaped = false,
-                b'\\' if self.in_string => self.is_escaped = true,
-                b'"' => self.in_string = !self.in_string,
-                b',' if !self.in_string => self.structure_bytes += JSON_ELEMENT_BYTES,
-                b'[' | b'{' if !self.in_string => {
-                    self.structure_bytes += JSON_CONTAINER_BYTES;
-                    self.depth += usize::from(*byte == b'{');
-                }
-                b'}' if !self.in_string && self.depth > 1 => self.depth -= 1,
-                b'}' if !self.in_string => return Some(std::mem::take(self)),
-                _ => {}
-            }
-        }
-        None
-    }
 }
 
 impl RequestBuffer {
