@@ -1,12 +1,18 @@
-//! Comparison of replicas, using `kvorum checksum`.
+//! Comparison of the checksums of replicas.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use serde::Deserialize;
+use futures::future::try_join_all;
+use kvorum_rpc::v1::{ChecksumRequest, ReplicaChecksum};
 
-use super::TestCluster;
+use super::placement::connect;
 use super::status::replicas_per_shard;
-use super::tools::{HarnessError, Result, failure, output};
+use super::tools::Result;
+use super::{POLL_INTERVAL, TestCluster};
+
+/// How long the replicas may take to reach the same log index.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of comparing the replicas of all shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,68 +25,48 @@ pub enum ReplicaComparison {
     Incomparable(String),
 }
 
-/// The output of `kvorum checksum --output json`.
-#[derive(Deserialize)]
-struct ChecksumOutput {
-    shards: Vec<ShardComparison>,
-}
-
-#[derive(Deserialize)]
-struct ShardComparison {
-    shard: u64,
-    verdict: String,
-    replicas: Vec<ReplicaChecksum>,
-}
-
-#[derive(Deserialize)]
-struct ReplicaChecksum {
-    node: u64,
-    applied_index: u64,
-    rows: u64,
-    rows_checksum: String,
-    running: String,
-}
-
 impl TestCluster {
     /// Compares the replicas of each shard once they have applied the same log index. There must be no
     /// concurrent writes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the `kvorum` command cannot be executed.
-    pub async fn compare_replicas(&self) -> Result<ReplicaComparison> {
-        let server = self.settings.server.to_string_lossy().into_owned();
-        let nodes = self.addresses().join(",");
-        let arguments =
-            "checksum --wait 60s --deadline 60s --output json --endpoints".split(' ').map(str::to_owned);
-        let arguments: Vec<String> = arguments.chain([nodes]).collect();
-        let compare = move || output(&server, &arguments.iter().map(String::as_str).collect::<Vec<_>>(), "");
-        let done = tokio::task::spawn_blocking(compare).await;
-        let done =
-            done.map_err(|error| HarnessError::Other(format!("the comparison was cancelled: {error}")))??;
-        let (shards, replicas) = (self.min_shards(), replicas_per_shard(self.len()));
-        Ok(evaluate(&String::from_utf8_lossy(&done.stdout), &failure(&done), shards, replicas))
+    pub async fn compare_replicas(&self) -> ReplicaComparison {
+        let until = Instant::now() + TIMEOUT;
+        loop {
+            let comparison = match try_join_all((0..self.len()).map(|node| self.checksums(node))).await {
+                Ok(nodes) => evaluate(&nodes, self.min_shards(), replicas_per_shard(self.len())),
+                Err(error) => ReplicaComparison::Incomparable(error.to_string()),
+            };
+            if !matches!(comparison, ReplicaComparison::Incomparable(_)) || Instant::now() >= until {
+                return comparison;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn checksums(&self, node: usize) -> Result<Vec<ReplicaChecksum>> {
+        let mut client = connect(&self.address(node), TIMEOUT).await?;
+        Ok(client.checksum(ChecksumRequest { shard: None }).await?.into_inner().replicas)
     }
 }
 
-/// Evaluates the output of `kvorum checksum`. `status` describes how the command exited. The replicas are
-/// equal only if there are at least `shards` shards, each with exactly `replicas` replicas.
-fn evaluate(json: &str, status: &str, shards: usize, replicas: usize) -> ReplicaComparison {
-    let Ok(checksums) = serde_json::from_str::<ChecksumOutput>(json) else {
-        return ReplicaComparison::Incomparable(format!("kvorum checksum: {status}"));
-    };
-    let table = table(&checksums);
-    let with_verdict = |verdict: &str| checksums.shards.iter().find(|shard| shard.verdict == verdict);
-    if with_verdict("differ").is_some() {
-        return ReplicaComparison::Differ(format!("replicas with the same applied index differ:\n{table}"));
+/// `nodes` contains the checksums of each node. The replicas are equal only if there are at least `min_shards` shards,
+/// each with exactly `replicas` replicas.
+fn evaluate(nodes: &[Vec<ReplicaChecksum>], min_shards: usize, replicas: usize) -> ReplicaComparison {
+    let mut shards: BTreeMap<u64, Vec<&ReplicaChecksum>> = BTreeMap::new();
+    for replica in nodes.iter().flatten() {
+        shards.entry(replica.shard).or_default().push(replica);
     }
-    let incomplete = checksums.shards.iter().find(|shard| shard.replicas.len() != replicas);
-    let why = if let Some(shard) = checksums.shards.iter().find(|shard| shard.verdict != "equal") {
-        format!("the replicas of shard {} are {} after a minute", shard.shard, shard.verdict)
-    } else if checksums.shards.len() < shards {
-        format!("there are checksums of {} shards; expected {shards}", checksums.shards.len())
-    } else if let Some(shard) = incomplete {
-        format!("there are {} checksums of shard {}; expected {replicas}", shard.replicas.len(), shard.shard)
+    let pairs = || nodes.iter().flatten().flat_map(|one| shards[&one.shard].iter().map(move |other| (one, *other)));
+    let content = |one: &ReplicaChecksum| (one.running, one.rows_checksum, one.rows);
+    let table = table(nodes);
+    if let Some((one, _)) = pairs().find(|(a, b)| a.applied_index == b.applied_index && content(a) != content(b)) {
+        return ReplicaComparison::Differ(format!("replicas of shard {} differ at the same index:\n{table}", one.shard));
+    }
+    let why = if let Some((one, _)) = pairs().find(|(a, b)| a.applied_index != b.applied_index) {
+        format!("replicas of shard {} are behind after a minute", one.shard)
+    } else if shards.len() < min_shards {
+        format!("there are checksums of {} shards; expected {min_shards}", shards.len())
+    } else if let Some((shard, found)) = shards.iter().find(|(_, found)| found.len() != replicas) {
+        format!("there are {} checksums of shard {shard}; expected {replicas}", found.len())
     } else {
         return ReplicaComparison::Equal;
     };
@@ -88,15 +74,14 @@ fn evaluate(json: &str, status: &str, shards: usize, replicas: usize) -> Replica
 }
 
 /// Returns a table with one line for each replica.
-fn table(checksums: &ChecksumOutput) -> String {
+fn table(nodes: &[Vec<ReplicaChecksum>]) -> String {
     let mut lines = BTreeMap::new();
-    for ShardComparison { shard, verdict, replicas } in &checksums.shards {
-        for ReplicaChecksum { node, applied_index, rows, rows_checksum, running } in replicas {
+    for (node, replicas) in (1..).zip(nodes) {
+        for ReplicaChecksum { shard, applied_index, rows, rows_checksum, running, .. } in replicas {
             let line = format!(
-                "shard {shard} ({verdict}), node ID {node}: index {applied_index}, {rows} rows, checksum \
-                 {rows_checksum}, running {running}"
+                "shard {shard}, node {node}: index {applied_index}, {rows} rows, checksum {rows_checksum:x}, running {running:x}"
             );
-            lines.insert((*shard, *node), line);
+            lines.insert((*shard, node), line);
         }
     }
     lines.into_values().collect::<Vec<_>>().join("\n")
@@ -106,53 +91,27 @@ fn table(checksums: &ChecksumOutput) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the output of `kvorum checksum` for a cluster with one shard.
-    fn output_for(verdict: &str, replicas: &[(u64, &str)]) -> String {
-        let replicas: Vec<String> = (1..)
-            .zip(replicas)
-            .map(|(node, (index, sum))| {
-                format!(
-                    r#"{{"node":{node},"applied_index":{index},"rows":4,"rows_checksum":"{sum}","running":"00"}}"#
-                )
-            })
-            .collect();
-        let shard = format!(r#"{{"shard":1,"verdict":"{verdict}","replicas":[{}]}}"#, replicas.join(","));
-        format!(r#"{{"equal":{},"shards":[{shard}]}}"#, verdict == "equal")
+    /// Compares the replicas of one shard. Each of them is given by its applied index and its checksum.
+    fn compared(found: &[(u64, u64)], min_shards: usize, replicas: usize) -> String {
+        let node = |&(applied_index, rows_checksum): &(u64, u64)| {
+            vec![ReplicaChecksum { shard: 1, applied_index, rows_checksum, ..ReplicaChecksum::default() }]
+        };
+        format!("{:?}", evaluate(&found.iter().map(node).collect::<Vec<_>>(), min_shards, replicas))
     }
 
     #[test]
     fn only_different_checksums_at_the_same_index_differ() {
-        let equal = output_for("equal", &[(5, "aa"), (5, "aa"), (5, "aa")]);
-        assert_eq!(evaluate(&equal, "exit status: 0", 1, 3), ReplicaComparison::Equal);
-        let differ = output_for("differ", &[(5, "aa"), (5, "bb"), (5, "aa")]);
-        let ReplicaComparison::Differ(table) = evaluate(&differ, "exit status: 1", 1, 3) else {
-            panic!("{differ}")
-        };
-        assert!(table.contains("shard 1 (differ), node ID 2: index 5, 4 rows, checksum bb"), "{table}");
-        let behind = output_for("behind", &[(5, "aa"), (4, "bb"), (5, "aa")]);
-        let ReplicaComparison::Incomparable(why) = evaluate(&behind, "exit status: 1", 1, 3) else {
-            panic!("{behind}")
-        };
-        assert!(why.contains("shard 1 are behind") && why.contains("node ID 2: index 4"), "{why}");
-        let ReplicaComparison::Incomparable(why) = evaluate("", "exit status: 3: node 2 is down", 1, 3)
-        else {
-            panic!()
-        };
-        assert!(why.contains("node 2 is down"), "{why}");
+        assert_eq!(compared(&[(5, 7); 3], 1, 3), "Equal");
+        let differ = compared(&[(4, 6), (5, 8), (5, 7)], 1, 3);
+        assert!(differ.starts_with("Differ") && differ.contains("node 2: index 5, 0 rows, checksum 8"), "{differ}");
+        let behind = compared(&[(5, 7), (4, 8), (5, 7)], 1, 3);
+        assert!(behind.starts_with("Incomparable") && behind.contains("shard 1 are behind"), "{behind}");
     }
 
     #[test]
     fn missing_checksums_are_detected() {
-        let two = output_for("equal", &[(5, "aa"), (5, "aa")]);
-        assert_eq!(evaluate(&two, "exit status: 0", 1, 2), ReplicaComparison::Equal);
-        for (shards, replicas, arguments) in
-            [(1, 3, "2 checksums of shard 1"), (2, 2, "checksums of 1 shards")]
-        {
-            let ReplicaComparison::Incomparable(why) = evaluate(&two, "exit status: 0", shards, replicas)
-            else {
-                panic!()
-            };
-            assert!(why.contains(arguments), "{why}");
-        }
+        assert_eq!(compared(&[(5, 7); 2], 1, 2), "Equal");
+        assert!(compared(&[(5, 7); 2], 1, 3).contains("2 checksums of shard 1"));
+        assert!(compared(&[(5, 7); 2], 2, 2).contains("checksums of 1 shards"));
     }
 }

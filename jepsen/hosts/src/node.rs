@@ -177,8 +177,8 @@ impl NodeHarness {
         wiped.and(self.start_if_due(&mut state))
     }
 
-    pub(super) fn was_down(&self) -> HarnessError {
-        HarnessError::Other(format!("node {} was down", self.index + 1))
+    fn was_down(&self) -> HarnessError {
+        HarnessError::was_down(self.index)
     }
 
     pub(super) fn cut_power(&self) -> Result<()> {

@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use kvorum_rpc::convert;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{
     ChangePlacementRequest, ChecksumRequest, GetPlacementReply, GetPlacementRequest, GetStatusReply,
     MergeShard, MoveReplica, NodeState, SetNodeState, Shard, SplitShard,
 };
-use tonic::transport::{Channel, Endpoint};
+use kvorum_tls::Connector;
+use tonic::transport::Channel;
 
 use super::tools::{HarnessError, Result};
 use super::{POLL_INTERVAL, TestCluster};
@@ -126,8 +126,8 @@ impl TestCluster {
     ///
     /// Returns an error if the node doesn't reply, or can't read a row.
     pub async fn read_all_rows(&self, node: usize) -> Result<()> {
-        let reply = connect(&self.address(node)).await?.checksum(ChecksumRequest { shard: None }).await;
-        reply.map(drop).map_err(|status| convert::error_from_status(&status).into())
+        connect(&self.address(node), REQUEST_TIMEOUT).await?.checksum(ChecksumRequest { shard: None }).await?;
+        Ok(())
     }
 
     /// Returns whether [`decommission`](Self::decommission) was called for a node, and the node still has its data.
@@ -149,21 +149,19 @@ impl TestCluster {
         let Ok(placement) = self.placement().await else { return Ok(()) };
         let is_member =
             |id| placement.nodes.iter().filter_map(|placed| placed.node.as_ref()).any(|node| node.id == id);
-        tokio::task::block_in_place(|| {
             // Hold the lock, so that a node that has just joined again is not wiped a second time.
             let mut leaving = self.leaving.lock();
             for (node, id) in candidates {
                 if !is_member(id) && leaving.get(&node) == Some(&id) && self.is_running(node) {
-                    self.nodes[node].wipe()?;
+                    self.restart_empty(node)?;
                     leaving.remove(&node);
                 }
             }
-            Ok(())
-        })
+Ok(())
     }
 
     /// Sends a request to one node after the other until one of them accepts it.
-    async fn change_anywhere(&self, what: What) -> Result<()> {
+    pub async fn change_anywhere(&self, what: What) -> Result<()> {
         let mut result = Err(HarnessError::Other("the cluster has no nodes".into()));
         for address in self.addresses() {
             result = change(&address, what.clone()).await;
@@ -224,20 +222,18 @@ impl TestCluster {
 
 async fn change(address: &str, what: What) -> Result<()> {
     let request = ChangePlacementRequest { what: Some(what), dry_run: false };
-    let reply = connect(address).await?.change_placement(request).await;
-    reply.map(drop).map_err(|status| convert::error_from_status(&status).into())
+    connect(address, REQUEST_TIMEOUT).await?.change_placement(request).await?;
+    Ok(())
 }
 
 async fn placement_from(address: &str) -> Result<GetPlacementReply> {
-    let reply = connect(address).await?.get_placement(GetPlacementRequest {}).await;
-    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+    Ok(connect(address, REQUEST_TIMEOUT).await?.get_placement(GetPlacementRequest {}).await?.into_inner())
 }
 
-async fn connect(address: &str) -> Result<ClusterClient<Channel>> {
-    let failed = |error| HarnessError::Other(format!("cannot connect to {address}: {error}"));
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;
-    let endpoint = endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(REQUEST_TIMEOUT);
-    Ok(ClusterClient::new(endpoint.connect().await.map_err(failed)?))
+/// `timeout` applies to each request.
+pub(super) async fn connect(address: &str, timeout: Duration) -> Result<ClusterClient<Channel>> {
+    let endpoint = Connector::endpoint(address)?.connect_timeout(REQUEST_TIMEOUT).timeout(timeout);
+    Ok(ClusterClient::new(Connector::default().connect(&endpoint).await?))
 }
 
 fn led_shards(statuses: &[Option<GetStatusReply>]) -> Vec<Shard> {

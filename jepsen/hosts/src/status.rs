@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kvorum::Client;
-use kvorum_rpc::v1::{GetStatusReply, ReplicaStatus, Shard};
+use kvorum_rpc::v1::{GetStatusReply, InitRequest, ReplicaStatus, Shard};
 
-use super::tools::{HarnessError, Result, run};
+use super::placement::connect;
+use super::tools::{HarnessError, Result};
 use super::{POLL_INTERVAL, TestCluster};
 
 /// The time limit for a status request to one node.
@@ -16,19 +17,14 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 const SYSTEM_SHARD: u64 = 0;
 
 impl TestCluster {
-    /// Bootstraps a cluster from the nodes that [`start`](Self::start) has started, and waits until the
-    /// cluster is healthy.
+    /// Bootstraps the cluster, and waits until it is healthy.
     ///
     /// # Errors
     ///
     /// Returns an error if that takes longer than `within`.
     pub async fn bootstrap(&self, within: Duration) -> Result<()> {
         let until = Instant::now() + within;
-        let nodes = self.addresses().join(",");
-        let mut arguments = vec!["cluster", "init", "--nodes", &nodes];
-        arguments.extend(self.settings.split_keys.iter().flat_map(|key| ["--split-key", key]));
-        arguments.extend(["--output", "json"]);
-        while let Err(error) = self.command(&arguments).await {
+        while let Err(error) = self.initialize(within).await {
             // Clients can connect only to an initialized cluster. If a client can connect, the initialization
             // has succeeded, and only its response was lost.
             if self.connect(STATUS_TIMEOUT).await.is_ok() {
@@ -45,19 +41,11 @@ impl TestCluster {
         self.wait_healthy(remaining).await
     }
 
-    /// Runs the `kvorum` command with all nodes as its endpoints.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the command fails.
-    pub async fn command(&self, arguments: &[&str]) -> Result<()> {
-        let nodes = self.addresses().join(",");
-        let arguments = [arguments, &["--endpoints", &nodes, "--deadline", "60s"]].concat();
-        let arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
-        let server = self.settings.server.to_string_lossy().into_owned();
-        let command = move || run(&server, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
-        let done = tokio::task::spawn_blocking(command).await;
-        done.map_err(|error| HarnessError::Other(format!("a command was cancelled: {error}")))?.map(drop)
+    async fn initialize(&self, within: Duration) -> Result<()> {
+        let split_keys = self.split_keys.iter().map(|key| key.clone().into()).collect();
+        let request = InitRequest { nodes: self.addresses(), split_keys, ..InitRequest::default() };
+        connect(&self.address(0), within).await?.init(request).await?;
+        Ok(())
     }
 
     async fn connect(&self, within: Duration) -> Result<Client> {
@@ -94,7 +82,7 @@ impl TestCluster {
     /// Returns an error if the node does not answer, or is not a member.
     pub async fn id_of(&self, node: usize) -> Result<u64> {
         let id = self.status(node).await.and_then(|status| status.node).map(|node| node.id);
-        id.filter(|id| *id != 0).ok_or_else(|| self.nodes[node].was_down())
+        id.filter(|id| *id != 0).ok_or_else(|| HarnessError::was_down(node))
     }
 
     /// Returns how many entries have been appended to the Raft logs of a node's replicas.
@@ -103,7 +91,7 @@ impl TestCluster {
     ///
     /// Returns an error if the node does not answer.
     pub async fn log_entries(&self, node: usize) -> Result<u64> {
-        let status = self.status(node).await.ok_or_else(|| self.nodes[node].was_down())?;
+        let status = self.status(node).await.ok_or_else(|| HarnessError::was_down(node))?;
         Ok(status.replicas.iter().map(|replica| replica.last_log_index).sum())
     }
 
@@ -117,7 +105,7 @@ impl TestCluster {
     /// split keys, there are `n + 1` shards for users' keys, and the system shard. The shards for indexes and
     /// sagas are not counted. Each requested merge may have removed one shard.
     pub(super) fn min_shards(&self) -> usize {
-        match self.settings.split_keys.len() {
+        match self.split_keys.len() {
             0 => 1,
             keys => (keys + 2).saturating_sub(*self.requested_merges.lock()).max(1),
         }

@@ -29,6 +29,19 @@ pub enum HarnessError {
     Other(String),
 }
 
+impl HarnessError {
+    /// Returns the error of an operation that needs the node with this index to be running.
+    pub fn was_down(node: usize) -> Self {
+        Self::Other(format!("node {} was down", node + 1))
+    }
+}
+
+impl From<tonic::Status> for HarnessError {
+    fn from(status: tonic::Status) -> Self {
+        kvorum_rpc::convert::error_from_status(&status).into()
+    }
+}
+
 pub type Result<T, E = HarnessError> = std::result::Result<T, E>;
 
 /// Converts I/O errors to [`HarnessError`]s.

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+use super::Nemesis;
 use super::schedule::LeaderRole;
 use crate::history::Recorder;
 use crate::hosts::{HarnessError, Result, TestCluster};
@@ -28,6 +30,14 @@ pub struct FaultContext {
     /// deletes the node's data. Without the lock, two faults could wipe two nodes at once, and shards would
     /// permanently lose a majority of their replicas.
     pub wipe_lock: Arc<Mutex<()>>,
+    /// `None` if the hosts are real.
+    pub simulator: Option<Arc<dyn FaultSimulator>>,
+}
+
+/// Injects the faults in [`Nemesis::SIMULATED`].
+pub trait FaultSimulator: Send + Sync {
+    /// Injects a fault, ends it at `until`, and returns its description. `seed` determines the details.
+    fn inject(&self, kind: Nemesis, seed: u64, until: tokio::time::Instant) -> BoxFuture<'_, Result<String>>;
 }
 
 const NO_LEADER: &str = "there was no leader";
@@ -39,7 +49,7 @@ pub(super) const WAS_DOWN: &str = " was down";
 const NO_TARGET: &str = "the state of the cluster prevented the fault: ";
 
 /// Returns the error of a fault that the state of the replicas has prevented.
-pub(super) fn no_target(why: &str) -> HarnessError {
+pub fn no_target(why: &str) -> HarnessError {
     HarnessError::Other(format!("{NO_TARGET}{why}"))
 }
 
@@ -81,9 +91,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     context: &FaultContext,
     act: impl FnOnce(&TestCluster) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let cluster = Arc::clone(&context.cluster);
-    let done = tokio::task::spawn_blocking(move || act(&cluster)).await;
-    done.map_err(|error| HarnessError::Other(format!("a fault was cancelled: {error}")))?
+    context.cluster.blocking(act).await
 }
 
 /// Displays nodes by their numbers, which start at 1.

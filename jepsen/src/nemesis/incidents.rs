@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::context::{FaultContext, NodeList, blocking, find_leader, no_target};
 use super::schedule::LeaderRole;
 use super::{replicas, rolling_restart};
-use crate::hosts::{HarnessError, IoContext, Result, TestCluster};
+use crate::hosts::{BackupCommand, HarnessError, Result, TestCluster};
 
 /// How long the cluster may take to recover from one of these faults.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -35,16 +35,18 @@ pub(super) async fn roll_back(
         *followers.get(choice % followers.len().max(1)).ok_or_else(|| no_target("no follower replied"))?;
     let id = cluster.id_of(node).await?;
 
-    let copy = scratch_directory(cluster)?;
-    let path = copy.path().to_owned();
-    blocking(context, move |cluster| cluster.copy_data(node, &path)).await?;
+    blocking(context, move |cluster| cluster.copy_data(node)).await?;
     let copied = cluster.log_entries(node).await?;
     sleep(WRITING_TIME).await;
     let lost = cluster.log_entries(node).await?.saturating_sub(copied);
     if lost == 0 {
         return Err(no_target("nothing was written after the copy"));
     }
-    blocking(context, move |cluster| cluster.roll_back(node, copy.path())).await?;
+    let roll_back = move |cluster: &TestCluster| {
+        cluster.kill(node)?;
+        cluster.restore_copy(node).and(cluster.restart(node))
+    };
+    blocking(context, roll_back).await?;
     *what = format!("rolled back by at least {lost} log entries: {}", NodeList(&[node]));
     recover(context, Some((node, id))).await
 }
@@ -64,20 +66,18 @@ pub(super) async fn flip_bit(
     blocking(context, move |cluster| cluster.terminate(node)).await?;
     let stopped = rolling_restart::wait_stopped(node, context).await;
     let flip = move |cluster: &TestCluster| {
-        let bit = stopped.and_then(|()| cluster.flip_bit(node, choice));
+        let bit = stopped.and_then(|()| cluster.damage_rows(node, choice));
         cluster.restart(node).and(bit)
     };
-    let bit = blocking(context, flip).await?.ok_or_else(|| no_target("the node had no table file"))?;
-    *what = format!("bit {} of a table file flipped: {}", bit.position, NodeList(&[node]));
+    let damage = blocking(context, flip).await?.ok_or_else(|| no_target("the node had no table file"))?;
+    *what = format!("{}: {}", damage.description, NodeList(&[node]));
 
     let give_up_at = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() < give_up_at && cluster.id_of(node).await.ok().is_none_or(|now| now == id) {
         let is_intact = cluster.serves(node).await && cluster.read_all_rows(node).await.is_ok();
         if is_intact && cluster.serves(node).await && cluster.id_of(node).await.is_ok_and(|now| now == id) {
             // A compaction could find the damage later, while another fault has destroyed a second replica.
-            if bit.file.exists() {
-                bit.flip()?;
-            }
+            (damage.undo)()?;
             return Err(no_target("no replica needed the damaged block"));
         }
         sleep(POLL_INTERVAL).await;
@@ -92,7 +92,7 @@ pub(super) async fn change_addresses(
     what: &mut String,
 ) -> Result<()> {
     replicas::wait_in_place(context, until).await?;
-    blocking(context, TestCluster::restart_at_new_addresses).await?;
+    blocking(context, |cluster| cluster.while_all_are_down(|| cluster.change_addresses())).await?;
     *what = format!("all nodes restarted at new addresses: {}", context.cluster.addresses().join(", "));
     recover(context, None).await
 }
@@ -104,17 +104,15 @@ pub(super) async fn change_addresses(
 pub(super) async fn restore(context: &FaultContext, until: Instant, what: &mut String) -> Result<()> {
     let cluster = &context.cluster;
     replicas::wait_in_place(context, until).await?;
-    let backups = scratch_directory(cluster)?;
-    let location = backups.path().to_string_lossy();
-    cluster.command(&["backup", "create", &location]).await?;
+    cluster.run_backup(BackupCommand::CreateFull).await?;
     sleep(WRITING_TIME).await;
     let _held = cluster.hold_requests().await;
-    cluster.command(&["backup", "create", &location, "--incremental"]).await?;
+    cluster.run_backup(BackupCommand::CreateIncremental).await?;
     blocking(context, TestCluster::wipe_all).await?;
     *what = "all data deleted, and a full and an incremental backup restored into a new cluster".into();
     let restored = async {
         cluster.bootstrap(RECOVERY_TIMEOUT).await?;
-        cluster.command(&["backup", "restore", &location]).await
+        cluster.run_backup(BackupCommand::Restore).await
     };
     restored.await.map_err(|error| HarnessError::NotRecovered(error.to_string()))?;
     recover(context, None).await
@@ -137,8 +135,4 @@ async fn recover(context: &FaultContext, damaged: Option<(usize, u64)>) -> Resul
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-fn scratch_directory(cluster: &TestCluster) -> Result<tempfile::TempDir> {
-    tempfile::tempdir_in(cluster.data_directory()).context(|| "create a temporary directory".into())
 }

@@ -10,7 +10,7 @@ use tokio::time::{sleep, sleep_until};
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
 use super::{Nemesis, incidents, lease_gap, partitions, replicas, rolling_restart};
-use crate::hosts::{HarnessError, Partition, Result, TestCluster};
+use crate::hosts::{HarnessError, Partition, Result, AnyHosts};
 
 /// A fault that was injected or attempted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct InjectedFault {
 }
 
 /// Injects the faults of a schedule, and returns them in the order of their start. Times in the schedule
-/// count from this call. If the future is dropped, faults remain active until [`TestCluster::heal`].
+/// count from this call. If the future is dropped, faults remain active until the cluster is healed.
 ///
 /// If a fault that [runs alone](Nemesis::runs_alone) ends late, all later faults are postponed. Those that would then
 /// begin after the workload, which takes `length`, are left out.
@@ -107,8 +107,8 @@ async fn act(
         }
         FaultAction::PowerCut { nodes, seed } => {
             let seed = *seed;
-            let restore = move |cluster: &TestCluster, node| cluster.restore_power(node, seed ^ node as u64);
-            apply(context, nodes, ("power cut", TestCluster::cut_power, restore), until, what).await
+            let restore = move |cluster: &AnyHosts, node| cluster.restore_power(node, seed ^ node as u64);
+            apply(context, nodes, ("power cut", AnyHosts::cut_power, restore), until, what).await
         }
         FaultAction::Partition(partition) => {
             *what = format!("packets dropped: {}", PacketList(partition));
@@ -149,7 +149,7 @@ async fn act(
             slow(context, nodes, (*frozen_ms, *thawed_ms), until).await
         }
         FaultAction::Fill(nodes) => {
-            apply(context, nodes, ("disks full", TestCluster::fill_disk, TestCluster::free_disk), until, what)
+            apply(context, nodes, ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk), until, what)
                 .await
         }
         FaultAction::LeaseGap { choice } => lease_gap::inject(id, *choice, context, until, what).await,
@@ -174,10 +174,15 @@ async fn act(
         }
         FaultAction::NewAddresses => incidents::change_addresses(context, until, what).await,
         FaultAction::Restore => incidents::restore(context, until, what).await,
+        FaultAction::Simulated { seed } => {
+            let is_real = || HarnessError::Other(format!("{} needs the simulation", fault.nemesis));
+            *what = context.simulator.as_ref().ok_or_else(is_real)?.inject(fault.nemesis, *seed, until).await?;
+            Ok(())
+        }
     }
 }
 
-type NodeAction = fn(&TestCluster, usize) -> Result<()>;
+type NodeAction = fn(&AnyHosts, usize) -> Result<()>;
 
 /// Stops or isolates nodes until the end of the fault.
 async fn disable(
@@ -189,8 +194,8 @@ async fn disable(
     what: &mut String,
 ) -> Result<()> {
     let (done, begin, end): (&str, NodeAction, NodeAction) = match fault {
-        LeaderFault::Kill => ("killed", TestCluster::kill, TestCluster::restart),
-        LeaderFault::Pause => ("paused", TestCluster::pause, TestCluster::resume),
+        LeaderFault::Kill => ("killed", AnyHosts::kill, AnyHosts::restart),
+        LeaderFault::Pause => ("paused", AnyHosts::pause, AnyHosts::resume),
         LeaderFault::Isolate => {
             *what = format!("isolated: {}", NodeList(&nodes));
             let partition =
@@ -208,8 +213,8 @@ async fn apply(
     nodes: &[usize],
     (done, begin, end): (
         &str,
-        impl Fn(&TestCluster, usize) -> Result<()> + Copy + Send + 'static,
-        impl Fn(&TestCluster, usize) -> Result<()> + Copy + Send + 'static,
+        impl Fn(&AnyHosts, usize) -> Result<()> + Copy + Send + 'static,
+        impl Fn(&AnyHosts, usize) -> Result<()> + Copy + Send + 'static,
     ),
     until: tokio::time::Instant,
     what: &mut String,
@@ -280,9 +285,9 @@ async fn start_with_clock(
     restarted: &[usize],
     until: tokio::time::Instant,
 ) -> Result<()> {
-    each(context, restarted, TestCluster::kill).await?;
+    each(context, restarted, AnyHosts::kill).await?;
     let set = set_clocks(context, vec![(node, offset_ms)]).await;
-    let mut started = set.and(each(context, restarted, TestCluster::restart).await);
+    let mut started = set.and(each(context, restarted, AnyHosts::restart).await);
     sleep_until(until).await;
     if !context.cluster.is_running(node) {
         started = started.and(Err(HarnessError::Other(format!("node {}{WAS_DOWN}", node + 1))));
@@ -317,9 +322,9 @@ async fn slow(
     until: tokio::time::Instant,
 ) -> Result<()> {
     while tokio::time::Instant::now() < until {
-        let frozen = each(context, nodes, TestCluster::freeze_disk).await;
+        let frozen = each(context, nodes, AnyHosts::freeze_disk).await;
         sleep(Duration::from_millis(frozen_ms)).await;
-        let thaw = |cluster: &TestCluster, node: usize| {
+        let thaw = |cluster: &AnyHosts, node: usize| {
             cluster.thaw_disk(node);
             Ok(())
         };
@@ -335,7 +340,7 @@ async fn slow(
 async fn each(
     context: &FaultContext,
     nodes: &[usize],
-    act: impl Fn(&TestCluster, usize) -> Result<()> + Copy + Send + 'static,
+    act: impl Fn(&AnyHosts, usize) -> Result<()> + Copy + Send + 'static,
 ) -> Result<()> {
     each_result(context, nodes, act).await.into_iter().collect()
 }
@@ -344,11 +349,11 @@ async fn each(
 async fn each_result(
     context: &FaultContext,
     nodes: &[usize],
-    act: impl Fn(&TestCluster, usize) -> Result<()> + Copy + Send + 'static,
+    act: impl Fn(&AnyHosts, usize) -> Result<()> + Copy + Send + 'static,
 ) -> Vec<Result<()>> {
     let all = nodes.iter().map(|node| {
         let node = *node;
-        blocking(context, move |cluster| act(cluster, node))
+        blocking(context, move |cluster| act(&**cluster, node))
     });
     futures::future::join_all(all).await
 }

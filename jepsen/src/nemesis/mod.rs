@@ -17,7 +17,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use context::{FaultContext, had_no_target};
+pub use context::{FaultContext, FaultSimulator, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
 
@@ -83,6 +83,16 @@ pub enum Nemesis {
     NewAddresses,
     /// Deletes all data, and restores backups into a new cluster.
     Restore,
+    // Only in the simulation. `about` describes these faults.
+    CrashAtStep,
+    CrashAnywhere,
+    SlowNetwork,
+    LateRequests,
+    LostReplies,
+    ClockDrift,
+    TimeLeap,
+    Suspend,
+    DiskErrors,
 }
 
 /// What a fault requires from the machine.
@@ -99,6 +109,10 @@ pub enum Requirement {
 }
 
 impl Nemesis {
+    /// The faults that only the simulation can inject.
+    pub const SIMULATED: [Self; 9] = [Self::CrashAtStep,Self::CrashAnywhere,Self::SlowNetwork,Self::LateRequests,Self::LostReplies,Self::ClockDrift,Self::TimeLeap,Self::Suspend,Self::DiskErrors];
+
+    /// The faults of real and simulated clusters.
     pub const ALL: [Self; 28] = [
         Self::Kill,
         Self::KillAll,
@@ -160,6 +174,15 @@ impl Nemesis {
             Self::BitFlip => "bit-flip",
             Self::NewAddresses => "new-addresses",
             Self::Restore => "restore",
+Self::CrashAtStep => "crash-at-step",
+Self::CrashAnywhere => "crash-anywhere",
+Self::SlowNetwork => "slow-network",
+Self::LateRequests => "late-requests",
+Self::LostReplies => "lost-replies",
+Self::ClockDrift => "clock-drift",
+Self::TimeLeap => "time-leap",
+Self::Suspend => "suspend",
+Self::DiskErrors => "disk-errors",
         }
     }
 
@@ -194,6 +217,15 @@ impl Nemesis {
             Self::BitFlip => "flip one bit in a table file",
             Self::NewAddresses => "restart all nodes at new addresses",
             Self::Restore => "delete all data, and restore backups into a new cluster",
+            Self::CrashAtStep => "crash nodes exactly at a step of a commit, split, merge or other procedure",
+            Self::CrashAnywhere => "crash nodes before a random packet or disk operation",
+            Self::SlowNetwork => "delay, reorder and lose packets",
+            Self::LateRequests => "hold back requests, so that they arrive after their retries",
+            Self::LostReplies => "lose replies and reset connections, so that requests are sent twice",
+            Self::ClockDrift => "let monotonic clocks and timers run too fast or too slowly",
+            Self::TimeLeap => "advance all wall clocks permanently, so that old versions are deleted",
+            Self::Suspend => "suspend a machine together with its monotonic clock",
+            Self::DiskErrors => "make random writes and syncs fail",
             Self::Split => "repeatedly split random shards in two",
             Self::Merge => "repeatedly merge random shards with their neighbours",
             Self::Decommission => {

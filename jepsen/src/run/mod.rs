@@ -22,12 +22,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use kvorum_rpc::v1::PlacementSettings;
+use kvorum_rpc::v1::change_placement_request::What;
+
 use crate::check::{Anomaly, CheckResult, Validity};
 use crate::history::{History, Recorder};
 use crate::hosts::{
-    Capabilities, ClusterSettings, DiskKind, HarnessError, ReplicaComparison, Result, TestCluster,
+    AnyHosts, RealHosts, Capabilities, ClusterSettings, DiskKind, HarnessError, ReplicaComparison, Result, TestCluster,
 };
-use crate::nemesis::{self, FaultContext, InjectedFault, Nemesis, Requirement, ScheduleParams};
+use crate::nemesis::{self, FaultContext, FaultSimulator, PlannedFault, InjectedFault, Nemesis, Requirement, ScheduleParams};
 use crate::report::{CrashReport, FORMAT, Parameters, RunResults, html, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
 
@@ -49,6 +52,9 @@ const DISK_MEBIBYTES: u32 = 256;
 /// If the clients have done too little for a verdict, they continue in rounds of this length.
 const EXTRA_ROUND_S: u64 = 2;
 const MAX_EXTRA_ROUNDS: usize = 45;
+const MONITOR_INTERVAL: Duration = Duration::from_millis(50);
+/// Long enough for idle shards to hibernate.
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
 
 const INTERRUPTED: &str = "the run was interrupted, so only the recorded part of its history was checked";
 
@@ -60,6 +66,22 @@ pub struct TestRun {
     pub capabilities: Capabilities,
     /// Whether to keep the nodes' data even if the run is valid.
     pub keep_data: bool,
+}
+
+/// The parts of a run that differ between real and simulated clusters.
+pub struct RunSetup {
+    pub hosts: Arc<AnyHosts>,
+    pub simulator: Option<Arc<dyn FaultSimulator>>,
+    pub workload: Arc<dyn Workload>,
+    pub schedule: Vec<PlannedFault>,
+    /// Settings that replace the defaults of the placement driver.
+    pub placement: Option<PlacementSettings>,
+    /// The time between two checks of all replicas.
+    pub monitor_interval: Duration,
+    /// The time between two checks of a node's readiness. `None` disables these checks.
+    pub probe_pause: Option<Duration>,
+    /// Whether to write the history to the directory of the run.
+    pub writes_history: bool,
 }
 
 /// The history of a run, and everything else that was observed before the history is checked.
@@ -104,17 +126,45 @@ impl TestRun {
             what: format!("create {}", self.directory.display()),
             source,
         })?;
-        let initial_results = self.initial_results();
         // Write `results.json` before the run starts, because `--check` needs it if the run is interrupted.
-        write_results(&self.directory, &initial_results)?;
-        let output = self.perform(progress).await?;
+        write_results(&self.directory, &self.initial_results())?;
+        progress.phase("starting nodes");
+        let setup = RunSetup {
+            hosts: Arc::new(RealHosts::start(self.settings())?),
+            simulator: None,
+            workload: Arc::from(self.parameters.workload.make()),
+            schedule: self.schedule(),
+            placement: None,
+            monitor_interval: MONITOR_INTERVAL,
+            probe_pause: Some(PROBE_PAUSE),
+            writes_history: true,
+        };
+        let (mut results, history) = self.execute_with(setup, progress).await?;
+        if results.valid == Validity::Valid && !self.keep_data {
+            let data = self.directory.join("data");
+            if let Err(error) = fs::remove_dir_all(&data) {
+                results.notes.push(format!("cannot remove {}: {error}", data.display()));
+            }
+        }
+        write(&self.directory, &results, &history)?;
+        Ok(results)
+    }
+
+    /// Executes the run on hosts that have been started, and checks its history. Doesn't write the report.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`execute`](Self::execute).
+    pub async fn execute_with(&self, setup: RunSetup, progress: &RunProgress) -> Result<(RunResults, Arc<History>)> {
+        let initial_results = self.initial_results();
+        let output = self.perform(setup, progress).await?;
         progress.phase("checking the history");
         let (counts, latencies) = latencies(&output.history);
         let workload = self.parameters.workload;
         let history = Arc::new(output.history);
         let verdict = {
             let history = Arc::clone(&history);
-            tokio::task::spawn_blocking(move || checking::check(workload, &history)).await
+            kvorum_platform::spawn_blocking(move || checking::check(workload, &history)).await
         };
         let missing = self.missing();
         let mut results = RunResults {
@@ -138,14 +188,7 @@ impl TestRun {
             ..initial_results
         };
         results.conclude();
-        if results.valid == Validity::Valid && !self.keep_data {
-            let data = self.directory.join("data");
-            if let Err(error) = fs::remove_dir_all(&data) {
-                results.notes.push(format!("cannot remove {}: {error}", data.display()));
-            }
-        }
-        write(&self.directory, &results, &history)?;
-        Ok(results)
+        Ok((results, history))
     }
 
     /// Returns the results to report if the run is interrupted.
@@ -168,12 +211,10 @@ impl TestRun {
 
     /// Executes the run, except for the check of its history. After the clients have started, most errors of
     /// the harness only add a caveat, so that the history and all findings are still reported.
-    async fn perform(&self, progress: &RunProgress) -> Result<RunOutput> {
-        progress.phase("starting nodes");
-        let cluster = Arc::new(TestCluster::start(self.settings())?);
-        cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
-        let recorder = Arc::new(self.recorder()?);
-        let workload: Arc<dyn Workload> = Arc::from(self.parameters.workload.make());
+    async fn perform(&self, setup: RunSetup, progress: &RunProgress) -> Result<RunOutput> {
+        let cluster = self.bootstrap(&setup).await?;
+        let recorder = Arc::new(if setup.writes_history { self.recorder()? } else { Recorder::in_memory() });
+        let workload = Arc::clone(&setup.workload);
         workload.connect(
             &cluster,
             Duration::from_millis(self.parameters.deadline_ms),
@@ -188,9 +229,9 @@ impl TestRun {
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
         let readiness = ReadinessMonitor::new(recorder.began());
         let ran = tokio::select! {
-            ran = self.run_workload(&cluster, &load, &workload, &recorder, progress, &mut observations.notes) => ran,
-            never = monitor.watch(&cluster) => match never {},
-            never = readiness.watch(&cluster) => match never {},
+            ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations.notes) => ran,
+            never = monitor.watch(&cluster, setup.monitor_interval) => match never {},
+            never = readiness.watch(&cluster, setup.probe_pause) => match never {},
         };
         observations.findings.extend(monitor.findings().chain(readiness.findings()));
         let faults = match ran {
@@ -237,25 +278,36 @@ impl TestRun {
         Ok(RunOutput { history, faults, crashes, observations })
     }
 
+    async fn bootstrap(&self, setup: &RunSetup) -> Result<Arc<TestCluster>> {
+        let (hosts, split_keys) = (Arc::clone(&setup.hosts), workload::split_keys(self.parameters.shards));
+        let cluster = TestCluster::new(hosts, self.parameters.nodes, split_keys, self.directory.clone());
+        cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
+        if let Some(settings) = setup.placement {
+            cluster.change_anywhere(What::Settings(settings)).await?;
+        }
+        Ok(Arc::new(cluster))
+    }
+
     /// Runs the clients and injects faults at the same time. Returns the faults.
     async fn run_workload(
         &self,
         cluster: &Arc<TestCluster>,
         load: &ClientLoad,
-        workload: &Arc<dyn Workload>,
+        setup: &RunSetup,
         recorder: &Arc<Recorder>,
         progress: &RunProgress,
         notes: &mut Vec<String>,
     ) -> Result<Vec<InjectedFault>> {
-        let hot = Arc::clone(workload);
+        let hot = Arc::clone(&setup.workload);
         let context = FaultContext {
             cluster: Arc::clone(cluster),
             recorder: Arc::clone(recorder),
             fault_target: Arc::new(move || hot.fault_target()),
             wipe_lock: Arc::default(),
+simulator: setup.simulator.clone(),
         };
         progress.load(self.parameters.seconds);
-        let faults = nemesis::inject(self.schedule(), Duration::from_secs(self.parameters.seconds), context);
+        let faults = nemesis::inject(setup.schedule.clone(), Duration::from_secs(self.parameters.seconds), context);
         let work = async {
             let (faults, done) = tokio::join!(faults, load.run(0, self.parameters.seconds, progress));
             done?;
@@ -329,7 +381,7 @@ impl TestRun {
             observations.findings.push(finding("subscriber-stalled", text));
         }
         progress.phase("comparing replicas");
-        match cluster.compare_replicas().await? {
+        match cluster.compare_replicas().await {
             ReplicaComparison::Equal => {}
             ReplicaComparison::Differ(table) => observations.findings.push(finding("replicas-differ", table)),
             ReplicaComparison::Incomparable(why) => {
@@ -343,10 +395,10 @@ impl TestRun {
     /// restarts all nodes, so that their data can still be checked. Returns whether the cluster has recovered
     /// at the end.
     async fn recover(&self, cluster: &Arc<TestCluster>, findings: &mut Vec<Anomaly>) -> Result<bool> {
-        blocking(cluster, TestCluster::heal).await?;
+        cluster.blocking(|cluster| cluster.heal()).await?;
         let Err(error) = Self::wait_recovered(cluster).await? else { return Ok(true) };
         findings.push(finding("not-recovered", error.to_string()));
-        blocking(cluster, TestCluster::restart_all).await?;
+        cluster.blocking(TestCluster::restart_all).await?;
         let again = Self::wait_recovered(cluster).await?;
         if let Err(error) = &again {
             findings.push(finding("not-recovered", format!("after a restart of all nodes: {error}")));
@@ -413,7 +465,6 @@ impl TestRun {
                 (false, false) => DiskKind::Directory,
             },
             clocks: if needs(Requirement::Clocks) { self.capabilities.clocks.clone().ok() } else { None },
-            split_keys: workload::split_keys(self.parameters.shards),
         }
     }
 
@@ -423,7 +474,8 @@ impl TestRun {
         nemeses.copied().filter(|kind| self.obstacle(*kind).is_none()).collect()
     }
 
-    fn schedule(&self) -> Vec<nemesis::PlannedFault> {
+    /// Returns the faults that the parameters determine.
+    pub fn schedule(&self) -> Vec<PlannedFault> {
         nemesis::schedule(&ScheduleParams {
             kinds: self.kinds(),
             nodes: self.parameters.nodes,
@@ -443,13 +495,8 @@ impl TestRun {
     }
 }
 
-async fn blocking(cluster: &Arc<TestCluster>, act: fn(&TestCluster) -> Result<()>) -> Result<()> {
-    let cluster = Arc::clone(cluster);
-    let done = tokio::task::spawn_blocking(move || act(&cluster)).await;
-    done.map_err(|error| HarnessError::Other(format!("an operation on the cluster was cancelled: {error}")))?
-}
-
-fn write(directory: &Path, results: &RunResults, history: &History) -> Result<()> {
+/// Writes the results and the report of a run to a directory.
+pub fn write(directory: &Path, results: &RunResults, history: &History) -> Result<()> {
     write_results(directory, results)?;
     checking::export_registers(directory, results.parameters.workload, history)?;
     put(&directory.join("report.html"), &html::page(results, history))

@@ -27,7 +27,6 @@ pub const ANOMALIES: [&str; 4] =
 
 /// More than `clock-jump` adds to the clocks of a majority, and less than `clock-at-start` adds to a single clock.
 const MAX_TIME_AHEAD: Duration = Duration::from_secs(3600);
-const INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive samples required to report a voter. Nodes reply at slightly different times, but if
 /// three samples show the same voters, the voters did not change while the middle one was taken.
 const SAMPLES: u32 = 3;
@@ -61,13 +60,13 @@ impl ReplicaMonitor {
     }
 
     /// Takes samples until the future is dropped.
-    pub async fn watch(&mut self, cluster: &TestCluster) -> Infallible {
+    pub async fn watch(&mut self, cluster: &TestCluster, interval: Duration) -> Infallible {
         let began = Instant::now();
         loop {
             let sample = cluster.statuses().await;
             self.observe(&sample);
             self.check_time(&sample, began.elapsed());
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(interval).await;
         }
     }
 

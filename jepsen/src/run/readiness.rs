@@ -24,7 +24,8 @@ use kvorum_rpc::v1::{self, GetStatusReply, Shard};
 use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+use kvorum_tls::Connector;
 
 use crate::check::Anomaly;
 use crate::hosts::{TestCluster, shard_contains};
@@ -38,8 +39,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_GAP: Duration = Duration::from_millis(500);
 /// The time between two attempts of a probe. Earlier attempts continue, so a slow reply counts, too.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after all probes have succeeded. It is long enough for idle shards to hibernate.
-const PAUSE: Duration = Duration::from_secs(1);
 
 /// Watches all nodes.
 pub(super) struct ReadinessMonitor {
@@ -53,19 +52,21 @@ impl ReadinessMonitor {
         Self { began, found: Mutex::default() }
     }
 
-    /// Probes the nodes until the future is dropped. Reports each node at most once.
-    pub async fn watch(&self, cluster: &TestCluster) -> Infallible {
-        select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node)))).await.0
+    /// Probes the nodes until the future is dropped. Reports each node at most once. `pause` is the time to wait
+    /// after all probes have succeeded. Without it, no probes are sent.
+    pub async fn watch(&self, cluster: &TestCluster, pause: Option<Duration>) -> Infallible {
+let Some(pause) = pause else { return std::future::pending().await };
+        select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node, pause)))).await.0
     }
 
     pub fn findings(self) -> Vec<Anomaly> {
         self.found.into_inner()
     }
 
-    async fn watch_node(&self, cluster: &TestCluster, node: usize) -> Infallible {
+    async fn watch_node(&self, cluster: &TestCluster, node: usize, pause: Duration) -> Infallible {
         loop {
             let from_s = self.began.elapsed().as_secs_f64();
-            if let Some(failures) = check(cluster, node).await {
+            if let Some(failures) = check(cluster, node, pause).await {
                 let (number, to_s) = (node + 1, self.began.elapsed().as_secs_f64());
                 let text = format!(
                     "node {number} was ready from {from_s:.1} s to {to_s:.1} s, but could not serve: {failures}"
@@ -80,11 +81,11 @@ impl ReadinessMonitor {
 
 /// Checks one claim of a node. If the claim is false, returns up to three probes that have not succeeded, and their
 /// errors.
-async fn check(cluster: &TestCluster, node: usize) -> Option<String> {
+async fn check(cluster: &TestCluster, node: usize, pause: Duration) -> Option<String> {
     let status = cluster.status(node).await?;
     let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(node))).ok()?;
-    let client = KvClient::new(endpoint.connect_lazy());
+    let endpoint = Connector::endpoint(&cluster.address(node)).ok()?;
+    let client = KvClient::new(Connector::default().connect_lazy(&endpoint));
     let keyed =
         claim.keys.iter().flat_map(|key| [ServingProbe::Read(key.clone()), ServingProbe::Write(key.clone())]);
     let probes: Vec<_> = keyed
@@ -104,7 +105,7 @@ async fn check(cluster: &TestCluster, node: usize) -> Option<String> {
     tokio::select! {
         biased;
         _ = served => {
-            sleep(PAUSE).await;
+            sleep(pause).await;
             None
         }
         outcome = watched => (outcome == ClaimOutcome::False).then(|| {

@@ -103,6 +103,12 @@ impl BackupLocation {
         Ok(Self { medium: BackupMedium::Store(store.into()), root, directory: None, key })
     }
 
+    /// Returns an empty location in memory, for tests.
+    pub fn in_memory() -> Self {
+        let medium = BackupMedium::Store(Arc::new(object_store::memory::InMemory::new()));
+        Self { medium, root: Path::default(), directory: None, key: None }
+    }
+
     fn store(&self) -> Result<&Arc<dyn ObjectStore>> {
         match &self.medium {
             BackupMedium::Store(store) => Ok(store),

@@ -8,6 +8,7 @@ use kvorum_etcd::pb::compare::{CompareTarget, TargetUnion};
 use kvorum_etcd::pb::kv_client::KvClient;
 use kvorum_etcd::pb::request_op::Request;
 use kvorum_etcd::pb::{self, KeyValue};
+use kvorum_tls::Connector;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
@@ -60,11 +61,11 @@ impl EtcdNodes {
     pub fn new(addresses: &[String], deadline: Duration) -> Self {
         let deadline = deadline.min(MAX_CALL_TIME);
         let endpoints =
-            addresses.iter().filter_map(|address| Endpoint::from_shared(format!("http://{address}")).ok());
+            addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
         let connect = |endpoint: Endpoint| {
             // Without pings, a connection would stay unusable for long after a partition.
             let endpoint = endpoint.http2_keep_alive_interval(deadline).keep_alive_timeout(deadline);
-            endpoint.connect_timeout(deadline).connect_lazy()
+            Connector::default().connect_lazy(&endpoint.connect_timeout(deadline))
         };
         Self { channels: endpoints.map(connect).collect(), deadline }
     }

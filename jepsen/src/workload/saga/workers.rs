@@ -1,8 +1,7 @@
 //! Saga workers, which are regularly killed and replaced, and an operator, who resumes paused sagas.
 //!
-//! Each worker has its own async runtime with its own clients and connections. Dropping the runtime stops all
-//! its tasks at once, as if the worker's process had been killed. Calls to the external service that are
-//! already in progress still arrive.
+//! Each worker is a program with its own clients and connections. If it is killed, its calls to the external service
+//! that are already in progress still arrive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,8 +13,7 @@ use kvorum_rpc::v1::{SagaFilter, SagaStepView, SagaTaskView};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -143,31 +141,14 @@ impl WorkerKind {
 async fn run_workers(shared: Arc<WorkerContext>, kind: WorkerKind, mut rng: SmallRng) {
     let mut random_duration_in = |(from, to): (u64, u64)| Duration::from_millis(rng.random_range(from..to));
     loop {
-        let (kill, killed) = oneshot::channel::<()>();
-        let (worker_context, (ended, has_ended)) = (Arc::clone(&shared), oneshot::channel::<()>());
-        let thread = std::thread::Builder::new().name("saga-worker".to_owned());
-        let spawned = thread.spawn(move || {
-            if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
-                runtime.block_on(async {
-                    tokio::select! {
-                        // `run_workers` kills the worker by dropping the sender.
-                        _ = killed => {}
-                        () = work(&worker_context, kind) => {}
-                    }
-                });
-                runtime.shutdown_background();
-            }
-            drop(ended);
-        });
-        if spawned.is_err() {
-            return;
-        }
+        let context = Arc::clone(&shared);
+        let program = Box::pin(async move { work(&context, kind).await });
+        let Ok(worker) = shared.cluster.start_program(program) else { return };
         sleep(random_duration_in(LIFETIME_MS)).await;
         while shared.must_succeed() {
             sleep(POLL_INTERVAL).await;
         }
-        drop(kill);
-        let _ = has_ended.await;
+        drop(worker);
         sleep(random_duration_in(REPLACEMENT_DELAY_MS)).await;
     }
 }
