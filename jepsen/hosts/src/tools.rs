@@ -84,7 +84,7 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
 /// # Errors
 ///
 /// Returns [`HarnessError::Command`] if the command cannot be started.
-pub fn output(program: &str, arguments: &[&str], input: &str) -> Result<Output> {
+fn output(program: &str, arguments: &[&str], input: &str) -> Result<Output> {
     let failed = |error: std::io::Error| HarnessError::Command {
         command: line(program, arguments),
         why: error.to_string(),
@@ -104,7 +104,7 @@ pub fn output(program: &str, arguments: &[&str], input: &str) -> Result<Output> 
 }
 
 /// Describes the exit status and the standard error output of a command.
-pub fn failure(output: &Output) -> String {
+fn failure(output: &Output) -> String {
     let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     format!("{}{}{message}", output.status, if message.is_empty() { "" } else { ": " })
 }

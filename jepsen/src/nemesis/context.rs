@@ -95,7 +95,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// Displays nodes by their numbers, which start at 1.
-pub(super) struct NodeList<'a>(pub(super) &'a [usize]);
+pub struct NodeList<'a>(pub &'a [usize]);
 
 impl fmt::Display for NodeList<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -525,7 +525,8 @@ fn failed_recovery(fault: &InjectedFault) -> Option<Anomaly> {
     ))
 }
 
-fn finding(name: &str, explanation: String) -> Anomaly {
+/// Returns an anomaly that was not found in the history.
+pub fn finding(name: &str, explanation: String) -> Anomaly {
     Anomaly { name: name.to_owned(), explanation, ops: Vec::new() }
 }
 

@@ -1,0 +1,221 @@
+//! Derives the workload, the faults and the settings of a run from its seed.
+//!
+//! Each seed uses only a few kinds of faults, because some faults hide the effects of others. For example, no merge
+//! begins while nodes are down.
+
+use std::time::Duration;
+
+use kvorum_jepsen::hosts::Capabilities;
+use kvorum_jepsen::nemesis::{self, FaultAction, Nemesis, PlannedFault};
+use kvorum_jepsen::report::Parameters;
+use kvorum_jepsen::run::TestRun;
+use kvorum_jepsen::run::bugs::{BUG_HUNTS, BugHunt};
+use kvorum_jepsen::workload::{WorkloadKind, WorkloadReadLevel};
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use serde::Serialize;
+
+use crate::steps;
+use crate::summary::SeedRequest;
+
+pub struct SeedPlan {
+    pub run: TestRun,
+    pub schedule: Vec<PlannedFault>,
+    pub settings: ExtremeSettings,
+    pub monitor_interval: Duration,
+    pub probe_pause: Option<Duration>,
+}
+
+/// Settings that make rare paths common. `None` keeps the usual value.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
+pub struct ExtremeSettings {
+    pub hibernate_after_ms: Option<u64>,
+    pub log_keep_entries: Option<u64>,
+    pub log_keep_bytes: Option<u64>,
+    pub log_caches_bytes: Option<u64>,
+    pub log_segment_bytes: Option<u64>,
+    pub write_back_bytes: Option<u64>,
+    pub snapshot_bytes_per_s: Option<u64>,
+    pub snapshot_chunk_bytes: Option<u64>,
+    pub max_shard_bytes: Option<u64>,
+    /// How long a node must be down before its replicas are replaced.
+    pub grace_ms: Option<u64>,
+    pub changelog_bytes: Option<u64>,
+    pub compare_interval_ms: Option<u64>,
+    pub max_requests: Option<u64>,
+    pub command_read_rows: Option<u64>,
+    pub command_range_rows: Option<u64>,
+    pub command_release_bytes: Option<u64>,
+    pub disk_latency_ms: Option<u64>,
+}
+
+impl ExtremeSettings {
+    fn random(workload: WorkloadKind, rng: &mut SmallRng) -> Self {
+        let mut maybe = |percent, values: &[u64]| rng.random_ratio(percent, 100).then(|| pick(rng, values));
+        Self {
+            hibernate_after_ms: maybe(70, &[300, 1000]),
+            log_keep_entries: maybe(50, &[2, 10, 50]),
+            log_keep_bytes: maybe(30, &[4096, 65_536]),
+            log_caches_bytes: maybe(20, &[1024, 16_384]),
+            log_segment_bytes: maybe(60, &[2048, 16_384]),
+            write_back_bytes: maybe(50, &[512, 8192]),
+            snapshot_bytes_per_s: maybe(20, &[65_536]),
+            snapshot_chunk_bytes: maybe(50, &[256, 4096]),
+            max_shard_bytes: maybe(15, &[8192, 32_768]),
+            grace_ms: maybe(20, &[5000]),
+            // The other workloads need all changes for their checks.
+            changelog_bytes: maybe(50, &[1024]).filter(|_| workload.survives_restore()),
+            compare_interval_ms: maybe(20, &[5000]),
+            max_requests: maybe(10, &[16]),
+            command_read_rows: maybe(20, &[1, 4]),
+            command_range_rows: maybe(20, &[1]),
+            command_release_bytes: maybe(20, &[1]),
+            disk_latency_ms: maybe(20, &[10, 30]),
+        }
+    }
+}
+
+/// Returns a random element. `values` must not be empty.
+pub fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
+    values[rng.random_range(0..values.len())]
+}
+
+/// Returns all workloads but `python`, which is `append` with another client.
+pub fn workloads() -> Vec<WorkloadKind> {
+    WorkloadKind::ALL.into_iter().filter(|kind| *kind != WorkloadKind::Python).collect()
+}
+
+pub fn fault_kinds() -> Vec<Nemesis> {
+    Nemesis::ALL.into_iter().chain(Nemesis::SIMULATED).collect()
+}
+
+/// Returns the injected bug with this name.
+pub fn bug_hunt(name: &str) -> Result<BugHunt, String> {
+    let known = || BUG_HUNTS.map(|hunt| hunt.bug).join(", ");
+    BUG_HUNTS.into_iter().find(|hunt| hunt.bug == name).ok_or_else(|| format!("unknown bug {name:?}; expected one of: {}", known()))
+}
+
+impl SeedPlan {
+    /// Returns an error if the request names an unknown bug or fault, or a workload that can't be simulated.
+    pub fn new(request: &SeedRequest) -> Result<Self, String> {
+        if request.workload == Some(WorkloadKind::Python) {
+            return Err("the workload python can't be simulated; append runs the same transactions".into());
+        }
+        let mut plan = Self::random(request, &mut SmallRng::seed_from_u64(request.seed));
+        if let Some(bug) = &request.bug {
+            plan.focus_on(&bug_hunt(bug)?)?;
+        }
+        let all: Vec<_> = plan.run.schedule().into_iter().flat_map(|fault| [trigger(&fault), Some(fault)]).flatten().collect();
+        let kept = request.faults.clone().unwrap_or_else(|| (0..all.len()).collect());
+        if let Some(position) = kept.iter().find(|position| **position >= all.len()) {
+            return Err(format!("there is no fault {position}: the seed has {} faults, numbered from 0", all.len()));
+        }
+        plan.schedule = (0..).zip(all).filter(|(at, _)| kept.contains(at)).map(|(_, fault)| fault).collect();
+        plan.run.parameters.nemeses.retain(|kind| plan.schedule.iter().any(|fault| fault.nemesis == *kind));
+        Ok(plan)
+    }
+
+    fn random(request: &SeedRequest, rng: &mut SmallRng) -> Self {
+        let workload = request.workload.unwrap_or(pick(rng, &workloads()));
+        let mut levels = WorkloadReadLevel::ALL.to_vec();
+        levels.retain(|level| level.is_linearizable() || workload.reads_outside_txns());
+        let delay = ("KVORUM_DELAY".to_owned(), pick(rng, &["primary:4500:5", "primary:300:20"]).to_owned());
+        let parameters = Parameters {
+            workload,
+            nemeses: random_faults(workload, rng),
+            named: Vec::new(),
+            seconds: rng.random_range(25..=45),
+            nodes: request.nodes.unwrap_or(pick(rng, &[3, 4, 5, 5])),
+            rate: match workload {
+                // Each of these requests causes many commits.
+                WorkloadKind::Saga | WorkloadKind::Temporal => pick(rng, &[3, 5]),
+                _ => pick(rng, &[5, 10, 20]),
+            },
+            clients: rng.random_range(3..=6),
+            seed: request.seed,
+            shards: rng.random_range(1..=4),
+            deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),
+            read_level: pick(rng, &levels),
+            server: "simulated".into(),
+            environment: Vec::from_iter(rng.random_ratio(1, 8).then_some(delay)),
+        };
+        let capabilities = Capabilities { namespaces: Ok(()), disks: Ok(()), power: Ok(()), clocks: Ok("simulated".into()) };
+        Self {
+            run: TestRun { parameters, directory: request.out.clone().unwrap_or_default(), capabilities, keep_data: false },
+            schedule: Vec::new(),
+            settings: ExtremeSettings::random(workload, rng),
+            monitor_interval: Duration::from_secs(1),
+            probe_pause: rng.random_ratio(1, 4).then_some(Duration::from_secs(2)),
+        }
+    }
+
+    /// Uses the workload and the faults with which a real cluster is searched for a bug, in a shorter and lighter run.
+    fn focus_on(&mut self, hunt: &BugHunt) -> Result<(), String> {
+        self.run.parameters = Parameters {
+            workload: hunt.workload,
+            nemeses: nemesis::parse(hunt.nemeses)?,
+            seconds: 9,
+            nodes: hunt.nodes as usize,
+            rate: hunt.rate / 8,
+            clients: hunt.clients as usize,
+            shards: hunt.shards,
+            deadline_ms: hunt.deadline_ms,
+            read_level: WorkloadReadLevel::default(),
+            environment: Vec::from_iter(hunt.environment.map(|(name, value)| (name.into(), value.into()))),
+            ..self.run.parameters.clone()
+        };
+        self.settings = ExtremeSettings::default();
+        Ok(())
+    }
+}
+
+fn random_faults(workload: WorkloadKind, rng: &mut SmallRng) -> Vec<Nemesis> {
+    let mut kinds = fault_kinds();
+    // A leap expires leases early, and deletes changes that these workloads need.
+    kinds.retain(|kind| *kind != Nemesis::TimeLeap || workload.survives_restore());
+    kinds.shuffle(rng);
+    kinds.truncate(rng.random_range(2..=6));
+    // This fault has dozens of targets, so it is chosen more often.
+    kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 1, 4])));
+    kinds
+}
+
+/// If `fault` interrupts a procedure, returns a simultaneous fault that starts this procedure.
+fn trigger(fault: &PlannedFault) -> Option<PlannedFault> {
+    let (Nemesis::CrashAtStep, &FaultAction::Simulated { seed }) = (fault.nemesis, &fault.action) else { return None };
+    let nemesis = steps::procedure_of(seed).trigger?;
+    let action = match nemesis {
+        Nemesis::Split => FaultAction::Split { seed },
+        Nemesis::Merge => FaultAction::Merge { seed },
+        _ => FaultAction::MoveReplicas { seed },
+    };
+    Some(PlannedFault { nemesis, action, ..*fault })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn plan(seed: u64, faults: Option<Vec<usize>>) -> Result<SeedPlan, String> {
+        SeedPlan::new(&SeedRequest { seed, faults, ..SeedRequest::default() })
+    }
+
+    #[test]
+    fn the_seeds_cover_all_workloads_and_faults() {
+        let plans: Vec<_> = (0..500).map(|seed| plan(seed, None).unwrap()).collect();
+        let faults = plans.iter().flat_map(|plan| &plan.schedule).map(|fault| fault.nemesis);
+        assert_eq!(BTreeSet::from_iter(faults), BTreeSet::from_iter(fault_kinds()));
+        let used = plans.iter().map(|plan| plan.run.parameters.workload);
+        assert_eq!(BTreeSet::from_iter(used), BTreeSet::from_iter(workloads()));
+    }
+
+    #[test]
+    fn omitting_faults_changes_neither_the_others_nor_the_settings() {
+        let (all, one) = (plan(1, None).unwrap(), plan(1, Some(vec![1])).unwrap());
+        assert_eq!((&one.schedule[..], one.settings), (&all.schedule[1..2], all.settings));
+        assert!(plan(1, Some(vec![99])).is_err());
+    }
+}

@@ -1,0 +1,168 @@
+//! The faults that only simulated machines can have.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use kvorum_jepsen::hosts::{ClusterHosts, HarnessError, Result};
+use kvorum_jepsen::nemesis::{FaultSimulator, Nemesis, NodeList, no_target};
+use kvorum_sim::plan::pick;
+use kvorum_sim::steps;
+use kvorum_sim_hosts::{CrashKind, LinkBehavior, Machine};
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::hosts::{MachineLink, SimulatedHosts};
+
+const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
+/// Two clocks then differ by less than the margin of a leader's lease, which is 20 %.
+const MAX_DRIFT: f64 = 0.07;
+/// Longer than old versions are kept.
+const LEAP_MS: i64 = 11 * 60_000;
+/// The run would be invalid if the cluster's time were an hour ahead.
+const MAX_LEAPS: i64 = 3;
+
+impl FaultSimulator for SimulatedHosts {
+    fn inject(&self, kind: Nemesis, seed: u64, until: Instant) -> BoxFuture<'_, Result<String>> {
+        let (mut rng, mut nodes) = (SmallRng::seed_from_u64(seed), Vec::from_iter(0..self.machines.len()));
+        nodes.shuffle(&mut rng);
+        nodes.truncate(rng.random_range(1..=nodes.len()));
+        let fault = RareFault { hosts: self, seed, rng, nodes, until };
+        Box::pin(async move {
+            match kind {
+                Nemesis::CrashAtStep => fault.crash_at_step().await,
+                Nemesis::CrashAnywhere => fault.crash_anywhere().await,
+                Nemesis::SlowNetwork => Ok(fault.slow_network().await),
+                Nemesis::LateRequests => Ok(fault.late_requests().await),
+                Nemesis::LostReplies => Ok(fault.lost_replies().await),
+                Nemesis::ClockDrift => Ok(fault.clock_drift().await),
+                Nemesis::TimeLeap => fault.time_leap(),
+                Nemesis::Suspend => fault.suspend().await,
+                Nemesis::DiskErrors => Ok(fault.disk_errors().await),
+                other => Err(HarnessError::Other(format!("{other} is not a fault of the simulation"))),
+            }
+        })
+    }
+}
+
+/// A fault that is about to begin. Its methods return its description when it has ended.
+struct RareFault<'a> {
+    hosts: &'a SimulatedHosts,
+    /// Also identifies the fault among those of the network.
+    seed: u64,
+    rng: SmallRng,
+    /// At least one random node.
+    nodes: Vec<usize>,
+    until: Instant,
+}
+
+impl RareFault<'_> {
+    /// Each node gets its own steps, so that a second crash can interrupt the recovery from the first one.
+    async fn crash_at_step(mut self) -> Result<String> {
+        let steps = steps::procedure_of(self.seed).steps;
+        for machine in &self.hosts.machines {
+            for _ in 0..self.rng.random_range(0..=2) {
+                let (step, hits) = (pick(&mut self.rng, steps), pick(&mut self.rng, &[1, 1, 1, 2, 3]));
+                machine.crash_at(step, hits, pick(&mut self.rng, &CRASH_KINDS));
+            }
+        }
+        self.await_crashes().await
+    }
+
+    async fn crash_anywhere(mut self) -> Result<String> {
+        for node in &self.nodes {
+            self.hosts.machines[*node].crash_after_effects(self.rng.random_range(1..200), pick(&mut self.rng, &CRASH_KINDS));
+        }
+        self.await_crashes().await
+    }
+
+    async fn await_crashes(self) -> Result<String> {
+        sleep_until(self.until).await;
+        let mut crashes = Vec::new();
+        for (number, machine) in (1..).zip(&self.hosts.machines) {
+            crashes.extend(machine.disarm().into_iter().map(|place| format!("node {number} at {place}")));
+        }
+        if crashes.is_empty() { Err(no_target("no node has reached the place of its crash")) } else { Ok(crashes.join(", ")) }
+    }
+
+    /// Returns the links to a node, from the clients and from the other nodes.
+    fn links_to(&self, node: usize) -> Vec<MachineLink> {
+        let (all, to) = (self.hosts.machines.iter().copied().chain([Machine::CONTROLLER]), self.hosts.machines[node]);
+        all.filter(|from| *from != to).map(|from| (from, to)).collect()
+    }
+
+    async fn slow_network(mut self) -> String {
+        let jitter = Duration::from_millis(pick(&mut self.rng, &[10, 50, 300]));
+        let loss_percent: u8 = pick(&mut self.rng, &[0, 2, 20]);
+        let behavior = LinkBehavior { jitter, loss_ratio: f64::from(loss_percent) / 100.0, ..LinkBehavior::default() };
+        self.hosts.set_links(self.seed, Some((self.nodes.iter().flat_map(|node| self.links_to(*node)).collect(), behavior)));
+        sleep_until(self.until).await;
+        self.hosts.set_links(self.seed, None);
+        format!("packets delayed by up to {jitter:?}, and {loss_percent} % lost: {}", NodeList(&self.nodes))
+    }
+
+    fn cut(&self, links: Vec<MachineLink>) {
+        self.hosts.set_links(self.seed, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
+    }
+
+    async fn late_requests(self) -> String {
+        self.cut(self.nodes.iter().map(|node| (Machine::CONTROLLER, self.hosts.machines[*node])).collect());
+        sleep_until(self.until).await;
+        self.hosts.set_links(self.seed, None);
+        format!("requests of clients held back: {}", NodeList(&self.nodes))
+    }
+
+    async fn lost_replies(mut self) -> String {
+        while Instant::now() < self.until {
+            let node = pick(&mut self.rng, &self.nodes);
+            let mut links: Vec<_> = self.links_to(node).into_iter().map(|(from, to)| (to, from)).collect();
+            links.retain(|(_, to)| *to == Machine::CONTROLLER || self.rng.random_ratio(1, 4));
+            self.cut(links.clone());
+            sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
+            for (from, to) in links {
+                from.reset_connections(to);
+            }
+            self.hosts.set_links(self.seed, None);
+            sleep(Duration::from_millis(self.rng.random_range(50..300))).await;
+        }
+        format!("replies lost and connections reset: {}", NodeList(&self.nodes))
+    }
+
+    /// The clocks keep their rates, because a drift matters only together with later faults.
+    async fn clock_drift(mut self) -> String {
+        for node in &self.nodes {
+            self.hosts.machines[*node].set_clock_rate(1.0 + pick(&mut self.rng, &[-MAX_DRIFT, MAX_DRIFT]));
+        }
+        sleep_until(self.until).await;
+        format!("clocks drift by {:.0} % from now on: {}", MAX_DRIFT * 100.0, NodeList(&self.nodes))
+    }
+
+    fn time_leap(self) -> Result<String> {
+        let mut has_leapt = false;
+        for node in 0..self.hosts.machines.len() {
+            self.hosts.update(node, |state| {
+                has_leapt = state.leap_ms < MAX_LEAPS * LEAP_MS;
+                state.leap_ms += LEAP_MS * i64::from(has_leapt);
+            });
+        }
+        let what = format!("all wall clocks advanced by {} minutes", LEAP_MS / 60_000);
+        has_leapt.then_some(what).ok_or_else(|| no_target("the clocks are already far ahead"))
+    }
+
+    async fn suspend(self) -> Result<String> {
+        let node = self.nodes[0];
+        self.hosts.running(node)?.suspend();
+        self.hosts.update(node, |state| state.paused += 1);
+        sleep_until(self.until).await;
+        self.hosts.resume(node).map(|()| format!("suspended: {}", NodeList(&[node])))
+    }
+
+    async fn disk_errors(self) -> String {
+        let node = self.nodes[0];
+        self.hosts.update(node, |state| state.failing += 1);
+        sleep_until(self.until).await;
+        self.hosts.update(node, |state| state.failing -= 1);
+        format!("writes and syncs fail: {}", NodeList(&[node]))
+    }
+}

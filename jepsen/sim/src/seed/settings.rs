@@ -1,0 +1,54 @@
+//! Applies the extreme settings of a seed.
+
+use std::time::Duration;
+
+use kvorum_node::config::NodeConfig;
+use kvorum_rpc::v1::PlacementSettings;
+use kvorum_sim::plan::ExtremeSettings;
+use kvorum_sim_hosts::{DiskBehavior, tune};
+
+/// Changes limits that are constants in a real node.
+pub fn tune_limits(settings: &ExtremeSettings) {
+    for (name, value) in [
+        ("log_segment_bytes", settings.log_segment_bytes),
+        ("snapshot_chunk_bytes", settings.snapshot_chunk_bytes),
+        ("min_shard_bytes", settings.max_shard_bytes),
+        ("command_read_rows", settings.command_read_rows),
+        ("command_range_rows", settings.command_range_rows),
+        ("command_release_bytes", settings.command_release_bytes),
+    ] {
+        if let Some(value) = value {
+            tune(name, value as usize);
+        }
+    }
+}
+
+pub fn placement(settings: &ExtremeSettings) -> PlacementSettings {
+    PlacementSettings { grace_ms: settings.grace_ms, max_shard_bytes: settings.max_shard_bytes, ..Default::default() }
+}
+
+pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
+    let timing = &mut config.timing;
+    replace(&mut timing.hibernate_after, settings.hibernate_after_ms.map(Duration::from_millis));
+    replace(&mut timing.log_keep_entries, settings.log_keep_entries);
+    replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);
+    replace(&mut timing.log_caches_bytes, settings.log_caches_bytes);
+    replace(&mut timing.snapshot_bytes_per_s, settings.snapshot_bytes_per_s);
+    replace(&mut config.changelog.size_bytes, settings.changelog_bytes);
+    replace(&mut config.compare_interval, settings.compare_interval_ms.map(Duration::from_millis));
+    replace(&mut config.max_requests, settings.max_requests.map(|count| count as u32));
+}
+
+/// Returns the behaviour of a disk without faults.
+pub fn disk(settings: &ExtremeSettings) -> DiskBehavior {
+    let mut disk = DiskBehavior::default();
+    replace(&mut disk.max_latency, settings.disk_latency_ms.map(Duration::from_millis));
+    replace(&mut disk.write_back_bytes, settings.write_back_bytes.map(|bytes| bytes as usize));
+    disk
+}
+
+fn replace<T>(setting: &mut T, value: Option<T>) {
+    if let Some(value) = value {
+        *setting = value;
+    }
+}

@@ -1,0 +1,65 @@
+//! The steps at which a crash can interrupt a procedure. Nodes report each step with `kvorum_platform::reached`.
+
+use kvorum_jepsen::nemesis::Nemesis;
+
+pub struct CrashProcedure {
+    pub name: &'static str,
+    /// The fault that makes the nodes run the procedure, if the workload doesn't.
+    pub trigger: Option<Nemesis>,
+    pub steps: &'static [&'static str],
+}
+
+pub const PROCEDURES: &[CrashProcedure] = &[
+    CrashProcedure {
+        name: "commit",
+        trigger: None,
+        steps: &[
+            "batch_evaluated", "batch_proposed", "entries_applied", "commit", "prepare", "commit-primary", "acknowledge", "decide",
+            "abort", "mark", "finish", "forget", "ended", "recovery_from_lock", "recovery_from_record",
+        ],
+    },
+    CrashProcedure {
+        name: "split",
+        trigger: Some(Nemesis::Split),
+        steps: &["split_key_found", "shard_id_allocated", "split_applied", "new_shard_opened", "shard_split"],
+    },
+    CrashProcedure {
+        name: "merge",
+        trigger: Some(Nemesis::Merge),
+        steps: &[
+            "shard_frozen", "freeze_synced", "freeze_confirmed", "merge_applied", "shard_absorbed", "merge_synced",
+            "absorbed_log_deleted", "merge_refused", "merge_abandoned", "leftover_removing",
+        ],
+    },
+    CrashProcedure {
+        name: "replica change",
+        trigger: Some(Nemesis::MoveReplicas),
+        steps: &[
+            "empty_replica_stored", "replica_created", "learner_added", "voters_changing", "joint_voters_applied",
+            "joint_voters_resumed", "replica_removed", "removal_recorded", "removed_ranges_deleted", "removed_rows_deleted",
+        ],
+    },
+    CrashProcedure {
+        name: "snapshot",
+        trigger: Some(Nemesis::MoveReplicas),
+        steps: &[
+            "snapshot_sending", "snapshot_staging", "snapshot_staged", "snapshot_recorded", "snapshot_journals_deleted",
+            "snapshot_rows_replaced", "snapshot_installed", "snapshot_resumed", "snapshot_merges_shards",
+        ],
+    },
+    CrashProcedure {
+        name: "write-back",
+        trigger: None,
+        steps: &["purge_registered", "purge_rows_synced", "log_purged"],
+    },
+    CrashProcedure {
+        name: "Raft log",
+        trigger: None,
+        steps: &["log_written", "log_synced", "segment_closed", "segment_recycling", "segment_started", "segment_copied", "segment_deleting"],
+    },
+];
+
+/// Returns the procedure that the fault `crash-at-step` with this seed interrupts.
+pub fn procedure_of(seed: u64) -> &'static CrashProcedure {
+    &PROCEDURES[(seed % PROCEDURES.len() as u64) as usize]
+}

@@ -1,0 +1,69 @@
+//! The messages between the runner and the process of a seed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use kvorum_jepsen::check::Validity;
+use kvorum_jepsen::nemesis::InjectedFault;
+use kvorum_jepsen::workload::WorkloadKind;
+use serde::{Deserialize, Serialize};
+
+/// Everything that determines a run. `{}` prints the command that repeats it.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct SeedRequest {
+    pub seed: u64,
+    pub workload: Option<WorkloadKind>,
+    pub nodes: Option<usize>,
+    pub bug: Option<String>,
+    /// The positions of the faults to keep in the schedule. `None` keeps all.
+    pub faults: Option<Vec<usize>>,
+    /// The directory for the history and the report. It doesn't affect the run.
+    pub out: Option<PathBuf>,
+}
+
+impl fmt::Display for SeedRequest {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |faults: &Vec<usize>| faults.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
+        let options = [
+            self.workload.map(|workload| format!(" --workload {workload}")),
+            self.nodes.map(|nodes| format!(" --nodes {nodes}")),
+            self.bug.as_ref().map(|bug| format!(" --bug {bug}")),
+            self.faults.as_ref().map(|faults| format!(" --faults {}", list(faults))),
+        ];
+        write!(out, "scripts/sim --seed {}{}", self.seed, String::from_iter(options.into_iter().flatten()).trim_end())
+    }
+}
+
+/// The result of a run.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct SeedSummary {
+    /// The first explanation of each anomaly, by its name.
+    pub anomalies: BTreeMap<String, String>,
+    /// The reasons why the run proves less than intended.
+    pub caveats: Vec<String>,
+    pub successful_operations: u64,
+    pub faults: Vec<InjectedFault>,
+    /// How often each step was reached.
+    pub reached: BTreeMap<String, u64>,
+    /// How often a node crashed at each step.
+    pub crashed_at: BTreeMap<String, u64>,
+    /// A hash of all packets, disk writes, steps and operations, with their times.
+    pub trace: String,
+    pub simulated_s: f64,
+    pub cpu_s: f64,
+}
+
+impl SeedSummary {
+    pub fn add_anomaly(&mut self, name: &str, explanation: String) {
+        self.anomalies.entry(name.to_owned()).or_insert(explanation);
+    }
+
+    pub fn validity(&self) -> Validity {
+        match (self.anomalies.is_empty(), self.caveats.is_empty()) {
+            (false, _) => Validity::Invalid,
+            (true, false) => Validity::Unknown,
+            (true, true) => Validity::Valid,
+        }
+    }
+}
