@@ -55,11 +55,17 @@ fn evaluate(nodes: &[Vec<ReplicaChecksum>], min_shards: usize, replicas: usize) 
     for replica in nodes.iter().flatten() {
         shards.entry(replica.shard).or_default().push(replica);
     }
-    let pairs = || nodes.iter().flatten().flat_map(|one| shards[&one.shard].iter().map(move |other| (one, *other)));
+    let pairs =
+        || nodes.iter().flatten().flat_map(|one| shards[&one.shard].iter().map(move |other| (one, *other)));
     let content = |one: &ReplicaChecksum| (one.running, one.rows_checksum, one.rows);
     let table = table(nodes);
-    if let Some((one, _)) = pairs().find(|(a, b)| a.applied_index == b.applied_index && content(a) != content(b)) {
-        return ReplicaComparison::Differ(format!("replicas of shard {} differ at the same index:\n{table}", one.shard));
+    if let Some((one, _)) =
+        pairs().find(|(a, b)| a.applied_index == b.applied_index && content(a) != content(b))
+    {
+        return ReplicaComparison::Differ(format!(
+            "replicas of shard {} differ at the same index:\n{table}",
+            one.shard
+        ));
     }
     let why = if let Some((one, _)) = pairs().find(|(a, b)| a.applied_index != b.applied_index) {
         format!("replicas of shard {} are behind after a minute", one.shard)
@@ -103,7 +109,10 @@ mod tests {
     fn only_different_checksums_at_the_same_index_differ() {
         assert_eq!(compared(&[(5, 7); 3], 1, 3), "Equal");
         let differ = compared(&[(4, 6), (5, 8), (5, 7)], 1, 3);
-        assert!(differ.starts_with("Differ") && differ.contains("node 2: index 5, 0 rows, checksum 8"), "{differ}");
+        assert!(
+            differ.starts_with("Differ") && differ.contains("node 2: index 5, 0 rows, checksum 8"),
+            "{differ}"
+        );
         let behind = compared(&[(5, 7), (4, 8), (5, 7)], 1, 3);
         assert!(behind.starts_with("Incomparable") && behind.contains("shard 1 are behind"), "{behind}");
     }

@@ -36,10 +36,10 @@ pub use cleanup::clean_up_dead_runs;
 pub use compare::ReplicaComparison;
 pub use disk::DiskKind;
 pub use interface::{AnyHosts, BackupCommand, ClusterHosts, RowDamage};
-pub use real::{ClusterSettings, RealHosts};
 pub use network::Partition;
 pub use node::Crash;
 pub use placement::ReplicaMove;
+pub use real::{ClusterSettings, RealHosts};
 pub use status::shard_contains;
 pub use tools::{HarnessError, Result};
 pub use tools::{IoContext, run as run_program};
@@ -187,7 +187,9 @@ impl TestCluster {
     ) -> Result<T> {
         let cluster = Arc::clone(self);
         let done = kvorum_platform::spawn_blocking(move || act(&cluster)).await;
-        done.map_err(|error| HarnessError::Other(format!("an operation on the cluster was cancelled: {error}")))?
+        done.map_err(|error| {
+            HarnessError::Other(format!("an operation on the cluster was cancelled: {error}"))
+        })?
     }
 
     /// Waits until clients may send requests. A client keeps the guard until its request has ended.
@@ -199,7 +201,6 @@ impl TestCluster {
     pub async fn hold_requests(&self) -> RwLockWriteGuard<'_, ()> {
         self.requests.write().await
     }
-
 }
 
 /// Reports that a test is skipped because it cannot run on this machine. Panics on CI (`CI=true`) if the user

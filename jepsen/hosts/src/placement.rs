@@ -126,7 +126,10 @@ impl TestCluster {
     ///
     /// Returns an error if the node doesn't reply, or can't read a row.
     pub async fn read_all_rows(&self, node: usize) -> Result<()> {
-        connect(&self.address(node), REQUEST_TIMEOUT).await?.checksum(ChecksumRequest { shard: None }).await?;
+        connect(&self.address(node), REQUEST_TIMEOUT)
+            .await?
+            .checksum(ChecksumRequest { shard: None })
+            .await?;
         Ok(())
     }
 
@@ -149,15 +152,15 @@ impl TestCluster {
         let Ok(placement) = self.placement().await else { return Ok(()) };
         let is_member =
             |id| placement.nodes.iter().filter_map(|placed| placed.node.as_ref()).any(|node| node.id == id);
-            // Hold the lock, so that a node that has just joined again is not wiped a second time.
-            let mut leaving = self.leaving.lock();
-            for (node, id) in candidates {
-                if !is_member(id) && leaving.get(&node) == Some(&id) && self.is_running(node) {
-                    self.restart_empty(node)?;
-                    leaving.remove(&node);
-                }
+        // Hold the lock, so that a node that has just joined again is not wiped a second time.
+        let mut leaving = self.leaving.lock();
+        for (node, id) in candidates {
+            if !is_member(id) && leaving.get(&node) == Some(&id) && self.is_running(node) {
+                self.restart_empty(node)?;
+                leaving.remove(&node);
             }
-Ok(())
+        }
+        Ok(())
     }
 
     /// Sends a request to one node after the other until one of them accepts it.

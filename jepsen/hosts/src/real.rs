@@ -239,7 +239,11 @@ impl ClusterHosts for RealHosts {
         let Some((size_bytes, file)) = largest else { return Ok(None) };
         // The rows are at the beginning of the file. The index and the metadata follow them.
         let bit = TableBit { file, position: choice % (8 * size_bytes / 4).max(1) };
-        self.nodes[node].note(&format!("the harness is flipping bit {} of {}", bit.position, bit.file.display()));
+        self.nodes[node].note(&format!(
+            "the harness is flipping bit {} of {}",
+            bit.position,
+            bit.file.display()
+        ));
         bit.flip()?;
         Ok(Some(RowDamage {
             description: format!("bit {} of a table file flipped", bit.position),

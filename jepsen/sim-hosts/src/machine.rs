@@ -147,9 +147,12 @@ impl Machine {
         self.with(|state| state.crashes.push(ArmedCrash { marker: None, remaining: count.max(1), kind }));
     }
 
-    /// Cancels the crashes that have not happened yet.
-    pub fn disarm(self) {
-        self.with(|state| state.crashes.clear());
+    /// Cancels the crashes that have not happened yet, and describes those that have happened since the last call.
+    pub fn disarm(self) -> Vec<String> {
+        self.with(|state| {
+            state.crashes.clear();
+            std::mem::take(&mut state.past_crashes)
+        })
     }
 
     /// Stops the process while its clocks continue, like SIGSTOP.

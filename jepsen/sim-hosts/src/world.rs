@@ -57,6 +57,8 @@ pub struct MachineState {
     pub mode: MachineMode,
     pub disk: MachineDisk,
     pub crashes: Vec<ArmedCrash>,
+    /// Descriptions of the armed crashes that have happened.
+    pub past_crashes: Vec<String>,
     /// The nanoseconds that the clocks gain in each millisecond.
     pub drift_ppm: i64,
     /// How far the monotonic clock is ahead of the true time.
@@ -179,6 +181,8 @@ impl SimulatedWorld {
         });
         if let Some(kind) = due {
             tracing::warn!(marker, ?kind, "crashing");
+            let how = if kind == CrashKind::Kill { "killed" } else { "lost power" };
+            self.current().past_crashes.push(format!("{how} at {}", marker.unwrap_or("a random place")));
             self.end_process(TURN.get().machine, kind);
         }
         due.is_some()

@@ -93,7 +93,10 @@ pub fn fault_kinds() -> Vec<Nemesis> {
 /// Returns the injected bug with this name.
 pub fn bug_hunt(name: &str) -> Result<BugHunt, String> {
     let known = || BUG_HUNTS.map(|hunt| hunt.bug).join(", ");
-    BUG_HUNTS.into_iter().find(|hunt| hunt.bug == name).ok_or_else(|| format!("unknown bug {name:?}; expected one of: {}", known()))
+    BUG_HUNTS
+        .into_iter()
+        .find(|hunt| hunt.bug == name)
+        .ok_or_else(|| format!("unknown bug {name:?}; expected one of: {}", known()))
 }
 
 impl SeedPlan {
@@ -106,10 +109,19 @@ impl SeedPlan {
         if let Some(bug) = &request.bug {
             plan.focus_on(&bug_hunt(bug)?)?;
         }
-        let all: Vec<_> = plan.run.schedule().into_iter().flat_map(|fault| [trigger(&fault), Some(fault)]).flatten().collect();
+        let all: Vec<_> = plan
+            .run
+            .schedule()
+            .into_iter()
+            .flat_map(|fault| [trigger(&fault), Some(fault)])
+            .flatten()
+            .collect();
         let kept = request.faults.clone().unwrap_or_else(|| (0..all.len()).collect());
         if let Some(position) = kept.iter().find(|position| **position >= all.len()) {
-            return Err(format!("there is no fault {position}: the seed has {} faults, numbered from 0", all.len()));
+            return Err(format!(
+                "there is no fault {position}: the seed has {} faults, numbered from 0",
+                all.len()
+            ));
         }
         plan.schedule = (0..).zip(all).filter(|(at, _)| kept.contains(at)).map(|(_, fault)| fault).collect();
         plan.run.parameters.nemeses.retain(|kind| plan.schedule.iter().any(|fault| fault.nemesis == *kind));
@@ -140,9 +152,15 @@ impl SeedPlan {
             server: "simulated".into(),
             environment: Vec::from_iter(rng.random_ratio(1, 8).then_some(delay)),
         };
-        let capabilities = Capabilities { namespaces: Ok(()), disks: Ok(()), power: Ok(()), clocks: Ok("simulated".into()) };
+        let capabilities =
+            Capabilities { namespaces: Ok(()), disks: Ok(()), power: Ok(()), clocks: Ok("simulated".into()) };
         Self {
-            run: TestRun { parameters, directory: request.out.clone().unwrap_or_default(), capabilities, keep_data: false },
+            run: TestRun {
+                parameters,
+                directory: request.out.clone().unwrap_or_default(),
+                capabilities,
+                keep_data: false,
+            },
             schedule: Vec::new(),
             settings: ExtremeSettings::random(workload, rng),
             monitor_interval: Duration::from_secs(1),
@@ -183,7 +201,9 @@ fn random_faults(workload: WorkloadKind, rng: &mut SmallRng) -> Vec<Nemesis> {
 
 /// If `fault` interrupts a procedure, returns a simultaneous fault that starts this procedure.
 fn trigger(fault: &PlannedFault) -> Option<PlannedFault> {
-    let (Nemesis::CrashAtStep, &FaultAction::Simulated { seed }) = (fault.nemesis, &fault.action) else { return None };
+    let (Nemesis::CrashAtStep, &FaultAction::Simulated { seed }) = (fault.nemesis, &fault.action) else {
+        return None;
+    };
     let nemesis = steps::procedure_of(seed).trigger?;
     let action = match nemesis {
         Nemesis::Split => FaultAction::Split { seed },

@@ -25,7 +25,9 @@ mod tests {
     #[tokio::test]
     async fn only_the_necessary_faults_remain() {
         // Fault 5 is only needed together with fault 0, so it takes a second pass.
-        let fails = async |kept: &[usize]| kept.contains(&1) && kept.contains(&3) && (kept.contains(&5) || !kept.contains(&0));
+        let fails = async |kept: &[usize]| {
+            kept.contains(&1) && kept.contains(&3) && (kept.contains(&5) || !kept.contains(&0))
+        };
         assert_eq!(reduce((0..6).collect(), fails).await, [1, 3]);
     }
 }

@@ -63,7 +63,9 @@ impl CampaignReport {
         for fault in summary.faults.iter().filter(|fault| fault.error.is_none()) {
             *self.faults.entry(fault.nemesis.to_string()).or_default() += 1;
         }
-        for (totals, counts) in [(&mut self.reached, &summary.reached), (&mut self.crashed_at, &summary.crashed_at)] {
+        for (totals, counts) in
+            [(&mut self.reached, &summary.reached), (&mut self.crashed_at, &summary.crashed_at)]
+        {
             for (step, count) in counts {
                 *totals.entry(step.clone()).or_default() += count;
             }
@@ -86,7 +88,9 @@ impl CampaignReport {
     }
 
     fn write_tables(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (header, counts) in [(["Workload", "Seeds"], &self.workloads), (["Fault", "Injected"], &self.faults)] {
+        for (header, counts) in
+            [(["Workload", "Seeds"], &self.workloads), (["Fault", "Injected"], &self.faults)]
+        {
             let rows = counts.iter().map(|(name, count)| [name.clone(), count.to_string()]);
             writeln!(out, "{}\n", table(&header).add_rows(rows))?;
         }
@@ -103,7 +107,8 @@ impl CampaignReport {
             ("Steps never reached", &self.reached),
             ("Steps without a crash", &self.crashed_at),
         ] {
-            let names: Vec<&str> = counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect();
+            let names: Vec<&str> =
+                counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect();
             writeln!(out, "{title}: {}", if names.is_empty() { "none".into() } else { names.join(", ") })?;
         }
         Ok(())
@@ -137,7 +142,8 @@ mod tests {
     fn the_report_names_missed_steps_and_fails_with_one_invalid_seed() {
         let mut report = CampaignReport::new();
         assert_eq!(report.validity(), Validity::Unknown);
-        let mut summary = SeedSummary { reached: [("shard_split".into(), 2)].into(), ..SeedSummary::default() };
+        let mut summary =
+            SeedSummary { reached: [("shard_split".into(), 2)].into(), ..SeedSummary::default() };
         report.add(1, WorkloadKind::Set, &summary);
         assert_eq!(report.validity(), Validity::Valid);
         let text = format!("{report:#}");

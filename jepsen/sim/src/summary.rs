@@ -31,7 +31,12 @@ impl fmt::Display for SeedRequest {
             self.bug.as_ref().map(|bug| format!(" --bug {bug}")),
             self.faults.as_ref().map(|faults| format!(" --faults {}", list(faults))),
         ];
-        write!(out, "scripts/sim --seed {}{}", self.seed, String::from_iter(options.into_iter().flatten()).trim_end())
+        write!(
+            out,
+            "scripts/sim --seed {}{}",
+            self.seed,
+            String::from_iter(options.into_iter().flatten()).trim_end()
+        )
     }
 }
 

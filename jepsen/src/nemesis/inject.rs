@@ -10,7 +10,7 @@ use tokio::time::{sleep, sleep_until};
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
 use super::{Nemesis, incidents, lease_gap, partitions, replicas, rolling_restart};
-use crate::hosts::{HarnessError, Partition, Result, AnyHosts};
+use crate::hosts::{AnyHosts, HarnessError, Partition, Result};
 
 /// A fault that was injected or attempted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -149,8 +149,7 @@ async fn act(
             slow(context, nodes, (*frozen_ms, *thawed_ms), until).await
         }
         FaultAction::Fill(nodes) => {
-            apply(context, nodes, ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk), until, what)
-                .await
+            apply(context, nodes, ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk), until, what).await
         }
         FaultAction::LeaseGap { choice } => lease_gap::inject(id, *choice, context, until, what).await,
         FaultAction::MoveReplicas { seed } => replicas::move_randomly(*seed, context, until, what).await,
@@ -176,7 +175,8 @@ async fn act(
         FaultAction::Restore => incidents::restore(context, until, what).await,
         FaultAction::Simulated { seed } => {
             let is_real = || HarnessError::Other(format!("{} needs the simulation", fault.nemesis));
-            *what = context.simulator.as_ref().ok_or_else(is_real)?.inject(fault.nemesis, *seed, until).await?;
+            *what =
+                context.simulator.as_ref().ok_or_else(is_real)?.inject(fault.nemesis, *seed, until).await?;
             Ok(())
         }
     }

@@ -110,7 +110,17 @@ pub enum Requirement {
 
 impl Nemesis {
     /// The faults that only the simulation can inject.
-    pub const SIMULATED: [Self; 9] = [Self::CrashAtStep,Self::CrashAnywhere,Self::SlowNetwork,Self::LateRequests,Self::LostReplies,Self::ClockDrift,Self::TimeLeap,Self::Suspend,Self::DiskErrors];
+    pub const SIMULATED: [Self; 9] = [
+        Self::CrashAtStep,
+        Self::CrashAnywhere,
+        Self::SlowNetwork,
+        Self::LateRequests,
+        Self::LostReplies,
+        Self::ClockDrift,
+        Self::TimeLeap,
+        Self::Suspend,
+        Self::DiskErrors,
+    ];
 
     /// The faults of real and simulated clusters.
     pub const ALL: [Self; 28] = [
@@ -174,15 +184,15 @@ impl Nemesis {
             Self::BitFlip => "bit-flip",
             Self::NewAddresses => "new-addresses",
             Self::Restore => "restore",
-Self::CrashAtStep => "crash-at-step",
-Self::CrashAnywhere => "crash-anywhere",
-Self::SlowNetwork => "slow-network",
-Self::LateRequests => "late-requests",
-Self::LostReplies => "lost-replies",
-Self::ClockDrift => "clock-drift",
-Self::TimeLeap => "time-leap",
-Self::Suspend => "suspend",
-Self::DiskErrors => "disk-errors",
+            Self::CrashAtStep => "crash-at-step",
+            Self::CrashAnywhere => "crash-anywhere",
+            Self::SlowNetwork => "slow-network",
+            Self::LateRequests => "late-requests",
+            Self::LostReplies => "lost-replies",
+            Self::ClockDrift => "clock-drift",
+            Self::TimeLeap => "time-leap",
+            Self::Suspend => "suspend",
+            Self::DiskErrors => "disk-errors",
         }
     }
 

@@ -103,8 +103,8 @@ pub enum FaultAction {
     Restore,
     /// One of [`Nemesis::SIMULATED`]. `seed` determines the details.
     Simulated {
- seed: u64,
- },
+        seed: u64,
+    },
 }
 
 /// Identifies a leader that is the target of a fault.
@@ -246,7 +246,15 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::Restore => FaultAction::Restore,
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
-Nemesis::CrashAtStep|Nemesis::CrashAnywhere|Nemesis::SlowNetwork|Nemesis::LateRequests|Nemesis::LostReplies|Nemesis::ClockDrift|Nemesis::TimeLeap|Nemesis::Suspend|Nemesis::DiskErrors => FaultAction::Simulated { seed: rng.random() },
+        Nemesis::CrashAtStep
+        | Nemesis::CrashAnywhere
+        | Nemesis::SlowNetwork
+        | Nemesis::LateRequests
+        | Nemesis::LostReplies
+        | Nemesis::ClockDrift
+        | Nemesis::TimeLeap
+        | Nemesis::Suspend
+        | Nemesis::DiskErrors => FaultAction::Simulated { seed: rng.random() },
     }
 }
 

@@ -34,7 +34,9 @@ pub(super) async fn needs_more_work(workload: WorkloadKind, recorder: &Recorder)
     else {
         return false;
     };
-    kvorum_platform::spawn_blocking(move || checker.needs_more_work(&history.relaxed())).await.unwrap_or(false)
+    kvorum_platform::spawn_blocking(move || checker.needs_more_work(&history.relaxed()))
+        .await
+        .unwrap_or(false)
 }
 
 /// Checks the history of an earlier run again and updates its results and report. Keeps the anomalies from

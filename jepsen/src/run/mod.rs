@@ -28,9 +28,12 @@ use kvorum_rpc::v1::change_placement_request::What;
 use crate::check::{Anomaly, CheckResult, Validity};
 use crate::history::{History, Recorder};
 use crate::hosts::{
-    AnyHosts, RealHosts, Capabilities, ClusterSettings, DiskKind, HarnessError, ReplicaComparison, Result, TestCluster,
+    AnyHosts, Capabilities, ClusterSettings, DiskKind, HarnessError, RealHosts, ReplicaComparison, Result,
+    TestCluster,
 };
-use crate::nemesis::{self, FaultContext, FaultSimulator, PlannedFault, InjectedFault, Nemesis, Requirement, ScheduleParams};
+use crate::nemesis::{
+    self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement, ScheduleParams,
+};
 use crate::report::{CrashReport, FORMAT, Parameters, RunResults, html, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
 
@@ -155,7 +158,11 @@ impl TestRun {
     /// # Errors
     ///
     /// The same as for [`execute`](Self::execute).
-    pub async fn execute_with(&self, setup: RunSetup, progress: &RunProgress) -> Result<(RunResults, Arc<History>)> {
+    pub async fn execute_with(
+        &self,
+        setup: RunSetup,
+        progress: &RunProgress,
+    ) -> Result<(RunResults, Arc<History>)> {
         let initial_results = self.initial_results();
         let output = self.perform(setup, progress).await?;
         progress.phase("checking the history");
@@ -304,10 +311,11 @@ impl TestRun {
             recorder: Arc::clone(recorder),
             fault_target: Arc::new(move || hot.fault_target()),
             wipe_lock: Arc::default(),
-simulator: setup.simulator.clone(),
+            simulator: setup.simulator.clone(),
         };
         progress.load(self.parameters.seconds);
-        let faults = nemesis::inject(setup.schedule.clone(), Duration::from_secs(self.parameters.seconds), context);
+        let faults =
+            nemesis::inject(setup.schedule.clone(), Duration::from_secs(self.parameters.seconds), context);
         let work = async {
             let (faults, done) = tokio::join!(faults, load.run(0, self.parameters.seconds, progress));
             done?;

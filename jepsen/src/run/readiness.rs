@@ -21,11 +21,11 @@ use futures::future::{join_all, select_all};
 use futures::stream::FuturesUnordered;
 use kvorum_rpc::v1::kv_client::KvClient;
 use kvorum_rpc::v1::{self, GetStatusReply, Shard};
+use kvorum_tls::Connector;
 use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::transport::Channel;
-use kvorum_tls::Connector;
 
 use crate::check::Anomaly;
 use crate::hosts::{TestCluster, shard_contains};
@@ -55,7 +55,7 @@ impl ReadinessMonitor {
     /// Probes the nodes until the future is dropped. Reports each node at most once. `pause` is the time to wait
     /// after all probes have succeeded. Without it, no probes are sent.
     pub async fn watch(&self, cluster: &TestCluster, pause: Option<Duration>) -> Infallible {
-let Some(pause) = pause else { return std::future::pending().await };
+        let Some(pause) = pause else { return std::future::pending().await };
         select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node, pause)))).await.0
     }
 

@@ -85,6 +85,7 @@ impl RunningMember {
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.set_gc_policy(gc_watermarks.clone());
         let log_caches_bytes = MemoryPlan::new(config.memory_mib).log_caches_bytes as u64;
+        let log_caches_bytes = kvorum_platform::tunable("log_caches_bytes", log_caches_bytes);
         let host = Host::start(HostConfig {
             engine: engine.clone(),
             log,

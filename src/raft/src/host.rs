@@ -232,6 +232,7 @@ impl Host {
         let create =
             move || bootstrap::create_empty_replica(engine.as_ref(), shard, &range, is_first_on_node);
         task::run_blocking("creating a replica", create).await?;
+        reached("empty_replica_stored");
         self.open(shard).await
     }
 
@@ -256,6 +257,7 @@ impl Host {
         let _one_at_a_time = self.create_lock.lock().await;
         reached("split_applied");
         let group = self.open(new.id).await?;
+        reached("new_shard_opened");
         if self.group(new.parent).is_some_and(|parent| parent.leadership().token().is_some()) {
             task::spawn(Arc::clone(&group).campaign_until_led());
         }
@@ -285,10 +287,13 @@ impl Host {
             group.stop().await;
             group.replica().close();
         }
+        reached("merge_applied");
         // After a crash, the merge may have to be applied again. Keep the log until the merge is on disk.
         self.env.sync_rows().await?;
+        reached("merge_synced");
         let vote = self.env.writer.segments().summary(shard).vote;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
+        reached("absorbed_log_deleted");
         self.registry.remove(shard);
         self.env.absorbed.remove(shard);
         self.env.replica_removed.notify_one();
@@ -319,7 +324,7 @@ impl Host {
             })
         };
         task::run_blocking("removing a replica", begin).await?;
-        reached("removal_recorded");
+        reached("leftover_removing");
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();

@@ -23,8 +23,14 @@ struct BugDiscovery {
 }
 
 /// Prints the result for each bug. Returns `Invalid` if a search has failed.
-pub async fn search_all(hunts: &[BugHunt], start: u64, is_json: bool, bar: &ProgressBar) -> Result<Validity, String> {
-    let (mut rows, mut validity) = (table(&["Bug", "CPU time", "Seeds tried", "Seed", "Anomalies"]), Validity::Valid);
+pub async fn search_all(
+    hunts: &[BugHunt],
+    start: u64,
+    is_json: bool,
+    bar: &ProgressBar,
+) -> Result<Validity, String> {
+    let (mut rows, mut validity) =
+        (table(&["Bug", "CPU time", "Seeds tried", "Seed", "Anomalies"]), Validity::Valid);
     bar.set_length(hunts.len() as u64);
     for hunt in hunts {
         bar.set_message(hunt.bug);
@@ -33,7 +39,13 @@ pub async fn search_all(hunts: &[BugHunt], start: u64, is_json: bool, bar: &Prog
             bar.suspend(|| println!("{}", serde_json::json!({ "bug": hunt.bug, "found": found })));
         }
         if let Some(BugDiscovery { seed, seeds_tried, cpu_s, anomalies }) = found {
-            rows.add_row([hunt.bug, &format!("{cpu_s:.1} s"), &seeds_tried.to_string(), &seed.to_string(), &anomalies.join(", ")]);
+            rows.add_row([
+                hunt.bug,
+                &format!("{cpu_s:.1} s"),
+                &seeds_tried.to_string(),
+                &seed.to_string(),
+                &anomalies.join(", "),
+            ]);
         } else {
             rows.add_row([hunt.bug, "NOT FOUND"]);
             validity = Validity::Invalid;
@@ -42,7 +54,9 @@ pub async fn search_all(hunts: &[BugHunt], start: u64, is_json: bool, bar: &Prog
     }
     bar.finish_and_clear();
     if !is_json {
-        println!("{rows}\n\nEach row is the median of {SEARCHES} searches. To see a run: scripts/sim --seed SEED --bug BUG");
+        println!(
+            "{rows}\n\nEach row is the median of {SEARCHES} searches. To see a run: scripts/sim --seed SEED --bug BUG"
+        );
     }
     Ok(validity)
 }
@@ -50,7 +64,9 @@ pub async fn search_all(hunts: &[BugHunt], start: u64, is_json: bool, bar: &Prog
 async fn median_search(hunt: &BugHunt, start: u64) -> Result<Option<BugDiscovery>, String> {
     let mut found = Vec::new();
     for number in 0..SEARCHES {
-        let Some(one) = search(hunt, start.wrapping_add(number * MAX_SEEDS_PER_SEARCH)).await? else { return Ok(None) };
+        let Some(one) = search(hunt, start.wrapping_add(number * MAX_SEEDS_PER_SEARCH)).await? else {
+            return Ok(None);
+        };
         found.push(one);
     }
     found.sort_by(|one, other| one.cpu_s.total_cmp(&other.cpu_s));
@@ -62,9 +78,11 @@ async fn search(hunt: &BugHunt, start: u64) -> Result<Option<BugDiscovery>, Stri
     let mut cpu_s = 0.0;
     for tried in 0..MAX_SEEDS_PER_SEARCH {
         let seed = start.wrapping_add(tried);
-        let summary = process::run(&SeedRequest { seed, bug: Some(hunt.bug.into()), ..SeedRequest::default() }).await?;
+        let summary =
+            process::run(&SeedRequest { seed, bug: Some(hunt.bug.into()), ..SeedRequest::default() }).await?;
         cpu_s += summary.cpu_s;
-        let anomalies: Vec<_> = summary.anomalies.into_keys().filter(|name| hunt.shown_by.contains(&&**name)).collect();
+        let anomalies: Vec<_> =
+            summary.anomalies.into_keys().filter(|name| hunt.shown_by.contains(&&**name)).collect();
         if !anomalies.is_empty() {
             return Ok(Some(BugDiscovery { seed, seeds_tried: tried + 1, cpu_s, anomalies }));
         }

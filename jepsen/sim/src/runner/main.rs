@@ -100,7 +100,8 @@ impl Args {
     }
 
     fn fixed_seeds(&self) -> Result<Vec<u64>, String> {
-        let lines = include_str!("../../seeds.txt").lines().filter(|line| self.regressions && !line.starts_with('#'));
+        let lines =
+            include_str!("../../seeds.txt").lines().filter(|line| self.regressions && !line.starts_with('#'));
         let words = lines.filter_map(|line| line.split_whitespace().next());
         words.map(|word| word.parse().map_err(|_| format!("{word:?} in seeds.txt is not a seed"))).collect()
     }
@@ -121,7 +122,8 @@ async fn main() -> ExitCode {
 
 async fn dispatch(args: &Args) -> Result<Validity, String> {
     let start = args.seed.or(args.start).unwrap_or_else(|| rand::random::<u32>().into());
-    let style = ProgressStyle::with_template("{bar:30} {percent}%  {msg}").map_err(|error| error.to_string())?;
+    let style =
+        ProgressStyle::with_template("{bar:30} {percent}%  {msg}").map_err(|error| error.to_string())?;
     let bar = if args.seed.is_some() { ProgressBar::hidden() } else { ProgressBar::new(1).with_style(style) };
     if let Some(names) = &args.bugs {
         let named: Vec<_> = names.iter().map(|name| bug_hunt(name)).collect::<Result<_, _>>()?;
@@ -148,7 +150,11 @@ async fn dispatch(args: &Args) -> Result<Validity, String> {
 }
 
 /// Returns the totals, and the first invalid run.
-async fn run_seeds(args: &Args, start: u64, bar: &ProgressBar) -> Result<(CampaignReport, Option<(SeedRequest, SeedSummary)>), String> {
+async fn run_seeds(
+    args: &Args,
+    start: u64,
+    bar: &ProgressBar,
+) -> Result<(CampaignReport, Option<(SeedRequest, SeedSummary)>), String> {
     let (began, length) = (Instant::now(), Duration::from_secs(60) * args.minutes);
     let (fixed, count) = (args.fixed_seeds()?, args.seed.map(|_| 1).or(args.seeds.map(u64::from)));
     bar.set_length(count.map_or(length.as_secs(), |count| count + fixed.len() as u64));
@@ -156,11 +162,13 @@ async fn run_seeds(args: &Args, start: u64, bar: &ProgressBar) -> Result<(Campai
     let seeds = fixed.into_iter().chain(numbers.map(|number| start.wrapping_add(number)));
     let runs = futures::stream::iter(seeds).map(|seed| async move {
         let request = args.request(seed);
-        let summary = if args.twice { process::run_twice(&request).await } else { process::run(&request).await };
+        let summary =
+            if args.twice { process::run_twice(&request).await } else { process::run(&request).await };
         (request, summary)
     });
     let jobs = args.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
-    let (mut runs, mut report, mut first_failure) = (runs.buffer_unordered(jobs), CampaignReport::new(), None);
+    let (mut runs, mut report, mut first_failure) =
+        (runs.buffer_unordered(jobs), CampaignReport::new(), None);
     while let Some((request, summary)) = runs.next().await {
         let (plan, summary) = (SeedPlan::new(&request)?, summary?);
         report.add(request.seed, plan.run.parameters.workload, &summary);
@@ -199,7 +207,10 @@ fn print_run(args: &Args, request: &SeedRequest, plan: &SeedPlan, summary: &Seed
     let (parameters, validity, command) = (&plan.run.parameters, summary.validity(), request.to_string());
     if args.is_json() {
         let settings = plan.settings;
-        println!("{}", json!({ "command": command, "valid": validity, "parameters": parameters, "settings": settings, "result": summary }));
+        println!(
+            "{}",
+            json!({ "command": command, "valid": validity, "parameters": parameters, "settings": settings, "result": summary })
+        );
         return;
     }
     println!(
@@ -214,12 +225,20 @@ fn print_run(args: &Args, request: &SeedRequest, plan: &SeedPlan, summary: &Seed
         summary.trace
     );
     if args.seed.is_some() || request.faults.is_some() {
-        for (name, value) in json!(plan.settings).as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+        for (name, value) in
+            json!(plan.settings).as_object().into_iter().flatten().filter(|(_, value)| !value.is_null())
+        {
             println!("  {name} = {value}");
         }
         for fault in &summary.faults {
-            let what = fault.error.as_ref().map_or_else(|| fault.what.clone(), |why| format!("not injected: {why}"));
-            println!("  {:4.1} s to {:4.1} s  {}: {what}", fault.begin_ns as f64 / 1e9, fault.end_ns as f64 / 1e9, fault.nemesis);
+            let what =
+                fault.error.as_ref().map_or_else(|| fault.what.clone(), |why| format!("not injected: {why}"));
+            println!(
+                "  {:4.1} s to {:4.1} s  {}: {what}",
+                fault.begin_ns as f64 / 1e9,
+                fault.end_ns as f64 / 1e9,
+                fault.nemesis
+            );
         }
     }
     for (name, explanation) in &summary.anomalies {

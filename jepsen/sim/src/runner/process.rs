@@ -22,17 +22,25 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
             command.env_remove(name);
         }
     }
-    command.envs(SeedPlan::new(request)?.run.parameters.environment).stdout(Stdio::piped()).kill_on_drop(true);
+    command
+        .envs(SeedPlan::new(request)?.run.parameters.environment)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
     let failed = |error| format!("can't run {}: {error}; scripts/sim builds it", program.display());
     let child = command.spawn().map_err(failed)?;
     let mut summary = SeedSummary::default();
     match tokio::time::timeout(TIMEOUT, child.wait_with_output()).await {
-        Err(_) => summary.add_anomaly("simulation-hung", format!("the process has not ended after {TIMEOUT:?}")),
+        Err(_) => {
+            summary.add_anomaly("simulation-hung", format!("the process has not ended after {TIMEOUT:?}"))
+        }
         Ok(output) => {
             let output = output.map_err(failed)?;
             match serde_json::from_slice(&output.stdout) {
                 Ok(reported) if output.status.success() => summary = reported,
-                _ => summary.add_anomaly("simulation-crashed", format!("the process has no result: {}", output.status)),
+                _ => summary.add_anomaly(
+                    "simulation-crashed",
+                    format!("the process has no result: {}", output.status),
+                ),
             }
         }
     }
@@ -43,7 +51,8 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
 pub async fn run_twice(request: &SeedRequest) -> Result<SeedSummary, String> {
     let (mut first, second) = (run(request).await?, run(request).await?);
     if first.trace != second.trace {
-        let text = format!("two runs have the traces {} and {}; compare their logs", first.trace, second.trace);
+        let text =
+            format!("two runs have the traces {} and {}; compare their logs", first.trace, second.trace);
         first.add_anomaly("not-deterministic", text);
     }
     Ok(first)

@@ -72,7 +72,8 @@ impl RareFault<'_> {
 
     async fn crash_anywhere(mut self) -> Result<String> {
         for node in &self.nodes {
-            self.hosts.machines[*node].crash_after_effects(self.rng.random_range(1..200), pick(&mut self.rng, &CRASH_KINDS));
+            self.hosts.machines[*node]
+                .crash_after_effects(self.rng.random_range(1..200), pick(&mut self.rng, &CRASH_KINDS));
         }
         self.await_crashes().await
     }
@@ -81,29 +82,39 @@ impl RareFault<'_> {
         sleep_until(self.until).await;
         let mut crashes = Vec::new();
         for (number, machine) in (1..).zip(&self.hosts.machines) {
-            crashes.extend(machine.disarm().into_iter().map(|place| format!("node {number} at {place}")));
+            crashes.extend(machine.disarm().into_iter().map(|place| format!("node {number} {place}")));
         }
-        if crashes.is_empty() { Err(no_target("no node has reached the place of its crash")) } else { Ok(crashes.join(", ")) }
+        if crashes.is_empty() {
+            Err(no_target("no node has reached the place of its crash"))
+        } else {
+            Ok(crashes.join(", "))
+        }
     }
 
     /// Returns the links to a node, from the clients and from the other nodes.
     fn links_to(&self, node: usize) -> Vec<MachineLink> {
-        let (all, to) = (self.hosts.machines.iter().copied().chain([Machine::CONTROLLER]), self.hosts.machines[node]);
+        let (all, to) =
+            (self.hosts.machines.iter().copied().chain([Machine::CONTROLLER]), self.hosts.machines[node]);
         all.filter(|from| *from != to).map(|from| (from, to)).collect()
     }
 
     async fn slow_network(mut self) -> String {
         let jitter = Duration::from_millis(pick(&mut self.rng, &[10, 50, 300]));
         let loss_percent: u8 = pick(&mut self.rng, &[0, 2, 20]);
-        let behavior = LinkBehavior { jitter, loss_ratio: f64::from(loss_percent) / 100.0, ..LinkBehavior::default() };
-        self.hosts.set_links(self.seed, Some((self.nodes.iter().flat_map(|node| self.links_to(*node)).collect(), behavior)));
+        let behavior =
+            LinkBehavior { jitter, loss_ratio: f64::from(loss_percent) / 100.0, ..LinkBehavior::default() };
+        self.hosts.set_links(
+            self.seed,
+            Some((self.nodes.iter().flat_map(|node| self.links_to(*node)).collect(), behavior)),
+        );
         sleep_until(self.until).await;
         self.hosts.set_links(self.seed, None);
         format!("packets delayed by up to {jitter:?}, and {loss_percent} % lost: {}", NodeList(&self.nodes))
     }
 
     fn cut(&self, links: Vec<MachineLink>) {
-        self.hosts.set_links(self.seed, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
+        self.hosts
+            .set_links(self.seed, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
     }
 
     async fn late_requests(self) -> String {

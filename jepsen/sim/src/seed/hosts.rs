@@ -46,7 +46,6 @@ pub struct SimulatedNode {
     full: u32,
     pub failing: u32,
     is_frozen: bool,
-    is_stopping: bool,
     clock_offset_ms: i64,
     /// The sum of all permanent changes of the wall clock.
     pub leap_ms: i64,
@@ -114,7 +113,9 @@ impl SimulatedHosts {
 
     /// Returns the machine of a node, or an error if the node is down.
     pub fn running(&self, node: usize) -> Result<Machine> {
-        Some(self.machines[node]).filter(|machine| machine.is_running()).ok_or_else(|| HarnessError::was_down(node))
+        Some(self.machines[node])
+            .filter(|machine| machine.is_running())
+            .ok_or_else(|| HarnessError::was_down(node))
     }
 
     fn addresses_with(&self, port: u16) -> Vec<String> {
@@ -127,7 +128,7 @@ impl SimulatedHosts {
         if state.down > 0 || machine.is_running() {
             return;
         }
-        (state.is_stopping, state.restart_at) = (false, None);
+        state.restart_at = None;
         let mut config = machine.node_config();
         config.listen = self.address(node);
         config.advertise = Some(self.address(node));
@@ -138,15 +139,12 @@ impl SimulatedHosts {
         machine.start_node(config);
     }
 
-    /// Records a crash if the node has exited by itself.
+    /// Records a crash if the node has exited with an error.
     fn record_exit(&self, node: usize) {
         let state = self.nodes[node].lock();
-        let status = match self.machines[node].take_exit() {
-            Some(Err(error)) => error,
-            Some(Ok(())) if !state.is_stopping => "no error".to_owned(),
-            _ => return,
-        };
-        let disk_full = state.has_bad_disk() || state.disk_repaired_at.is_some_and(|at| at.elapsed() < DISK_GRACE);
+        let Some(Err(status)) = self.machines[node].take_exit() else { return };
+        let disk_full =
+            state.has_bad_disk() || state.disk_repaired_at.is_some_and(|at| at.elapsed() < DISK_GRACE);
         self.crashes.lock().push(Crash { node, at: Instant::now(), status, disk_full });
     }
 
@@ -181,7 +179,7 @@ impl ClusterHosts for SimulatedHosts {
 
     fn terminate(&self, node: usize) -> Result<()> {
         self.running(node)?.terminate();
-        self.change(node, |state| (state.down, state.is_stopping) = (state.down + 1, true))
+        self.change(node, |state| state.down += 1)
     }
 
     fn restart(&self, node: usize) -> Result<()> {
@@ -217,7 +215,8 @@ impl ClusterHosts for SimulatedHosts {
     }
 
     fn partition(&self, id: u64, partition: Partition) -> Result<()> {
-        let links = partition.into_iter().map(|(from, to)| (self.machines[from], self.machines[to])).collect();
+        let links =
+            partition.into_iter().map(|(from, to)| (self.machines[from], self.machines[to])).collect();
         self.set_links(id, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
         Ok(())
     }
@@ -258,8 +257,10 @@ impl ClusterHosts for SimulatedHosts {
     fn restart_crashed(&self) -> Result<()> {
         for node in (0..self.nodes.len()).filter(|node| !self.is_running(*node)) {
             self.record_exit(node);
-            let delay = || Duration::from_millis(RESTART_DELAYS_MS[rand::random_range(0..RESTART_DELAYS_MS.len())]);
-            let restart_at = *self.nodes[node].lock().restart_at.get_or_insert_with(|| Instant::now() + delay());
+            let delay =
+                || Duration::from_millis(RESTART_DELAYS_MS[rand::random_range(0..RESTART_DELAYS_MS.len())]);
+            let restart_at =
+                *self.nodes[node].lock().restart_at.get_or_insert_with(|| Instant::now() + delay());
             if restart_at <= Instant::now() {
                 self.start_unless_down(node);
             }
@@ -300,12 +301,13 @@ impl ClusterHosts for SimulatedHosts {
 
     fn restore_copy(&self, node: usize) -> Result<()> {
         let copy = self.copy.lock().take().ok_or_else(|| HarnessError::Other("no disk was copied".into()))?;
-        self.machines[node].restore_disk(copy);
+        self.machines[node].restore_disk(&copy);
         Ok(())
     }
 
     fn damage_rows(&self, node: usize, _: u64) -> Result<Option<RowDamage>> {
-        let unnoticed = || Err(HarnessError::NotRecovered("the node has not noticed its damaged rows".into()));
+        let unnoticed =
+            || Err(HarnessError::NotRecovered("the node has not noticed its damaged rows".into()));
         let damage = RowDamage { description: "rows damaged".into(), undo: Box::new(unnoticed) };
         Ok(self.machines[node].corrupt_rows().then_some(damage))
     }
@@ -326,7 +328,8 @@ impl ClusterHosts for SimulatedHosts {
         }
         let (location, nodes) = (self.backups.lock().clone(), self.addresses_with(*self.port.lock()));
         let (done, result) = tokio::sync::oneshot::channel();
-        let program = SimulatedProgram::start(async move { drop(done.send(backup(command, nodes, &location).await)) });
+        let program =
+            SimulatedProgram::start(async move { drop(done.send(backup(command, nodes, &location).await)) });
         Box::pin(async move {
             let _running = program;
             result.await.map_err(|_| HarnessError::Other("a backup command has panicked".into()))?
@@ -348,6 +351,12 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
             return Ok(());
         }
     };
-    kvorum_backup::create(&client, location, BackupOptions { kind, at: None, file_bytes: 4096 }, &|_, _, _| {}).await?;
+    kvorum_backup::create(
+        &client,
+        location,
+        BackupOptions { kind, at: None, file_bytes: 4096 },
+        &|_, _, _| {},
+    )
+    .await?;
     Ok(())
 }

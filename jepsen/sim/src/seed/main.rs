@@ -28,7 +28,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(1800);
 const TICK: Duration = Duration::from_millis(2);
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let request: SeedRequest = serde_json::from_str(&std::env::args().nth(1).ok_or("run scripts/sim instead")?)?;
+    let request: SeedRequest =
+        serde_json::from_str(&std::env::args().nth(1).ok_or("run scripts/sim instead")?)?;
     let (plan, writes_history) = (SeedPlan::new(&request)?, request.out.is_some());
     request.out.iter().try_for_each(std::fs::create_dir_all)?;
     if let Some(bug) = request.bug.as_deref().and_then(Bug::from_name) {
@@ -49,11 +50,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         summary.add_anomaly("panic", panic);
     }
     match world.output {
-        None => summary.add_anomaly("run-failed", format!("the test has panicked, or has not ended after {TIME_LIMIT:?}")),
+        None => summary.add_anomaly(
+            "run-failed",
+            format!("the test has panicked, or has not ended after {TIME_LIMIT:?}"),
+        ),
         // Unlike a real machine, the simulation has no trouble of its own that could explain an error.
         Some(Err(error)) => summary.add_anomaly("run-failed", error.to_string()),
         Some(Ok((mut results, history))) => {
-            results.findings.extend(summary.anomalies.iter().map(|(name, text)| run::finding(name, text.clone())));
+            results
+                .findings
+                .extend(summary.anomalies.iter().map(|(name, text)| run::finding(name, text.clone())));
             results.conclude();
             request.out.iter().try_for_each(|directory| run::write(directory, &results, &history))?;
             add_results(&mut summary, results);

@@ -7,24 +7,31 @@ use kvorum_rpc::v1::PlacementSettings;
 use kvorum_sim::plan::ExtremeSettings;
 use kvorum_sim_hosts::{DiskBehavior, tune};
 
+/// The lowest limit that a cluster accepts. For smaller shards, the disks exaggerate the size of their rows.
+const MIN_SHARD_BYTES: u64 = 1 << 20;
+
 /// Changes limits that are constants in a real node.
 pub fn tune_limits(settings: &ExtremeSettings) {
     for (name, value) in [
         ("log_segment_bytes", settings.log_segment_bytes),
         ("snapshot_chunk_bytes", settings.snapshot_chunk_bytes),
-        ("min_shard_bytes", settings.max_shard_bytes),
+        ("log_caches_bytes", settings.log_caches_bytes),
         ("command_read_rows", settings.command_read_rows),
         ("command_range_rows", settings.command_range_rows),
         ("command_release_bytes", settings.command_release_bytes),
     ] {
         if let Some(value) = value {
-            tune(name, value as usize);
+            tune(name, value);
         }
     }
 }
 
 pub fn placement(settings: &ExtremeSettings) -> PlacementSettings {
-    PlacementSettings { grace_ms: settings.grace_ms, max_shard_bytes: settings.max_shard_bytes, ..Default::default() }
+    PlacementSettings {
+        grace_ms: settings.grace_ms,
+        max_shard_bytes: settings.max_shard_bytes.map(|_| MIN_SHARD_BYTES),
+        ..Default::default()
+    }
 }
 
 pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
@@ -32,7 +39,6 @@ pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     replace(&mut timing.hibernate_after, settings.hibernate_after_ms.map(Duration::from_millis));
     replace(&mut timing.log_keep_entries, settings.log_keep_entries);
     replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);
-    replace(&mut timing.log_caches_bytes, settings.log_caches_bytes);
     replace(&mut timing.snapshot_bytes_per_s, settings.snapshot_bytes_per_s);
     replace(&mut config.changelog.size_bytes, settings.changelog_bytes);
     replace(&mut config.compare_interval, settings.compare_interval_ms.map(Duration::from_millis));
@@ -44,6 +50,7 @@ pub fn disk(settings: &ExtremeSettings) -> DiskBehavior {
     let mut disk = DiskBehavior::default();
     replace(&mut disk.max_latency, settings.disk_latency_ms.map(Duration::from_millis));
     replace(&mut disk.write_back_bytes, settings.write_back_bytes.map(|bytes| bytes as usize));
+    replace(&mut disk.size_factor, settings.max_shard_bytes.map(|bytes| MIN_SHARD_BYTES / bytes));
     disk
 }
 

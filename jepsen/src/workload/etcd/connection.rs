@@ -60,8 +60,7 @@ pub fn to_error(status: &Status) -> Error {
 impl EtcdNodes {
     pub fn new(addresses: &[String], deadline: Duration) -> Self {
         let deadline = deadline.min(MAX_CALL_TIME);
-        let endpoints =
-            addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
+        let endpoints = addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
         let connect = |endpoint: Endpoint| {
             // Without pings, a connection would stay unusable for long after a partition.
             let endpoint = endpoint.http2_keep_alive_interval(deadline).keep_alive_timeout(deadline);

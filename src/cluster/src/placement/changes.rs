@@ -240,6 +240,9 @@ async fn change_replicas(
     remove: Option<NodeId>,
 ) -> Result<()> {
     let members = group.members();
+    if members.is_joint {
+        reached("joint_voters_resumed");
+    }
     if members.is_joint && !members.next_voters.contains(&group.node()) {
         return hand_over(group, members.next_voters).await;
     }

@@ -77,6 +77,7 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
         }
         Err(error) => error,
     };
+    reached("merge_refused");
     execute(member, replica, Operation::Unfreeze { frozen_at: at }).await?;
     Err(refused)
 }
@@ -141,6 +142,7 @@ pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, T
     let engine = group.engine().clone();
     // Syncing an empty batch also makes all earlier writes durable.
     run_blocking("syncing the store", move || engine.write(WriteBatch::new(), Durability::Synced)).await?;
+    reached("freeze_synced");
     Ok(())
 }
 
@@ -194,6 +196,7 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
     match find_outcome(member, &question).await? {
         MergeOutcome::Separate if leads => {
             tracing::info!(shard = %group.id(), "the shard was not merged, so it serves its keys again");
+            reached("merge_abandoned");
             execute(member, replica, Operation::Unfreeze { frozen_at: frozen.at }).await.map(drop)
         }
         MergeOutcome::Separate => Ok(()),

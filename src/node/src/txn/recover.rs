@@ -185,8 +185,12 @@ enum RecoveryTarget {
 impl RecoveryTarget {
     fn start(self, txn: TxnId, shards: &[KeyRange]) -> (Recovery, Vec<TxnAction>) {
         match self {
-            Self::Lock(lock) => Recovery::start(&lock, shards),
+            Self::Lock(lock) => {
+                kvorum_platform::reached("recovery_from_lock");
+                Recovery::start(&lock, shards)
+            }
             Self::Committed(record) => {
+                kvorum_platform::reached("recovery_from_record");
                 Recovery::resume(txn, record.primary, record.commit_ts, record.spans, shards)
             }
         }

@@ -80,8 +80,11 @@ impl AppliedRecord {
                     state.descriptor.replicas = replicas;
                     state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
                 }
-                state.replicas_changing =
-                    membership.get_joint_config().len() > 1 || membership.learner_ids().next().is_some();
+                let is_joint = membership.get_joint_config().len() > 1;
+                if is_joint {
+                    kvorum_platform::reached("joint_voters_applied");
+                }
+                state.replicas_changing = is_joint || membership.learner_ids().next().is_some();
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(AppliedEntry::default())
             }

@@ -31,6 +31,7 @@ pub(crate) fn delete_rows(
         batch.delete_range(family, range);
     }
     engine.write(batch, Durability::Buffered)?;
+    kvorum_platform::reached("removed_ranges_deleted");
     delete_unshared_journals(engine, lock, extent, None)?;
     delete_journal_rows(engine, extent, is_cancelled)
 }

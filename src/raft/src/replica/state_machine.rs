@@ -354,6 +354,7 @@ impl ReplicaStateMachine {
             .engine
             .write(batch, Durability::Buffered)
             .inspect_err(|error| self.writer.fail(error))?;
+        reached("entries_applied");
         // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
         // smaller range, but not the new shards, and delete data that they need.
         for new in new_shards {
@@ -480,6 +481,9 @@ impl ReplicaStateMachine {
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
             reached("install_recorded");
+            if !absorbed.is_empty() {
+                reached("install_merges_shards");
+            }
             let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
             delete_unshared_journals(replica.engine.as_ref(), &lock, &record.replaced, Some(replica.group))?;
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;

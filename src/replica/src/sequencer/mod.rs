@@ -123,7 +123,7 @@ impl Sequencer {
     /// it certainly has no effect; `Undetermined` if it was proposed but its outcome is unknown; `Corrupt` if its
     /// evaluation has failed.
     pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
-        let mut budget = CommandBudget::initial(operation);
+        let mut budget = initial_budget(operation);
         let mut turn: Option<SearchTurn> = None;
         loop {
             let search = turn.as_ref().map(SearchTurn::search);
@@ -189,6 +189,21 @@ impl Sequencer {
                  Retry with the same request ID, or read the data before repeating the command",
             )),
         }
+    }
+}
+
+/// The simulation makes the first budget tiny, so that small commands also need searches and further attempts.
+fn initial_budget(operation: &Operation) -> CommandBudget {
+    let usual = CommandBudget::initial(operation);
+    if !usual.is_small() {
+        return usual;
+    }
+    let tuned = |name, value: usize| kvorum_platform::tunable(name, value as u64) as usize;
+    CommandBudget {
+        read_rows: tuned("command_read_rows", usual.read_rows),
+        range_rows: tuned("command_range_rows", usual.range_rows),
+        release_bytes: tuned("command_release_bytes", usual.release_bytes),
+        ..usual
     }
 }
 

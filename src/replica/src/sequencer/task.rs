@@ -198,8 +198,10 @@ impl SequencerTask {
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
         if let Some(payload) = payload {
+            kvorum_platform::reached("batch_evaluated");
             ticket.mark_proposed();
             let proposal = self.group.propose(token, payload).await;
+            kvorum_platform::reached("batch_proposed");
             task::spawn(in_flight.complete_write(proposal, ticket));
         } else {
             task::spawn(in_flight.complete_read(previous));

@@ -24,12 +24,16 @@ pub struct TemporalNodes {
 impl TemporalNodes {
     pub fn new(addresses: &[String], deadline: Duration) -> Self {
         let endpoints = addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
-        let channels = endpoints.map(|endpoint| Connector::default().connect_lazy(&endpoint.connect_timeout(deadline)));
+        let channels =
+            endpoints.map(|endpoint| Connector::default().connect_lazy(&endpoint.connect_timeout(deadline)));
         Self { channels: channels.collect(), deadline }
     }
 
     /// Sends a request to a random node. The type of the request determines the method.
-    pub async fn call<Q: Name + 'static, R: Message + Default + 'static>(&self, message: Q) -> Result<R, Status> {
+    pub async fn call<Q: Name + 'static, R: Message + Default + 'static>(
+        &self,
+        message: Q,
+    ) -> Result<R, Status> {
         let path = format!("/{}.WorkflowService/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"));
         let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a path")))?;
         let mut node = Grpc::new(self.channels[rand::random_range(0..self.channels.len())].clone());
@@ -44,7 +48,10 @@ impl TemporalNodes {
     }
 
     /// Like [`call`](Self::call), but sends the same request again if a node is unavailable, as the SDKs do.
-    pub async fn retry<Q: Name + Clone + 'static, R: Message + Default + 'static>(&self, message: Q) -> Result<R, Status> {
+    pub async fn retry<Q: Name + Clone + 'static, R: Message + Default + 'static>(
+        &self,
+        message: Q,
+    ) -> Result<R, Status> {
         match self.call(message.clone()).await {
             Err(first) if matches!(first.code(), tonic::Code::Unavailable | tonic::Code::Unknown) => {
                 // A refusal of the second attempt says nothing about the effect of the first one.

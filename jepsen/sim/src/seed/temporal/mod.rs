@@ -44,8 +44,12 @@ impl GrpcWorkflows {
         let nodes = self.nodes.get().ok_or_else(|| Status::internal("the workload is not connected"))?;
         let id = request.key.as_deref().unwrap_or_default();
         match (request.f, &request.value) {
-            (Function::Start, OpValue::Int(input)) => Ok(OpValue::Int(start(nodes, id, *input).await?.into())),
-            (Function::Signal, OpValue::Int(number)) => signal(nodes, id, *number).await.map(|()| OpValue::Int(*number)),
+            (Function::Start, OpValue::Int(input)) => {
+                Ok(OpValue::Int(start(nodes, id, *input).await?.into()))
+            }
+            (Function::Signal, OpValue::Int(number)) => {
+                signal(nodes, id, *number).await.map(|()| OpValue::Int(*number))
+            }
             (Function::Read, argument) => Ok(OpValue::Map(match describe(nodes, id).await?.history_length {
                 1.. if *argument != OpValue::Nil => self.final_read(nodes, id).await?,
                 events => [("events".into(), events)].into(),
@@ -111,7 +115,10 @@ async fn signal(nodes: &TemporalNodes, id: &str, number: i64) -> Result<(), Stat
 
 /// Returns a description without events if there is no such workflow.
 async fn describe(nodes: &TemporalNodes, id: &str) -> Result<WorkflowExecutionInfo, Status> {
-    let request = service::DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: api::execution(id, "") };
+    let request = service::DescribeWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        execution: api::execution(id, ""),
+    };
     match nodes.call::<_, service::DescribeWorkflowExecutionResponse>(request).await {
         Err(status) if status.code() == Code::NotFound => Ok(WorkflowExecutionInfo::default()),
         result => Ok(result?.workflow_execution_info.unwrap_or_default()),
@@ -136,7 +143,12 @@ impl Workload for GrpcWorkflows {
         self.requests.next(rng)
     }
 
-    fn perform<'a>(&'a self, _: &'a Client, request: &'a WorkloadRequest, _: WorkloadReadLevel) -> BoxFuture<'a, RequestOutcome> {
+    fn perform<'a>(
+        &'a self,
+        _: &'a Client,
+        request: &'a WorkloadRequest,
+        _: WorkloadReadLevel,
+    ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async {
             match self.execute(request).await {
                 Ok(value) => RequestOutcome::Ok(value, None),

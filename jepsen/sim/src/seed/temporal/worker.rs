@@ -18,7 +18,11 @@ pub async fn work(addresses: Vec<String>) {
     let nodes = &TemporalNodes::new(&addresses, POLL_TIME);
     let poll = |number: usize| async move {
         loop {
-            let done = if number.is_multiple_of(2) { workflow_task(nodes).await } else { activity_task(nodes).await };
+            let done = if number.is_multiple_of(2) {
+                workflow_task(nodes).await
+            } else {
+                activity_task(nodes).await
+            };
             // A task that has failed times out, and is dispatched again.
             if done.is_err() {
                 sleep(Duration::from_millis(200)).await;
@@ -29,7 +33,11 @@ pub async fn work(addresses: Vec<String>) {
 }
 
 /// Returns the events of a workflow from the page with this token.
-pub async fn history(nodes: &TemporalNodes, id: &str, mut next_page_token: Vec<u8>) -> Result<Vec<HistoryEvent>, Status> {
+pub async fn history(
+    nodes: &TemporalNodes,
+    id: &str,
+    mut next_page_token: Vec<u8>,
+) -> Result<Vec<HistoryEvent>, Status> {
     let mut events = Vec::new();
     loop {
         let request = service::GetWorkflowExecutionHistoryRequest {

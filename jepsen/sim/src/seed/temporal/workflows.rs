@@ -54,19 +54,29 @@ impl ReplayedWorkflow {
         match event {
             Event::WorkflowExecutionStartedEventAttributes(event) => {
                 self.input = decode(&event.input);
-                self.parent = event.parent_workflow_execution.as_ref().map(|parent| parent.workflow_id.clone());
+                self.parent =
+                    event.parent_workflow_execution.as_ref().map(|parent| parent.workflow_id.clone());
             }
             Event::WorkflowExecutionSignaledEventAttributes(event) => {
                 *self.signals.entry(event.signal_name.clone()).or_default() += 1;
             }
             Event::ActivityTaskScheduledEventAttributes(_) => self.begin(CommandType::ScheduleActivityTask),
             Event::TimerStartedEventAttributes(_) => self.begin(CommandType::StartTimer),
-            Event::StartChildWorkflowExecutionInitiatedEventAttributes(_) => self.begin(CommandType::StartChildWorkflowExecution),
-            Event::SignalExternalWorkflowExecutionInitiatedEventAttributes(_) => self.begin(CommandType::SignalExternalWorkflowExecution),
-            Event::ChildWorkflowExecutionStartedEventAttributes(event) => self.children.extend(event.workflow_execution.clone()),
+            Event::StartChildWorkflowExecutionInitiatedEventAttributes(_) => {
+                self.begin(CommandType::StartChildWorkflowExecution)
+            }
+            Event::SignalExternalWorkflowExecutionInitiatedEventAttributes(_) => {
+                self.begin(CommandType::SignalExternalWorkflowExecution)
+            }
+            Event::ChildWorkflowExecutionStartedEventAttributes(event) => {
+                self.children.extend(event.workflow_execution.clone())
+            }
             Event::ActivityTaskCompletedEventAttributes(event) => self.finish(decode(&event.result)),
-            Event::ChildWorkflowExecutionCompletedEventAttributes(event) => self.finish(decode(&event.result)),
-            Event::TimerFiredEventAttributes(_) | Event::ExternalWorkflowExecutionSignaledEventAttributes(_) => self.finish(0),
+            Event::ChildWorkflowExecutionCompletedEventAttributes(event) => {
+                self.finish(decode(&event.result))
+            }
+            Event::TimerFiredEventAttributes(_)
+            | Event::ExternalWorkflowExecutionSignaledEventAttributes(_) => self.finish(0),
             Event::WorkflowExecutionCompletedEventAttributes(event) => {
                 self.begin(CommandType::CompleteWorkflowExecution);
                 self.output = decode(&event.result);
@@ -101,7 +111,11 @@ impl ReplayedWorkflow {
             (Some(parent), []) => signal(parent),
             (Some(_), [.., value]) => complete(json!(value)),
         };
-        Some(command::Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() })
+        Some(command::Command {
+            command_type: kind.into(),
+            attributes: Some(attributes),
+            ..Default::default()
+        })
     }
 }
 
@@ -112,14 +126,19 @@ fn double(number: i64) -> (CommandType, Order) {
         task_queue: api::normal_queue(QUEUE),
         input: encode(number),
         start_to_close_timeout: TASK_TIMEOUT,
-        retry_policy: Some(RetryPolicy { initial_interval: SECOND, maximum_interval: SECOND, ..Default::default() }),
+        retry_policy: Some(RetryPolicy {
+            initial_interval: SECOND,
+            maximum_interval: SECOND,
+            ..Default::default()
+        }),
         ..Default::default()
     };
     (CommandType::ScheduleActivityTask, Order::ScheduleActivityTaskCommandAttributes(attributes))
 }
 
 fn sleep() -> (CommandType, Order) {
-    let attributes = command::StartTimerCommandAttributes { timer_id: "1".into(), start_to_fire_timeout: SECOND };
+    let attributes =
+        command::StartTimerCommandAttributes { timer_id: "1".into(), start_to_fire_timeout: SECOND };
     (CommandType::StartTimer, Order::StartTimerCommandAttributes(attributes))
 }
 
@@ -132,7 +151,10 @@ fn start_child(workflow_id: String, input: i64) -> (CommandType, Order) {
         workflow_task_timeout: TASK_TIMEOUT,
         ..Default::default()
     };
-    (CommandType::StartChildWorkflowExecution, Order::StartChildWorkflowExecutionCommandAttributes(attributes))
+    (
+        CommandType::StartChildWorkflowExecution,
+        Order::StartChildWorkflowExecutionCommandAttributes(attributes),
+    )
 }
 
 fn signal(parent: &str) -> (CommandType, Order) {
@@ -141,7 +163,10 @@ fn signal(parent: &str) -> (CommandType, Order) {
         signal_name: "reports".into(),
         ..Default::default()
     };
-    (CommandType::SignalExternalWorkflowExecution, Order::SignalExternalWorkflowExecutionCommandAttributes(attributes))
+    (
+        CommandType::SignalExternalWorkflowExecution,
+        Order::SignalExternalWorkflowExecutionCommandAttributes(attributes),
+    )
 }
 
 fn complete(output: Value) -> (CommandType, Order) {
