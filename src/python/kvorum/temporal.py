@@ -115,11 +115,11 @@ def _completing() -> Iterator[_native.Client]:
 
 def _complete(txn: Txn | aio.Txn, result: object) -> None:
     info = activity.info()
-    if info.is_local or info.workflow_id is None:
-        raise ApplicationError("start a transactional activity with workflow.execute_activity", non_retryable=True)
+    if info.is_local:
+        raise ApplicationError("a local activity can't be transactional: use execute_activity", non_retryable=True)
     [payload] = activity.payload_converter().to_payloads([result])
     if set(payload.metadata) != {"encoding"}:
         message = f"a transactional activity must return JSON, bytes or None, not {type(result).__name__}"
         raise ApplicationError(message, non_retryable=True)
     encoded = Payload(payload.metadata["encoding"].decode(), payload.data)
-    txn.complete_activity(info.workflow_id, info.task_token, encoded, namespace=info.namespace)
+    txn.complete_activity(info.workflow_id or info.activity_id, info.task_token, encoded, namespace=info.namespace)

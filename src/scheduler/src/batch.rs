@@ -1,4 +1,5 @@
-//! The state of a batch operation, which terminates, cancels, signals, deletes or resets many workflows.
+//! The state of a batch operation, which terminates, cancels, signals, deletes or resets many workflows, or
+//! changes many activities.
 //!
 //! The driver handles the workflows in pages, and stores the record after each page. After a crash, the next
 //! driver repeats at most one page. This is harmless, because each request has the same id as before.
@@ -8,6 +9,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use kvorum_visibility::ListQuery;
+use kvorum_workflow::ExecutionKind;
 use kvorum_workflow::Proto;
 use kvorum_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
 use kvorum_workflow::api::common::reset_options::Target;
@@ -21,8 +23,11 @@ use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::api::{details, service};
 use kvorum_workflow::checks;
 use kvorum_workflow::keys::ObjectName;
+use kvorum_workflow::machine::{
+    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate,
+};
 use kvorum_workflow::namespace::{Namespace, derived_uuid};
-use kvorum_workflow::time::{timestamp, unix_ms};
+use kvorum_workflow::time::{duration_ms, timestamp, unix_ms};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 const MAX_LISTED_TARGETS: usize = 1000;
@@ -59,6 +64,7 @@ pub enum BatchOperationEffect {
     Delete(service::DeleteWorkflowExecutionRequest),
     /// The driver must find the id of the event in the run's history, and add it to the request.
     Reset(service::ResetWorkflowExecutionRequest, BatchOperationResetPoint),
+    ControlActivities(ActivityControl),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -152,15 +158,16 @@ impl BatchOperationRecord {
         };
         let query = &record.request.visibility_query;
         if !query.is_empty() {
-            ListQuery::for_runs(query, namespace)?;
+            ListQuery::for_kind(record.target_kind(), query, namespace)?;
             // A query without a condition, such as a single space, would select all workflows.
-            ListQuery::for_runs(&format!("({query})"), namespace).map_err(|_| {
+            ListQuery::for_kind(record.target_kind(), &format!("({query})"), namespace).map_err(|_| {
                 ApiError::invalid("the query of a batch operation must be a condition. Nothing was done")
             })?;
         }
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
+            BatchOperationEffect::ControlActivities(control) => control.check()?,
             _ => {}
         }
         Ok(record)
@@ -179,17 +186,29 @@ impl BatchOperationRecord {
         .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default()))
     }
 
+    pub fn target_kind(&self) -> ExecutionKind {
+        use BatchOperationType::{CancelActivity, DeleteActivity, TerminateActivity};
+        match self.kind().0 {
+            CancelActivity | TerminateActivity | DeleteActivity => ExecutionKind::Activity,
+            _ => ExecutionKind::Workflow,
+        }
+    }
+
     /// Returns the query that selects the workflows, or `None` if the request lists them.
     pub fn query(&self) -> Option<String> {
         let query = Some(&self.request.visibility_query).filter(|query| !query.is_empty())?;
         let applies_to_closed = matches!(
             self.request.operation,
-            Some(Operation::DeletionOperation(_) | Operation::ResetOperation(_))
+            Some(
+                Operation::DeletionOperation(_)
+                    | Operation::DeleteActivitiesOperation(_)
+                    | Operation::ResetOperation(_)
+            )
         );
         Some(if applies_to_closed {
             query.clone()
         } else {
-            format!("({query}) AND ExecutionStatus = 'Running'")
+            format!("({query}) AND ExecutionStatus IN ('Running', 'Paused')")
         })
     }
 
@@ -209,7 +228,7 @@ impl BatchOperationRecord {
     pub fn listed_page(&self) -> Vec<WorkflowExecution> {
         let rest = self.request.target_executions.iter().skip((self.succeeded + self.failed) as usize);
         let run = |target: &Execution| WorkflowExecution {
-            workflow_id: target.business_id.clone(),
+            workflow_id: self.target_kind().stored_id(&target.business_id),
             run_id: target.run_id.clone(),
         };
         rest.take(self.page_size()).map(run).collect()
@@ -269,7 +288,7 @@ impl BatchOperationRecord {
                     ..Default::default()
                 })
             }
-            Some(Operation::DeletionOperation(_)) => {
+            Some(Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_)) => {
                 BatchOperationEffect::Delete(service::DeleteWorkflowExecutionRequest {
                     namespace,
                     workflow_execution,
@@ -285,7 +304,16 @@ impl BatchOperationRecord {
                 };
                 BatchOperationEffect::Reset(request, BatchOperationResetPoint::of(reset)?)
             }
-            _ => return Err(ApiError::unimplemented("this type of batch operation")),
+            operation => {
+                let base = ActivityControl {
+                    run_id: run.run_id.clone(),
+                    request_id,
+                    identity,
+                    reason,
+                    ..Default::default()
+                };
+                BatchOperationEffect::ControlActivities(activity_control(operation.clone(), base)?)
+            }
         })
     }
 
@@ -333,6 +361,22 @@ impl BatchOperationRecord {
             Some(Operation::SignalOperation(it)) => (BatchOperationType::SignalWorkflow, &it.identity),
             Some(Operation::DeletionOperation(it)) => (BatchOperationType::DeleteWorkflow, &it.identity),
             Some(Operation::ResetOperation(it)) => (BatchOperationType::ResetWorkflow, &it.identity),
+            Some(Operation::UnpauseActivitiesOperation(it)) => {
+                (BatchOperationType::UnpauseActivity, &it.identity)
+            }
+            Some(Operation::ResetActivitiesOperation(it)) => {
+                (BatchOperationType::ResetActivity, &it.identity)
+            }
+            Some(Operation::UpdateActivityOptionsOperation(it)) => {
+                (BatchOperationType::UpdateActivityOptions, &it.identity)
+            }
+            Some(Operation::CancelActivitiesOperation(it)) => {
+                (BatchOperationType::CancelActivity, &it.identity)
+            }
+            Some(Operation::TerminateActivitiesOperation(it)) => {
+                (BatchOperationType::TerminateActivity, &it.identity)
+            }
+            Some(Operation::DeleteActivitiesOperation(_)) => (BatchOperationType::DeleteActivity, ""),
             _ => (BatchOperationType::Unspecified, ""),
         }
     }
@@ -372,6 +416,60 @@ impl BatchOperationRecord {
             executions: self.request.target_executions.clone(),
         }
     }
+}
+
+/// Completes `base` for an operation that changes activities.
+fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> ApiResult<ActivityControl> {
+    // The field `activity` has a different type in each operation.
+    macro_rules! selector {
+        ($it:ident, $module:ident) => {{
+            use kvorum_workflow::api::batch::$module::Activity;
+            match $it.activity {
+                Some(Activity::Type(name)) if !name.is_empty() => ActivitySelector::Type(name),
+                Some(Activity::MatchAll(true)) => ActivitySelector::All,
+                _ => {
+                    return Err(ApiError::invalid(
+                        "Either activity type must be set, or match all should be set to true",
+                    ));
+                }
+            }
+        }};
+    }
+    match operation {
+        Some(Operation::UnpauseActivitiesOperation(it)) => {
+            base.selector = selector!(it, batch_operation_unpause_activities);
+            base.action = ActivityAction::Unpause(ActivityRestart {
+                resets_attempts: it.reset_attempts,
+                resets_heartbeat: it.reset_heartbeat,
+                jitter_ms: duration_ms(&it.jitter),
+                ..ActivityRestart::default()
+            });
+        }
+        Some(Operation::ResetActivitiesOperation(it)) => {
+            base.selector = selector!(it, batch_operation_reset_activities);
+            base.action = ActivityAction::Reset(ActivityRestart {
+                resets_attempts: true,
+                resets_heartbeat: it.reset_heartbeat,
+                restores_options: it.restore_original_options,
+                keeps_paused: it.keep_paused,
+                jitter_ms: duration_ms(&it.jitter),
+            });
+        }
+        Some(Operation::UpdateActivityOptionsOperation(it)) => {
+            base.selector = selector!(it, batch_operation_update_activity_options);
+            let paths = it.update_mask.map(|mask| mask.paths);
+            base.action =
+                ActivityAction::Update(OptionsUpdate::new(it.activity_options, paths, it.restore_original)?);
+        }
+        Some(Operation::CancelActivitiesOperation(it)) => {
+            (base.action, base.reason) = (ActivityAction::Cancel, it.reason)
+        }
+        Some(Operation::TerminateActivitiesOperation(it)) => {
+            (base.action, base.reason) = (ActivityAction::Terminate, it.reason)
+        }
+        _ => return Err(ApiError::unimplemented("this type of batch operation")),
+    }
+    Ok(base)
 }
 
 /// Returns a request with the fields that are the same for all workflows.
@@ -448,7 +546,9 @@ mod tests {
             );
         }
         let unpause = Operation::UnpauseActivitiesOperation(BatchOperationUnpauseActivities::default());
-        assert_eq!(start("", 1, unpause).unwrap_err().code, ApiCode::Unimplemented);
+        assert_eq!(start("", 1, unpause).unwrap_err().code, ApiCode::InvalidArgument);
+        let unsupported = Operation::DeleteNexusOperationsOperation(Default::default());
+        assert_eq!(start("", 1, unsupported).unwrap_err().code, ApiCode::Unimplemented);
     }
 
     #[test]

@@ -10,11 +10,10 @@ use serde::{Deserialize, Serialize};
 use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
+use kvorum_workflow::api::history::ActivityTaskScheduledEventAttributes;
 use kvorum_workflow::api::nexus::{self, EndpointSpec};
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::machine::{
-    ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage, RunImport,
-};
+use kvorum_workflow::machine::{ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::nexus::answer::NexusOutcome;
 use kvorum_workflow::nexus::operation::CallbackReceiver;
@@ -110,8 +109,18 @@ pub enum WorkflowCall {
     Release,
     /// Returns a [`PreparedWrites`].
     Prepare(TxnOperations),
-    /// Contains the run id.
-    ControlActivities(String, ActivitySelector, ActivityControl),
+    /// Returns `Proto<ActivityOptions>`.
+    ControlActivities(ActivityControl),
+    /// Starts a standalone activity after a delay in milliseconds. Returns `Proto<StartActivityExecutionResponse>`.
+    StartActivity(
+        Proto<rpc::StartWorkflowExecutionRequest>,
+        Box<Proto<ActivityTaskScheduledEventAttributes>>,
+        u64,
+    ),
+    DescribeActivity(Proto<rpc::DescribeActivityExecutionRequest>, u64),
+    /// Contains the run id, and returns `Proto<PollActivityExecutionResponse>`.
+    ActivityOutcome(String, u64),
+    SetPaused(bool, Proto<rpc::PauseWorkflowExecutionRequest>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

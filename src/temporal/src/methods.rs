@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
-    Encoded, TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
+    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, listing, namespaces, schedules,
+    workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_types::Error;
@@ -88,9 +89,24 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "RespondActivityTaskCanceledById" Write workers::cancel_activity_by_id;
         "RespondWorkflowTaskFailed" Write workers::fail_task;
         "RespondQueryTaskCompleted" Write workers::answer_query;
-        "PauseActivity" Write workers::pause_activity;
-        "UnpauseActivity" Write workers::unpause_activity;
-        "ResetActivity" Write workers::reset_activity;
+        "PauseActivity" Write activities::pause_selected;
+        "UnpauseActivity" Write activities::unpause_selected;
+        "ResetActivity" Write activities::reset_selected;
+        "UpdateActivityOptions" Write activities::update_selected;
+        "StartActivityExecution" Write activities::start;
+        "DescribeActivityExecution" Read activities::describe;
+        "PollActivityExecution" Read activities::outcome;
+        "ListActivityExecutions" Read activities::list;
+        "CountActivityExecutions" Read activities::count;
+        "RequestCancelActivityExecution" Write activities::cancel;
+        "TerminateActivityExecution" Write activities::terminate;
+        "DeleteActivityExecution" Write activities::delete;
+        "PauseActivityExecution" Write activities::pause;
+        "UnpauseActivityExecution" Write activities::unpause;
+        "ResetActivityExecution" Write activities::reset;
+        "UpdateActivityExecutionOptions" Write activities::update;
+        "PauseWorkflowExecution" Write workflows::set_paused::<true>;
+        "UnpauseWorkflowExecution" Write workflows::set_paused::<false>;
         "ResetStickyTaskQueue" Write workers::reset_sticky_queue;
         "ShutdownWorker" Write workers::shut_down;
         "DescribeTaskQueue" Read workers::describe_queue;

@@ -220,6 +220,13 @@ impl Namespace {
                 workflow_update_callbacks: true,
                 sync_update: true,
                 async_update: true,
+                reported_problems_search_attribute: true,
+                workflow_pause: true,
+                standalone_activities: true,
+                standalone_activity_start_delay: true,
+                standalone_activity_batch_operations: true,
+                standalone_activity_operator_commands: true,
+
                 ..Default::default()
             }),
             limits: Some(namespace_info::Limits {

@@ -1,7 +1,9 @@
 """Standalone activities, operators' changes of activities, timeouts and pauses. See `observe.py` for the usage."""
 
+import asyncio
 import json
 
+from command_line import prints, read, run
 from observe import attributes, eventually, main, run_scenarios, scenario
 from raw import LONG, SECOND, RawObserver, as_dict, command, complete, open_channels, payloads
 
@@ -9,8 +11,8 @@ FAILURE = {"message": "broken", "application_failure_info": {"type": "Broken"}}
 SLOW_RETRIES = {"initial_interval": LONG}
 # Only the presence of these fields is compared.
 VARYING = ("_time", "_token", "execution_duration", "state_transition_count")
-# kvorum doesn't report the size, and Temporal 1.32 doesn't know the other field.
-IGNORED = ("state_size_bytes", "scheduled_event_id")
+# These fields depend on the server's internals.
+IGNORED = ("state_size_bytes", "scheduled_event_id", "poller_scaling_decision", "TemporalNamespaceDivision", "kind")
 
 
 def fields(message):
@@ -18,9 +20,13 @@ def fields(message):
 
     def flatten(prefix, values):
         for name, value in values.items():
+            if name in IGNORED:
+                continue
             if isinstance(value, dict):
                 yield from flatten(f"{prefix}{name}.", value)
-            elif name not in IGNORED:
+            elif name == "current_retry_interval":
+                yield prefix + name, round(float(value.removesuffix("s")))
+            else:
                 yield prefix + name, name.endswith(VARYING) or value
 
     return dict(flatten("", as_dict(message)))
@@ -51,7 +57,8 @@ class Activity:
 
     async def describe(self, **more):
         if not self.is_standalone:
-            return (await self.t.describe(self.suffix)).pending_activities[0]
+            pending = (await self.t.describe(self.suffix)).pending_activities
+            return pending[0] if pending else pending.add()
         included = {f"include_{part}": True for part in ("input", "outcome", "heartbeat_details", "last_failure")}
         return await self.call("DescribeActivityExecution", **included, **more)
 
@@ -108,6 +115,11 @@ async def controls(a):
     await a.report("Failed", failure=FAILURE)
     await a.control("Pause", activity_id="unknown")
     await a.control("Pause", activity_id="")
+    a = Activity(a.t, "last attempt", a.is_standalone)
+    await a.start(retry_policy={"maximum_attempts": 1})
+    await a.take()
+    await a.control("Pause")
+    await a.report("Failed", failure=FAILURE)
 
 
 async def options(a):
@@ -122,7 +134,6 @@ async def options(a):
     await a.update("start_to_close_timeout", "schedule_to_close_timeout")
     await a.update("task_queue.name")
     await a.update("unknown")
-    await a.update(start_delay=LONG)
     await a.update(heartbeat_timeout=LONG, restore_original=True)
     await a.update(restore_original=True)
     await a.update(heartbeat_timeout=LONG)
@@ -142,6 +153,7 @@ async def standalone_controls(t):
     await a.update(start_delay=2 * LONG)
     await a.update("start_delay")
     await a.take()
+    await a.update(start_delay=LONG)
 
 
 @scenario
@@ -228,11 +240,16 @@ async def equal_deadlines(t):
     await (a := Activity(t, "standalone")).start(**total)
     await (b := Activity(t, "attempt")).start(start_to_close_timeout=short, **once)
     await b.take()
-    for name in (*cases, "waiting"):
+    await (c := Activity(t, "running")).start(schedule_to_close_timeout=3 * short)
+    await c.take()
+    eager = t.activity("cancelled", request_eager_execution=True, schedule_to_close_timeout=3 * short)
+    await t.respond(await t.first_task("cancelled"), eager, force_create_new_workflow_task=True)
+    await t.respond(await t.poll("cancelled"), command("request_cancel_activity_task", scheduled_event_id=5))
+    for name in (*cases, "waiting", "cancelled"):
         await t.has_event("ACTIVITY_TASK_TIMED_OUT", name)
         t.note(name, fields(attributes((await t.events(name))[-2])))
-    await a.control("Poll")
-    await b.control("Poll")
+    for standalone in (a, b, c):
+        await standalone.control("Poll")
 
 
 @scenario
@@ -269,7 +286,8 @@ async def paused_workflows(t):
         found = await t.describe()
         state = [found.workflow_execution_info.status, fields(found.workflow_extended_info.pause_info)]
         activities = [(activity.state, activity.paused) for activity in found.pending_activities]
-        t.note(f"{label}, state", [*state, search_attribute(found, "TemporalPauseInfo"), activities])
+        t.note(f"{label}, state", [*state, search_attribute(found, "TemporalPauseInfo")])
+        t.note(f"{label}, activities", activities)
 
     await t.start()
     await change("not paused", "Unpause")
@@ -306,6 +324,70 @@ async def external_payloads(t):
     await t.respond(await t.first_task(input=stored), complete(result=stored))
     info = (await t.describe()).workflow_execution_info
     t.note("totals", [info.external_payload_count, info.external_payload_size_bytes])
+
+
+def stable(value):
+    """Replaces the parts of the command's JSON output that differ between runs, and omits durations of zero."""
+    if not isinstance(value, dict):
+        return value
+    is_varying = lambda name: name.endswith(("Time", "Token", "Duration", "TransitionCount", "SizeBytes"))
+    return {name: is_varying(name) or stable(part) for name, part in value.items() if part != "0s"}
+
+
+async def run_batch(t, arguments):
+    (job,) = await read(f"activity {arguments} --yes", "batchJobId")
+    await prints(f"batch describe --job-id {job} --output json", "BATCH_OPERATION_STATE_COMPLETED")
+    t.note(arguments, await read(f"batch describe --job-id {job}", "operationType", "completeOperationCount"))
+
+
+@scenario
+async def standalone_commands(t):
+    a, one = Activity(t, "main"), f"--activity-id {t.id()}"
+    start = f"{one} --type Raw --task-queue {t.id()} --start-to-close-timeout 10m --input 1"
+    changes = ["pause --reason why", "unpause", "reset", "update-options --heartbeat-timeout 5m --retry-maximum-attempts 1"]
+    for end in ("complete --result 2", "fail --reason why --detail 3", "cancel --reason why", "terminate --reason why"):
+        t.note(f"start before {end}", await read(f"activity start {start} --static-summary text"))
+        while changes:
+            t.note(changes[0], await run(f"activity {changes.pop(0)} {one}"))
+        if end.startswith("fail"):
+            await a.take()
+        t.note(end, await run(f"activity {end} {one}"))
+        t.note(f"describe after {end}", stable(await read(f"activity describe {one} --raw")))
+        t.note(f"result of {end}", await run(f"activity result {one}", expect_success=end.startswith("complete")))
+    executing = asyncio.create_task(read(f"activity execute {start}"))
+    await a.take()
+    await run(f"activity complete {one} --result 2")
+    t.note("execute", await executing)
+    query = f"--query ActivityId='{t.id()}'"
+    for verb in ("cancel", "terminate"):
+        await prints(f"activity count {query}AND(ExecutionStatus='Running')", "Total: 0")
+        await run(f"activity start {start}")
+        await prints(f"activity list {query}", "Running")
+        await run_batch(t, f"{verb} {query} --reason why")
+        t.note(f"after the batch {verb}", fields((await a.describe()).outcome)["failure.message"])
+    await prints(f"activity count {query}AND(ExecutionStatus!='Running')", "Total: 7")
+    t.note("list", [entry["status"] for entry in await read(f"activity list {query}")])
+    t.note("delete", await run(f"activity delete {one} --yes"))
+    await prints(f"activity count {query}", "Total: 6")
+    await run_batch(t, f"delete {query}")
+    await prints(f"activity count {query}", "Total: 0")
+
+
+@scenario
+async def commands_in_workflows(t):
+    a, one = Activity(t, "main", is_standalone=False), f"--workflow-id {t.id()} --activity-id {t.id()}"
+    await a.start()
+    for change in ("pause --identity test", "unpause", "reset", "update-options --heartbeat-timeout 5m", "pause --identity x"):
+        t.note(change, [await run(f"activity {change} {one}"), fields(await a.describe())])
+    query = f"--query WorkflowId='{t.id()}'"
+    await prints(f"workflow count {query}", "Total: 1")
+    for change in ("unpause", "update-options --heartbeat-timeout 6m", "reset --restore-original-options"):
+        await run_batch(t, f"{change} {query}")
+        t.note(f"after the batch {change}", fields(await a.describe()))
+    for verb in ("pause", "unpause"):
+        t.note(f"workflow {verb}", await run(f"workflow {verb} --workflow-id {t.id()}"))
+    await run(f"activity complete {one} --result 1")
+    await t.history("all")
 
 
 async def program():

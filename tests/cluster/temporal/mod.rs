@@ -70,6 +70,7 @@ impl RealTemporal {
         for queue in ["transfer", "visibility"] {
             command.arg(format!("--dynamic-config-value=history.{queue}ProcessorUpdateAckInterval=\"1s\""));
         }
+        command.arg("--dynamic-config-value=frontend.WorkflowPauseEnabled=true");
         let process = command.stdout(Stdio::null()).spawn().expect("Temporal starts");
         wait_until_ready(&address).await;
         Self { address, _resources: (process, reservation) }
@@ -122,6 +123,16 @@ async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn the_temporal_command_works_as_with_temporal() {
     assert_same_as_temporal("cli.py", &start().await, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn activities_timeouts_and_pauses_work_as_with_temporal() {
+    let intended = [
+        // kvorum's description of a closed run lists no pending activities.
+        "paused_workflows: closed, activities",
+    ];
+    assert_same_as_temporal("activities.py", &start().await, &intended).await;
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,

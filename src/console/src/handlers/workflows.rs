@@ -115,7 +115,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         };
         page = read(request, "GetWorkflowExecutionHistory", history).await?;
     }
-    let can_end = info.status() == WorkflowExecutionStatus::Running
+    let can_end = matches!(info.status(), WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
         && request.caller.user.permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
     Ok(json!({
         "workflow": summary_json(&info),

@@ -82,11 +82,13 @@ impl WorkflowEngine {
         let (runs, next_token) = match batch.query() {
             None => (batch.listed_page(), Vec::new()),
             Some(query) if batch.total.is_none() => {
-                batch.total = Some(self.router.count_runs(namespace, &query).await?.total().cast_unsigned());
+                batch.total = Some(
+                    self.router.count(batch.target_kind(), namespace, &query).await?.total().cast_unsigned(),
+                );
                 return Ok(());
             }
             Some(query) => {
-                let scan = ListScan::new(ListKind::Runs, namespace, &query)
+                let scan = ListScan::new(ListKind::of(batch.target_kind()), namespace, &query)
                     .page(batch.page_token.clone(), batch.page_size());
                 let (runs, next_token) = self.router.list::<WorkflowExecutionInfo>(scan).await?;
                 (
@@ -124,6 +126,13 @@ impl WorkflowEngine {
             }
             BatchOperationEffect::Delete(request) => {
                 WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
+            }
+            BatchOperationEffect::ControlActivities(control) => {
+                return self
+                    .router
+                    .workflow::<Bytes>(&name, WorkflowCall::ControlActivities(control))
+                    .await
+                    .map(drop);
             }
             BatchOperationEffect::Reset(mut request, point) => {
                 request.workflow_task_finish_event_id = self.find_reset_point(&name, run, point).await?;

@@ -15,7 +15,7 @@ use kvorum_visibility::index::{mark_buckets, unshare_marks};
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::keys::listed_run_id;
 use kvorum_workflow::summary::{CHANGELOG_PREFIX, summary_json};
-use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
+use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName};
 
 impl WorkflowEngine {
     /// Adds the marks of the index, and the writes of user keys, for the listing rows in `writes`. Each transaction that
@@ -26,6 +26,9 @@ impl WorkflowEngine {
             return Ok(());
         }
         self.unindexed_changes[usize::from(name.partition())].fetch_add(1, Ordering::Relaxed);
+        if name.kind() != ExecutionKind::Workflow {
+            return Ok(());
+        }
         let namespace = match self.namespaces.get(&self.router, &name.namespace).await {
             // The remaining workflows of a deleted namespace must still be able to close.
             Err(error) if error.code == ApiCode::NotFound => return Ok(()),

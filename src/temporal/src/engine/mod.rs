@@ -40,6 +40,7 @@ mod schedules;
 mod transactions;
 mod updates;
 
+mod activities;
 mod nexus;
 mod polls;
 mod retention;

@@ -51,7 +51,7 @@ impl WorkflowEngine {
             }
             QueryRejectCondition::None | QueryRejectCondition::Unspecified => false,
         };
-        if is_rejected {
+        if is_rejected || run.run.is_paused() {
             let query_rejected = Some(QueryRejected { status: run.run.status().into() });
             return Ok(QueryWorkflowResponse { query_rejected, ..Default::default() });
         }

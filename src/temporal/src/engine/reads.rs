@@ -118,7 +118,7 @@ impl WorkflowEngine {
     }
 
     /// Returns the last event of a run once it has closed, or no events at the time limit.
-    async fn wait_for_close(
+    pub(super) async fn wait_for_close(
         &self,
         mut run: RunSnapshot,
         changes: &mut ChangeSubscription<'_, ChangeNotice>,

@@ -179,10 +179,25 @@ impl WorkflowEngine {
                 encode(self.change_run(name, "", |run| Ok(run.workflow().import_progress())).await)
             }
             WorkflowCall::Release => encode(self.change_run(name, "", |run| run.release()).await),
-            WorkflowCall::ControlActivities(run_id, selector, control) => encode(
-                self.change_run(name, &run_id, |run| run.control_activities(&run_id, &selector, control))
-                    .await,
+            WorkflowCall::ControlActivities(control) => {
+                encode(self.control_activities(name, &control).await.map(Proto))
+            }
+            WorkflowCall::StartActivity(request, scheduled, delay_ms) => encode(
+                self.change_run(name, "", |run| {
+                    run.start_standalone_activity(&request, &scheduled, delay_ms)
+                })
+                .await
+                .map(Proto),
             ),
+            WorkflowCall::DescribeActivity(request, wait_ms) => {
+                encode(self.describe_activity(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
+            }
+            WorkflowCall::ActivityOutcome(run_id, wait_ms) => {
+                encode(self.activity_outcome(name, &run_id, &limit(wait_ms, cancelled)).await.map(Proto))
+            }
+            WorkflowCall::SetPaused(is_paused, it) => {
+                encode(self.change_run(name, &it.run_id, |run| run.set_paused(is_paused, &it)).await)
+            }
             WorkflowCall::Prepare(operations) => encode(self.prepare(name, operations).await),
         }
     }

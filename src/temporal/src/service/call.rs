@@ -16,9 +16,10 @@ use kvorum_gateway::{AdmittedCall, CallRoute, GatewayNode, UserRights, lacks};
 use kvorum_rpc::convert::printable;
 use kvorum_types::Error;
 use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
+use kvorum_workflow::machine::no_activity;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiResult, ObjectName, checks};
+use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks};
 
 /// A call that waits ends this long before the client's deadline, so that the client still receives the response.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
@@ -125,6 +126,21 @@ impl TemporalCall {
         Ok(ObjectName::new(namespace, id))
     }
 
+    /// Like [`workflow`](Self::workflow), for a call that refers to an activity. It is standalone if it has no workflow id.
+    pub async fn activity(
+        &self,
+        namespace: &str,
+        [workflow_id, run_id, activity_id]: [&str; 3],
+    ) -> ApiResult<ObjectName> {
+        self.namespace(namespace).await?;
+        checks::id("ActivityId", activity_id)?;
+        checks::run_id(run_id)?;
+        if workflow_id.is_empty() {
+            return Ok(ObjectName::new(namespace, &ExecutionKind::Activity.stored_id(activity_id)));
+        }
+        checks::id("WorkflowId", workflow_id).map(|()| ObjectName::new(namespace, workflow_id))
+    }
+
     /// Like [`namespace`](Self::namespace), for a call with a task token. `namespace` may be empty.
     pub async fn token(&self, namespace: &str, token: &[u8]) -> ApiResult<(WorkerToken, Arc<Namespace>)> {
         if !namespace.is_empty() {
@@ -144,7 +160,10 @@ impl TemporalCall {
     }
 
     pub async fn send<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
-        self.router.workflow(name, call).await
+        self.router.workflow(name, call).await.map_err(|error| match (error.code, name.kind()) {
+            (ApiCode::NotFound, ExecutionKind::Activity) => no_activity(name),
+            _ => error,
+        })
     }
 
     /// Returns how long the call may wait for something, in milliseconds.

@@ -18,5 +18,7 @@ mod transactions;
 pub mod workers;
 pub mod workflows;
 
+pub mod activities;
+
 pub use call::{Encoded, NamespaceAccess, TemporalApi, TemporalCall};
 pub use transactions::add_to_commit;

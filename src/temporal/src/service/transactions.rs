@@ -53,7 +53,7 @@ async fn convert(
     operation: v1::WorkflowOperation,
 ) -> ApiResult<(ObjectName, TxnOperation)> {
     let namespace = namespaces.get(router, &operation.namespace).await?;
-    let name = ObjectName::new(&operation.namespace, &operation.workflow_id);
+    let mut name = ObjectName::new(&operation.namespace, &operation.workflow_id);
     checks::id("WorkflowId", &name.id)?;
     let payload = |it: v1::WorkflowPayload| Payload {
         metadata: [("encoding".to_owned(), it.encoding.into_bytes())].into(),
@@ -91,7 +91,11 @@ async fn convert(
         }
         Some(What::CompleteActivity(token)) => {
             let token = WorkerToken::decode(&token, &name.namespace)?;
-            checks::require(token.workflow == name, "the task token belongs to another workflow")?;
+            checks::require(
+                token.workflow.public_id() == name.id,
+                "the task token belongs to another workflow",
+            )?;
+            name.clone_from(&token.workflow);
             TxnOperation::CompleteActivity(token, ActivityReport::Completed(Some(Proto(input))))
         }
         None => {

@@ -9,7 +9,7 @@ use super::call::{Encoded, TemporalCall};
 use super::nexus::tasks::resolve_endpoints;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
-use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities, WorkflowExecution};
+use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities};
 use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
 use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType, WorkerVersioningMode};
 use kvorum_workflow::api::failure::Failure;
@@ -17,11 +17,9 @@ use kvorum_workflow::api::queue::{
     PollerInfo, TaskQueue, TaskQueuePartitionMetadata, TaskQueueStats, TaskQueueStatus, TaskQueueTypeInfo,
     TaskQueueVersionInfo,
 };
-use kvorum_workflow::api::{execution, service as rpc};
+use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::checks::{self, require};
-use kvorum_workflow::machine::{
-    ActivityControl, ActivityReport, ActivitySelector, ActivityStatus, CommandRejection, run_id_in,
-};
+use kvorum_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
 use kvorum_workflow::time::timestamp;
 use kvorum_workflow::token::{self, TokenTask, WorkerToken};
 use kvorum_workflow::{ApiError, ApiResult, Proto};
@@ -173,8 +171,7 @@ async fn token_by_id(
     namespace: &str,
     [workflow_id, run_id, activity_id]: [String; 3],
 ) -> ApiResult<WorkerToken> {
-    let workflow = call.workflow(namespace, &execution(&workflow_id, &run_id)).await?;
-    checks::id("ActivityId", &activity_id)?;
+    let workflow = call.activity(namespace, [&workflow_id, &run_id, &activity_id]).await?;
     Ok(WorkerToken { workflow, run_id, task: TokenTask::ActivityId(activity_id) })
 }
 
@@ -234,62 +231,6 @@ activity_handlers! {
     cancel_activity(RespondActivityTaskCanceledRequest) -> RespondActivityTaskCanceledResponse,
     cancel_activity_by_id(RespondActivityTaskCanceledByIdRequest) -> RespondActivityTaskCanceledByIdResponse,
     |request| Ok(ActivityReport::Canceled(request.details.map(Proto)))
-}
-
-async fn control(
-    call: &TemporalCall,
-    (namespace, execution): (&str, &Option<WorkflowExecution>),
-    selector: Option<ActivitySelector>,
-    control: ActivityControl,
-) -> ApiResult<()> {
-    let name = call.workflow(namespace, execution).await?;
-    let selector = selector
-        .ok_or_else(|| ApiError::invalid("Either Activity.Id or Activity.Type should be set on request."))?;
-    call.send(&name, WorkflowCall::ControlActivities(run_id_in(execution).to_owned(), selector, control))
-        .await
-}
-
-pub async fn pause_activity(call: &TemporalCall, request: rpc::PauseActivityRequest) -> ApiResult<()> {
-    use rpc::pause_activity_request::Activity;
-    let selector = request.activity.map(|activity| match activity {
-        Activity::Id(id) => ActivitySelector::Id(id),
-        Activity::Type(name) => ActivitySelector::Type(name),
-    });
-    let pause = ActivityControl { is_paused: Some(true), ..ActivityControl::default() };
-    control(call, (&request.namespace, &request.execution), selector, pause).await
-}
-
-pub async fn unpause_activity(call: &TemporalCall, request: rpc::UnpauseActivityRequest) -> ApiResult<()> {
-    use rpc::unpause_activity_request::Activity;
-    let selector = request.activity.and_then(|activity| match activity {
-        Activity::Id(id) => Some(ActivitySelector::Id(id)),
-        Activity::Type(name) => Some(ActivitySelector::Type(name)),
-        Activity::UnpauseAll(all) => all.then_some(ActivitySelector::All),
-    });
-    let unpause = ActivityControl {
-        is_paused: Some(false),
-        resets_attempts: request.reset_attempts,
-        resets_heartbeat: request.reset_heartbeat,
-        stops_worker: false,
-    };
-    control(call, (&request.namespace, &request.execution), selector, unpause).await
-}
-
-pub async fn reset_activity(call: &TemporalCall, request: rpc::ResetActivityRequest) -> ApiResult<()> {
-    use rpc::reset_activity_request::Activity;
-    let selector = request.activity.and_then(|activity| match activity {
-        Activity::Id(id) => Some(ActivitySelector::Id(id)),
-        Activity::Type(name) => Some(ActivitySelector::Type(name)),
-        Activity::MatchAll(all) => all.then_some(ActivitySelector::All),
-    });
-    let is_paused = (!request.keep_paused).then_some(false);
-    let reset = ActivityControl {
-        is_paused,
-        resets_attempts: true,
-        resets_heartbeat: request.reset_heartbeat,
-        stops_worker: true,
-    };
-    control(call, (&request.namespace, &request.execution), selector, reset).await
 }
 
 pub async fn reset_sticky_queue(

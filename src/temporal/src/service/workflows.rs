@@ -19,7 +19,7 @@ use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 const LONG_POLL: Duration = Duration::from_secs(20);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn check_start(
+pub(super) async fn check_start(
     call: &TemporalCall,
     request: &mut rpc::StartWorkflowExecutionRequest,
 ) -> ApiResult<ObjectName> {
@@ -77,6 +77,18 @@ pub async fn terminate(
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::payloads(&request.details)?;
     call.send(&name, WorkflowCall::Terminate(Proto(request))).await
+}
+
+/// The requests to pause and to unpause a workflow have the same encoding.
+pub async fn set_paused<const IS_PAUSED: bool>(
+    call: &TemporalCall,
+    mut request: rpc::PauseWorkflowExecutionRequest,
+) -> ApiResult<()> {
+    let name = call.workflow(&request.namespace, &execution(&request.workflow_id, &request.run_id)).await?;
+    checks::length("Identity", &request.identity)?;
+    checks::length("Reason", &request.reason)?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    call.send(&name, WorkflowCall::SetPaused(IS_PAUSED, Proto(request))).await
 }
 
 pub async fn reset(

@@ -5,12 +5,13 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use super::notes::ActivityNotes;
 use super::retry::{self, server_failure, timeout_failure};
 use super::state::{ActivityPhase, PendingActivity};
 use super::tracking::start_reference;
 use super::transition::{WorkflowTransition, event_at};
 use crate::api::common::{ActivityType, Payloads};
-use crate::api::enums::{RetryState, TimeoutType};
+use crate::api::enums::{RetryState, TimeoutType, WorkflowExecutionStatus as Status};
 use crate::api::execution;
 use crate::api::failure::Failure;
 use crate::api::history::{self, history_event::Attributes as Event};
@@ -40,21 +41,23 @@ pub struct ActivityStatus {
     pub is_reset: bool,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ActivitySelector {
-    Id(String),
-    Type(String),
-    All,
-}
+impl PendingActivity {
+    /// Makes the next attempt wait until `ready_ms`, and until the activity is not paused.
+    pub(super) fn wait_until(&mut self, ready_ms: u64, now_ms: u64) {
+        self.ready_ms = ready_ms;
+        self.phase = if self.is_paused || ready_ms > now_ms {
+            ActivityPhase::BackingOff
+        } else {
+            ActivityPhase::Ready
+        };
+    }
 
-/// An operator's change of pending activities.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ActivityControl {
-    pub is_paused: Option<bool>,
-    pub resets_attempts: bool,
-    pub resets_heartbeat: bool,
-    /// Whether the worker of a running attempt learns that the activity was reset.
-    pub stops_worker: bool,
+    pub(super) fn note_failure(&mut self, failure: &Failure, now_ms: u64) {
+        let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
+        self.last_failure =
+            Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
+        self.failed_ms = now_ms;
+    }
 }
 
 impl ActivityReport {
@@ -99,18 +102,20 @@ impl WorkflowTransition<'_> {
         self.workflow
             .activities
             .get(&scheduled_id)
-            .filter(|activity| activity.phase == ActivityPhase::Ready)?;
+            .filter(|activity| activity.phase == ActivityPhase::Ready && !self.run().is_paused())?;
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
         let (activity, run, name) =
             (self.workflow.activities.get(&scheduled_id)?, self.run(), &self.workflow.name);
         let task = TokenTask::Activity { scheduled_id, start: activity.starts };
+        let is_standalone = self.workflow.is_standalone_activity();
         Some(PollActivityTaskQueueResponse {
             task_token: WorkerToken { workflow: name.clone(), run_id: run.id.clone(), task }.encode(),
             workflow_namespace: name.namespace.clone(),
-            workflow_type: run.workflow_type(),
-            workflow_execution: execution(&name.id, &run.id),
+            workflow_type: run.workflow_type().filter(|_| !is_standalone),
+            workflow_execution: execution(&name.id, &run.id).filter(|_| !is_standalone),
+            activity_run_id: if is_standalone { run.id.clone() } else { String::new() },
             activity_type: Some(ActivityType { name: activity.type_name.clone() }),
             activity_id: activity.id.clone(),
             scheduled_event_id: scheduled_id,
@@ -131,7 +136,18 @@ impl WorkflowTransition<'_> {
     /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
     /// id doesn't have to be running.
     fn activity_of(&self, token: &WorkerToken, may_be_waiting: bool) -> ApiResult<(i64, &PendingActivity)> {
-        self.check_running(&token.run_id, "")?;
+        let is_forced = may_be_waiting && matches!(token.task, TokenTask::ActivityId(_));
+        match self.check_running(&token.run_id, "") {
+            Err(error)
+                if is_forced && self.workflow.is_standalone_activity() && error == ApiError::completed() =>
+            {
+                return Err(ApiError::precondition(format!(
+                    "invalid transition from {:?}",
+                    self.run().status()
+                )));
+            }
+            checked => checked?,
+        }
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| matches!(activity.phase, ActivityPhase::Running(_));
         let found = match &token.task {
@@ -183,11 +199,14 @@ impl WorkflowTransition<'_> {
                 self.change_activity(id, |activity| {
                     (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
                 });
+                if self.workflow.is_standalone_activity() {
+                    self.change_notes(id, |notes| notes.heartbeats += 1);
+                }
                 return Ok(status);
             }
             ActivityReport::Completed(result) => {
                 self.change_activity(id, |activity| {
-                    if !matches!(activity.phase, ActivityPhase::Running(_)) {
+                    if activity.started_ms().is_none() {
                         (activity.phase, activity.identity) =
                             (ActivityPhase::Running(now_ms), identity.clone());
                     }
@@ -229,50 +248,33 @@ impl WorkflowTransition<'_> {
         Ok(status)
     }
 
-    /// Pauses, unpauses or resets activities. Those that wait for their next attempt become ready unless they are paused.
-    pub fn control_activities(
-        &mut self,
-        run_id: &str,
-        selector: &ActivitySelector,
-        control: ActivityControl,
-    ) -> ApiResult<()> {
-        self.check_running(run_id, "")?;
-        let selected = self.workflow.activities.iter().filter(|(_, activity)| match selector {
-            ActivitySelector::Id(id) => activity.id == *id,
-            ActivitySelector::Type(name) => activity.type_name == *name,
-            ActivitySelector::All => true,
-        });
-        let (ids, now_ms) = (Vec::from_iter(selected.map(|(id, _)| *id)), self.now_ms);
-        if ids.is_empty() {
-            return Err(ApiError::not_found("activity not found"));
+    pub(super) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
+        let is_standalone = self.workflow.is_standalone_activity();
+        let Some(activity) = self.workflow.activities.get_mut(&id) else { return };
+        change(activity);
+        if is_standalone {
+            // Lists show these fields of the run.
+            let (run, is_paused) =
+                (&mut self.workflow.head.run, activity.is_paused && activity.started_ms().is_none());
+            run.status = if is_paused { Status::Paused } else { Status::Running }.into();
+            run.queue.clone_from(&activity.queue);
+            run.execution_ms = activity.scheduled_ms;
         }
-        for id in ids {
-            self.change_activity(id, |activity| {
-                let is_running = matches!(activity.phase, ActivityPhase::Running(_));
-                activity.is_paused = control.is_paused.unwrap_or(activity.is_paused);
-                activity.is_reset |= is_running && control.stops_worker;
-                activity.heartbeat_details.take_if(|_| control.resets_heartbeat);
-                if control.resets_attempts {
-                    activity.attempt = 1;
-                }
-                if !is_running {
-                    activity.phase =
-                        if activity.is_paused { ActivityPhase::BackingOff } else { ActivityPhase::Ready };
-                    activity.ready_ms = now_ms;
-                }
-            });
-        }
-        Ok(())
     }
 
-    pub(super) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
-        if let Some(activity) = self.workflow.activities.get_mut(&id) {
-            change(activity);
+    pub(super) fn change_notes(&mut self, id: i64, change: impl FnOnce(&mut ActivityNotes)) {
+        let mut notes = self.workflow.activity_notes.remove(&id).unwrap_or_default();
+        change(&mut notes);
+        if notes != ActivityNotes::default() {
+            self.workflow.activity_notes.insert(id, notes);
         }
     }
 
     fn fail_activity(&mut self, id: i64, mut failure: Failure, identity: String) {
         retry::cut_causes(&mut failure);
+        if self.workflow.is_standalone_activity() {
+            self.change_activity(id, |activity| activity.identity.clone_from(&identity));
+        }
         let Err(state) = self.retry_activity(id, &failure) else { return };
         let failed = history::ActivityTaskFailedEventAttributes {
             failure: Some(failure),
@@ -286,24 +288,57 @@ impl WorkflowTransition<'_> {
 
     /// Schedules the next attempt, or returns the reason why there is none.
     fn retry_activity(&mut self, id: i64, failure: &Failure) -> Result<(), RetryState> {
-        let now_ms = self.now_ms;
-        let activity = self.workflow.activities.get_mut(&id).ok_or(RetryState::InternalServerError)?;
+        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let activity = self.workflow.activities.get(&id).ok_or(RetryState::InternalServerError)?;
         if activity.cancel_event_id > 0 {
             return Err(RetryState::CancelRequested);
         }
         let left_ms = activity.expires_ms().map(|expires_ms| expires_ms.saturating_sub(now_ms));
-        let delay_ms =
-            retry::delay_ms(Some(&activity.retry_policy), activity.attempt, Some(failure), left_ms)?;
-        let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
-        activity.last_failure =
-            Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
-        (activity.attempt, activity.is_reset) = (activity.attempt.saturating_add(1), false);
-        (activity.phase, activity.failed_ms, activity.ready_ms) =
-            (ActivityPhase::BackingOff, now_ms, now_ms + delay_ms);
+        let next = activity.attempt.saturating_add(1);
+        let (attempt, delay_ms) =
+            match retry::delay_ms(Some(&activity.retry_policy), activity.attempt, Some(failure), left_ms) {
+                _ if is_standalone && activity.is_reset => (1, 0),
+                // The pause itself may have made the last attempt fail.
+                Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
+                    if activity.is_paused && !is_standalone =>
+                {
+                    (next, 0)
+                }
+                delay_ms => (next, delay_ms?),
+            };
+        let started_ms = activity.started_ms().filter(|_| is_standalone);
+        self.change_notes(id, |notes| notes.started_ms = started_ms);
+        self.change_activity(id, |activity| activity.note_failure(failure, now_ms));
+        self.await_attempt(id, attempt, now_ms + delay_ms);
         Ok(())
     }
 
-    fn close_activity(&mut self, id: i64, mut result: Event) {
+    /// Ends the running attempt, and applies the parts of a reset that have waited for this.
+    fn await_attempt(&mut self, id: i64, attempt: i32, ready_ms: u64) {
+        let (now_ms, notes) =
+            (self.now_ms, self.workflow.activity_notes.get(&id).cloned().unwrap_or_default());
+        self.change_notes(id, |notes| (notes.resets_heartbeat, notes.restores_options) = (false, false));
+        self.change_activity(id, |activity| {
+            if notes.resets_heartbeat {
+                (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
+            }
+            if let Some(options) = notes.original_options.filter(|_| notes.restores_options) {
+                activity.set_options(&options);
+            }
+            (activity.attempt, activity.is_reset) = (attempt, false);
+            activity.wait_until(ready_ms, now_ms);
+        });
+    }
+
+    fn close_activity(&mut self, id: i64, result: Event) {
+        self.deliver_result(id, result);
+        self.schedule_task();
+    }
+
+    fn deliver_result(&mut self, id: i64, mut result: Event) {
+        if self.workflow.is_standalone_activity() {
+            return self.close_standalone_activity(result);
+        }
         let Some(activity) = self.workflow.activities.get(&id) else { return };
         if let ActivityPhase::Running(started_ms) = activity.phase {
             let started = history::ActivityTaskStartedEventAttributes {
@@ -318,10 +353,10 @@ impl WorkflowTransition<'_> {
                 *field = started_id;
             }
         }
-        self.notify(self.event(result));
+        self.deliver(self.event(result));
     }
 
-    /// Handles an activity whose timeout has expired, or whose next attempt is due.
+    /// Handles an activity whose timeout has expired, or whose next attempt is due. Doesn't schedule a workflow task.
     pub(super) fn tick_activity(&mut self, id: i64) {
         let Some(activity) = self.workflow.activities.get(&id) else { return };
         let Some((_, kind)) = activity.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms) else {
@@ -329,19 +364,29 @@ impl WorkflowTransition<'_> {
         };
         let (details, cause) =
             (unwrapped(&activity.heartbeat_details), unwrapped(&activity.last_failure).map(Box::new));
+        let is_standalone = self.workflow.is_standalone_activity();
+        let timeout = |message: &str, kind, details| match timeout_failure(message, kind, details) {
+            failure if is_standalone => Failure { source: String::new(), ..failure },
+            failure => failure,
+        };
         let message = format!("activity {kind:?} timeout");
         let retried = match kind {
-            TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose => Err(RetryState::Timeout),
-            _ => self.retry_activity(id, &timeout_failure(&message, kind, None)),
+            TimeoutType::StartToClose | TimeoutType::Heartbeat => {
+                self.retry_activity(id, &timeout(&message, kind, None))
+            }
+            _ if activity.cancel_event_id > 0 => Err(RetryState::CancelRequested),
+            _ => Err(RetryState::Timeout),
         };
         let Err(state) = retried else { return };
-        let failure = match (state, kind) {
-            (RetryState::Timeout, TimeoutType::StartToClose | TimeoutType::Heartbeat) => timeout_failure(
+        let keeps_kind =
+            kind == TimeoutType::ScheduleToStart || (is_standalone && kind == TimeoutType::ScheduleToClose);
+        let failure = match state {
+            RetryState::Timeout if !keeps_kind => timeout(
                 "Not enough time to schedule next retry before activity ScheduleToClose timeout, giving up retrying",
                 TimeoutType::ScheduleToClose,
                 details,
             ),
-            _ => timeout_failure(&message, kind, details),
+            _ => timeout(&message, kind, details),
         };
         let timed_out = history::ActivityTaskTimedOutEventAttributes {
             failure: Some(Failure { cause, ..failure }),
@@ -349,7 +394,7 @@ impl WorkflowTransition<'_> {
             started_event_id: 0,
             retry_state: state.into(),
         };
-        self.close_activity(id, timed_out.into());
+        self.deliver_result(id, timed_out.into());
     }
 
     /// Makes a task ready again, because it didn't reach its worker.
@@ -363,10 +408,8 @@ impl WorkflowTransition<'_> {
         if activity.cancel_event_id > 0 {
             return self.report_activity(token, "", ActivityReport::Canceled(None)).map(drop);
         }
-        self.change_activity(id, |activity| {
-            activity.phase =
-                if activity.is_paused { ActivityPhase::BackingOff } else { ActivityPhase::Ready };
-        });
+        let (attempt, ready_ms) = (if activity.is_reset { 1 } else { activity.attempt }, activity.ready_ms);
+        self.await_attempt(id, attempt, ready_ms);
         Ok(())
     }
 }

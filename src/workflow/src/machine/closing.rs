@@ -103,6 +103,7 @@ impl WorkflowTransition<'_> {
         workflow.activities.clear();
         workflow.routes.clear();
         workflow.operations.clear();
+        workflow.activity_notes.clear();
         workflow.timers.clear();
         workflow.children.clear();
         workflow.buffered.clear();

@@ -2,10 +2,12 @@
 
 use prost::Message;
 
-use super::closing::{capped, run_timeouts};
+use super::activity::scheduled_event;
+use super::closing::run_timeouts;
 use super::state::ActivityPhase;
 use super::tracking::closed_activity;
 use super::transition::WorkflowTransition;
+use crate::api::activity::ActivityOptions;
 use crate::api::command::{self, command::Attributes as Command};
 use crate::api::common::{Payload, Payloads};
 use crate::api::enums::{
@@ -182,43 +184,21 @@ impl WorkflowTransition<'_> {
         it: command::ScheduleActivityTaskCommandAttributes,
         task_id: i64,
     ) -> ApiResult<Event> {
-        let type_name = it.activity_type.as_ref().map_or("", |kind| &kind.name);
-        checks::id("ActivityId", &it.activity_id)?;
-        checks::id("ActivityType", type_name)?;
-        checks::priority(&it.priority)?;
-        let timeouts = [
-            it.schedule_to_close_timeout,
-            it.schedule_to_start_timeout,
-            it.start_to_close_timeout,
-            it.heartbeat_timeout,
-        ];
-        timeouts.iter().try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
-        let [total_ms, waiting_ms, running_ms, heartbeat_ms] = timeouts.map(|timeout| duration_ms(&timeout));
-        if total_ms == 0 && running_ms == 0 {
-            return Err(ApiError::invalid(format!(
-                "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={} \
-                 ActivityType={type_name}",
-                it.activity_id
-            )));
-        }
-        let total_ms = capped(total_ms, self.run().run_timeout_ms);
-        let running_ms = capped(running_ms, total_ms);
-        let mut retry_policy = it.retry_policy.unwrap_or_default();
-        checks::retry_policy(&mut retry_policy)?;
-        let scheduled = history::ActivityTaskScheduledEventAttributes {
-            activity_id: it.activity_id,
-            activity_type: it.activity_type,
+        let options = ActivityOptions {
             task_queue: self.queue_of_command(it.task_queue)?,
+            schedule_to_close_timeout: it.schedule_to_close_timeout,
+            schedule_to_start_timeout: it.schedule_to_start_timeout,
+            start_to_close_timeout: it.start_to_close_timeout,
+            heartbeat_timeout: it.heartbeat_timeout,
+            retry_policy: it.retry_policy,
+            priority: it.priority,
+            start_delay: None,
+        };
+        let scheduled = history::ActivityTaskScheduledEventAttributes {
             header: it.header,
             input: it.input,
-            schedule_to_close_timeout: duration(total_ms),
-            schedule_to_start_timeout: duration(capped(waiting_ms, total_ms)),
-            start_to_close_timeout: duration(running_ms),
-            heartbeat_timeout: duration(heartbeat_ms.min(running_ms)),
             workflow_task_completed_event_id: task_id,
-            retry_policy: Some(retry_policy),
-            priority: it.priority,
-            ..Default::default()
+            ..scheduled_event(it.activity_id, it.activity_type, options, self.run().run_timeout_ms)?
         };
         Ok(scheduled.into())
     }

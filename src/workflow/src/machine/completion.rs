@@ -96,6 +96,7 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
         (run.task, run.failed_tasks, run.sticky) = (None, 0, sticky_queue(request));
         run.completed_tasks += 1;
+        self.clear_problems();
         let eager_ids = self.apply_commands(request, task_id)?;
         if self.workflow.head.runs != run_number || !self.run().is_running() {
             return Ok(response);

@@ -1,8 +1,10 @@
 //! Describes runs in the messages of Temporal's API.
 
 use super::state::{ActivityPhase, PendingActivity, RunDetails, Workflow, WorkflowRun};
+use crate::api::activity::ActivityOptions;
 use crate::api::common::{ActivityType, Link, WorkflowType};
 use crate::api::enums::{EventType, PendingActivityState, PendingWorkflowTaskState};
+use crate::api::queue::TaskQueue;
 use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::api::workflow::{
     PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, RequestIdInfo,
@@ -37,6 +39,8 @@ impl WorkflowRun {
             execution_duration: duration(self.closed_ms.saturating_sub(self.execution_ms))
                 .filter(|_| is_closed),
             status: self.status,
+            external_payload_count: self.notes.external_payloads,
+            external_payload_size_bytes: self.notes.external_bytes,
             history_length: self.last_event_id,
             history_size_bytes: self.history_bytes.cast_signed(),
             state_transition_count: self.transitions.cast_signed(),
@@ -80,6 +84,7 @@ impl WorkflowRun {
             execution_expiration_time: self.expires_ms.and_then(timestamp),
             run_expiration_time: self.run_expires_ms().and_then(timestamp),
             cancel_requested: self.is_cancel_requested,
+            pause_info: self.notes.pause.as_ref().map(|pause| pause.0.clone()),
             original_start_time: timestamp(self.original_started_ms),
             last_reset_time: timestamp(self.started_ms).filter(|_| !self.reset_request_id.is_empty()),
             ..Default::default()
@@ -119,43 +124,51 @@ impl Workflow {
             parent_close_policy: child.close_policy,
         });
         DescribeWorkflowExecutionResponse {
-            pending_activities: self.activities.values().map(activity_info).collect(),
+            pending_activities: self
+                .activities
+                .iter()
+                .map(|(id, activity)| self.activity_info(*id, activity))
+                .collect(),
             pending_children: children.collect(),
             ..self.with_nexus(self.run().describe(&self.name, self.details.get(&())))
         }
     }
-}
 
-fn activity_info(activity: &PendingActivity) -> PendingActivityInfo {
-    let (state, last_started_time) = match activity.phase {
-        ActivityPhase::Running(started_ms) if activity.is_paused => {
-            (PendingActivityState::PauseRequested, timestamp(started_ms))
+    pub(super) fn activity_info(&self, id: i64, activity: &PendingActivity) -> PendingActivityInfo {
+        let (state, last_started_time) = match activity.phase {
+            ActivityPhase::Running(started_ms) if activity.is_paused => {
+                (PendingActivityState::PauseRequested, timestamp(started_ms))
+            }
+            ActivityPhase::BackingOff if activity.is_paused => (PendingActivityState::Paused, None),
+            ActivityPhase::Running(started_ms) => (PendingActivityState::Started, timestamp(started_ms)),
+            ActivityPhase::Ready | ActivityPhase::BackingOff => (PendingActivityState::Scheduled, None),
+        };
+        let (has_failed, is_backing_off) =
+            (activity.failed_ms > 0, activity.phase == ActivityPhase::BackingOff && !activity.is_paused);
+        let queue = TaskQueue { name: activity.queue.clone(), kind: 0, normal_name: activity.queue.clone() };
+        PendingActivityInfo {
+            activity_id: activity.id.clone(),
+            activity_type: Some(ActivityType { name: activity.type_name.clone() }),
+            state: if activity.cancel_event_id > 0 { PendingActivityState::CancelRequested } else { state }
+                .into(),
+            heartbeat_details: unwrapped(&activity.heartbeat_details),
+            last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
+            last_started_time,
+            attempt: activity.attempt,
+            paused: activity.is_paused,
+            pause_info: self.activity_notes.get(&id).and_then(|notes| unwrapped(&notes.pause)),
+            activity_options: Some(ActivityOptions { task_queue: Some(queue), ..activity.options() }),
+            maximum_attempts: activity.retry_policy.maximum_attempts,
+            scheduled_time: timestamp(activity.ready_ms),
+            expiration_time: activity.expires_ms().and_then(timestamp),
+            last_failure: unwrapped(&activity.last_failure),
+            last_worker_identity: activity.identity.clone(),
+            current_retry_interval: duration(activity.ready_ms.saturating_sub(activity.failed_ms))
+                .filter(|_| is_backing_off && has_failed),
+            last_attempt_complete_time: timestamp(activity.failed_ms).filter(|_| has_failed),
+            next_attempt_schedule_time: timestamp(activity.ready_ms).filter(|_| is_backing_off),
+            priority: unwrapped(&activity.priority),
+            ..Default::default()
         }
-        ActivityPhase::BackingOff if activity.is_paused => (PendingActivityState::Paused, None),
-        ActivityPhase::Running(started_ms) => (PendingActivityState::Started, timestamp(started_ms)),
-        ActivityPhase::Ready | ActivityPhase::BackingOff => (PendingActivityState::Scheduled, None),
-    };
-    let (has_failed, is_backing_off) = (activity.failed_ms > 0, activity.phase == ActivityPhase::BackingOff);
-    PendingActivityInfo {
-        activity_id: activity.id.clone(),
-        activity_type: Some(ActivityType { name: activity.type_name.clone() }),
-        state: if activity.cancel_event_id > 0 { PendingActivityState::CancelRequested } else { state }
-            .into(),
-        heartbeat_details: unwrapped(&activity.heartbeat_details),
-        last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
-        last_started_time,
-        attempt: activity.attempt,
-        paused: activity.is_paused,
-        maximum_attempts: activity.retry_policy.maximum_attempts,
-        scheduled_time: timestamp(activity.ready_ms),
-        expiration_time: activity.expires_ms().and_then(timestamp),
-        last_failure: unwrapped(&activity.last_failure),
-        last_worker_identity: activity.identity.clone(),
-        current_retry_interval: duration(activity.ready_ms.saturating_sub(activity.failed_ms))
-            .filter(|_| is_backing_off),
-        last_attempt_complete_time: timestamp(activity.failed_ms).filter(|_| has_failed),
-        next_attempt_schedule_time: timestamp(activity.ready_ms).filter(|_| is_backing_off),
-        priority: unwrapped(&activity.priority),
-        ..Default::default()
     }
 }

@@ -13,6 +13,7 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
+mod notes;
 mod retry;
 mod table;
 
@@ -30,6 +31,8 @@ mod tasks;
 mod closing;
 
 mod activities;
+mod activity;
+mod pause;
 mod requests;
 mod updates;
 
@@ -46,7 +49,11 @@ mod completion;
 #[cfg(test)]
 mod tests;
 
-pub use activities::{ActivityControl, ActivityReport, ActivitySelector, ActivityStatus};
+pub use activities::{ActivityReport, ActivityStatus};
+pub use activity::{
+    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, add_to_description,
+    listed_activity, no_activity, scheduled_event,
+};
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
 pub use nexus::{describe_operation, listed_operation};

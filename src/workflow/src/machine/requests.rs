@@ -184,11 +184,13 @@ impl WorkflowTransition<'_> {
 
     fn free_id(&mut self, request: &StartWorkflowExecutionRequest) -> ApiResult<()> {
         let (state, policy) = match (self.run().status(), request.workflow_id_reuse_policy()) {
-            (Status::Running, _) if request.workflow_id_conflict_policy() == Conflict::TerminateExisting => {
+            (Status::Running | Status::Paused, _)
+                if request.workflow_id_conflict_policy() == Conflict::TerminateExisting =>
+            {
                 self.force_terminate("TerminateIfRunning WorkflowIdReusePolicy");
                 return Ok(());
             }
-            (Status::Running, _) => ("is already running", ""),
+            (Status::Running | Status::Paused, _) => ("is already running", ""),
             (Status::Unspecified, _) => return Ok(()),
             (_, Reuse::RejectDuplicate) => {
                 ("already finished", " Workflow Id reuse policy: reject duplicate workflow Id.")

@@ -24,7 +24,13 @@ pub fn delay_ms(
     if policy.maximum_attempts > 0 && attempt >= policy.maximum_attempts {
         return Err(RetryState::MaximumAttemptsReached);
     }
-    let delay_ms = match info {
+    let delay_ms = backoff_ms(policy, attempt, failure);
+    if left_ms.is_some_and(|left_ms| delay_ms >= left_ms) { Err(RetryState::Timeout) } else { Ok(delay_ms) }
+}
+
+/// Returns the delay after the attempt with the number `attempt`.
+pub fn backoff_ms(policy: &RetryPolicy, attempt: i32, failure: Option<&Failure>) -> u64 {
+    match failure.and_then(|failure| failure.failure_info.as_ref()) {
         Some(FailureInfo::ApplicationFailureInfo(info)) if info.next_retry_delay.is_some() => {
             duration_ms(&info.next_retry_delay)
         }
@@ -33,8 +39,7 @@ pub fn delay_ms(
             ((duration_ms(&policy.initial_interval) as f64 * factor) as u64)
                 .min(duration_ms(&policy.maximum_interval))
         }
-    };
-    if left_ms.is_some_and(|left_ms| delay_ms >= left_ms) { Err(RetryState::Timeout) } else { Ok(delay_ms) }
+    }
 }
 
 fn is_retryable(info: &FailureInfo, excluded_types: &[String]) -> bool {

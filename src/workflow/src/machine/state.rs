@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::notes::{ActivityNotes, RunNotes};
 use super::table::{StoredMap, TrackedMap};
 use crate::api::common::{Memo, Payloads, Priority, RetryPolicy, SearchAttributes, WorkflowExecution};
 use crate::api::enums::{TimeoutType, WorkflowExecutionStatus};
@@ -16,7 +17,7 @@ use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::update;
 use crate::api::workflow::ResetPoints;
 use crate::deployment::{InheritedVersions, RunVersions, TaskRoute};
-use crate::keys::ObjectName;
+use crate::keys::{ExecutionKind, ObjectName};
 use crate::limits::WorkflowLimits;
 use crate::namespace::Namespace;
 use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
@@ -33,6 +34,7 @@ pub struct Workflow {
     pub settings: Arc<Namespace>,
     /// By the id of the event that has scheduled the activity.
     pub(super) activities: TrackedMap<i64, PendingActivity>,
+    pub(super) activity_notes: TrackedMap<i64, ActivityNotes>,
     pub(super) timers: TrackedMap<String, PendingTimer>,
     /// By the id of the event that has initiated the child.
     pub(super) children: TrackedMap<i64, PendingChild>,
@@ -98,7 +100,7 @@ pub struct WorkflowRun {
     pub last_event_id: i64,
     pub(super) history_bytes: u64,
     pub(super) buffered_bytes: usize,
-    pub(super) transitions: u64,
+    pub transitions: u64,
     pub(super) signals: u32,
     pub(super) is_cancel_requested: bool,
 
@@ -117,6 +119,7 @@ pub struct WorkflowRun {
     pub versions: RunVersions,
     /// The points in this run have an empty run id.
     pub(super) reset_points: Proto<ResetPoints>,
+    pub(super) notes: RunNotes,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -364,35 +367,51 @@ impl WorkflowRun {
         own_ms.into_iter().chain(self.expires_ms).min()
     }
 
+    /// Returns the timeout of a workflow task. It grows from the fourth attempt on. SDKs let a task time out if it
+    /// fails repeatedly, so this is its backoff.
+    pub(super) fn attempt_timeout_ms(&self, attempt: i32) -> u64 {
+        let backoff_ms: u64 = if attempt < 4 { 0 } else { 5_000 << (attempt - 4).min(7) };
+        self.task_timeout_ms + backoff_ms.min(600_000)
+    }
+
     /// Returns when the pending workflow task times out.
     pub(super) fn task_due_ms(&self) -> Option<u64> {
         let task = self.task.as_ref()?;
         match &task.started {
-            Some(started) => Some(started.at_ms + self.task_timeout_ms),
+            Some(started) => Some(started.at_ms + self.attempt_timeout_ms(task.attempt)),
             None => task.sticky.as_ref().map(|sticky| task.scheduled_ms + sticky.timeout_ms),
         }
     }
 }
 
 impl PendingActivity {
+    /// Returns when the running attempt has started, if there is one.
+    pub fn started_ms(&self) -> Option<u64> {
+        if let ActivityPhase::Running(started_ms) = self.phase { Some(started_ms) } else { None }
+    }
+
     pub fn expires_ms(&self) -> Option<u64> {
         (self.schedule_to_close_ms > 0).then_some(self.scheduled_ms + self.schedule_to_close_ms)
     }
 
-    /// Returns the earliest timeout of the current attempt.
+    /// Returns the earliest timeout of the current attempt. Within one millisecond, the timeout that
+    /// began first expires first.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
         let after =
             |from_ms: u64, timeout_ms: u64, kind| (timeout_ms > 0).then_some((from_ms + timeout_ms, kind));
-        let [first, second] = match self.phase {
+        let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
+        let waiting = after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart);
+        let timeouts = match self.phase {
             ActivityPhase::Running(started_ms) => [
+                total,
                 after(started_ms, self.start_to_close_ms, TimeoutType::StartToClose),
                 after(started_ms.max(self.heartbeat_ms), self.heartbeat_timeout_ms, TimeoutType::Heartbeat),
             ],
-            _ if self.is_paused => [None, None],
-            _ => [after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart), None],
+            _ if self.is_paused => [total, None, None],
+            _ if self.attempt == 1 => [waiting, total, None],
+            _ => [total, waiting, None],
         };
-        let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
-        [first, total, second].into_iter().flatten().min_by_key(|(due_ms, _)| *due_ms)
+        timeouts.into_iter().flatten().min_by_key(|(due_ms, _)| *due_ms)
     }
 
     pub fn due_ms(&self) -> Option<u64> {
@@ -410,8 +429,12 @@ impl Workflow {
         &self.head.run
     }
 
+    pub(super) fn is_standalone_activity(&self) -> bool {
+        self.name.kind() == ExecutionKind::Activity
+    }
+
     /// The position of a map in this list is part of the keys of its rows.
-    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 14] {
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 15] {
         [
             &mut self.activities,
             &mut self.timers,
@@ -427,6 +450,7 @@ impl Workflow {
             &mut self.operations,
             &mut self.callbacks,
             &mut self.request_events,
+            &mut self.activity_notes,
         ]
     }
 
@@ -449,7 +473,10 @@ impl Workflow {
         self.run().has_task()
             || !self.outbox.is_empty()
             || self.operations.values().any(|it| matches!(it.phase, NexusPhase::Ready | NexusPhase::Running))
-            || self.activities.values().any(|activity| activity.phase != ActivityPhase::BackingOff)
+            || self.activities.values().any(|activity| match activity.phase {
+                ActivityPhase::Ready => !self.run().is_paused(),
+                phase => phase != ActivityPhase::BackingOff,
+            })
     }
 
     /// Whether a worker is running a task of the workflow.
@@ -488,8 +515,10 @@ impl Workflow {
                 (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None, task.scheduled_ms)
             }
             WorkflowTaskId::Activity(id) => {
-                let activity =
-                    self.activities.get(&id).filter(|activity| activity.phase == ActivityPhase::Ready)?;
+                let activity = self
+                    .activities
+                    .get(&id)
+                    .filter(|it| it.phase == ActivityPhase::Ready && !run.is_paused())?;
                 (&activity.queue, None, key(&activity.priority), activity.ready_ms)
             }
             WorkflowTaskId::Nexus(id) => {
@@ -506,7 +535,11 @@ impl Workflow {
     /// Returns when the next timer fires, or the next timeout expires.
     pub fn due_ms(&self) -> Option<u64> {
         let run = Some(self.run()).filter(|_| !self.is_held())?;
-        let of_run = [run.run_expires_ms(), run.task_due_ms(), run.is_delayed.then_some(run.execution_ms)];
+        let of_run = [
+            run.run_expires_ms(),
+            run.task_due_ms(),
+            (run.is_delayed && !run.is_paused()).then_some(run.execution_ms),
+        ];
         let operations = self.operations.values().filter_map(PendingOperation::due_ms);
         let timers = self.timers.values().map(|timer| timer.due_ms).chain(operations);
         let activities = self.activities.values().filter_map(PendingActivity::due_ms);

@@ -17,6 +17,8 @@ use crate::keys::ExecutionKind;
 use crate::time::timestamp;
 use crate::token::{self, TokenTask, WorkerToken};
 
+const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
+
 impl WorkflowTransition<'_> {
     /// Schedules a workflow task, unless there is one already or the run waits for its start delay.
     pub(super) fn schedule_task(&mut self) {
@@ -139,6 +141,9 @@ impl WorkflowTransition<'_> {
 
     /// Ends the pending workflow task without a result. Doesn't schedule the next task.
     pub(super) fn fail_task(&mut self, failed: WorkflowTaskFailedEventAttributes) {
+        if failed.identity != SERVER_IDENTITY {
+            self.report_problem("WorkflowTaskFailed", failed.cause());
+        }
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskFailedEventAttributes { scheduled_event_id, started_event_id, ..failed }.into()
         });
@@ -166,6 +171,25 @@ impl WorkflowTransition<'_> {
             .into()
         });
         self.schedule_task();
+    }
+
+    /// Counts a failure of the running workflow task. After several in a row, a search attribute shows their cause.
+    pub(super) fn report_problem(&mut self, category: &str, cause: impl std::fmt::Debug) {
+        const MIN_REPORTED_FAILURES: u32 = 5;
+        let run = self.run_mut();
+        if !run.is_task_running() || run.sticky.is_some() {
+            return;
+        }
+        run.notes.task_problems = run.notes.task_problems.saturating_add(1);
+        if run.notes.task_problems >= MIN_REPORTED_FAILURES {
+            let problems = vec![format!("category={category}"), format!("cause={category}Cause{cause:?}")];
+            self.workflow.set_keywords(REPORTED_PROBLEMS, problems);
+        }
+    }
+
+    pub(super) fn clear_problems(&mut self) {
+        self.run_mut().notes.task_problems = 0;
+        self.workflow.set_keywords(REPORTED_PROBLEMS, Vec::new());
     }
 
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {

@@ -2,10 +2,17 @@
 
 use super::state::WorkflowTaskKind;
 use super::transition::WorkflowTransition;
+use crate::api::enums::TimeoutType;
 use crate::api::history::TimerFiredEventAttributes;
 
 /// The maximum number of activities that one transition times out or retries. It limits the size of the transaction.
 const MAX_DUE_ACTIVITIES: usize = 4;
+
+enum RunDeadline {
+    Task,
+    Timer(String),
+    Activity,
+}
 
 impl WorkflowTransition<'_> {
     /// Fires the timers that are due, and applies expired timeouts. If some remain due, call this again.
@@ -21,25 +28,47 @@ impl WorkflowTransition<'_> {
         if self.run().is_delayed && self.run().execution_ms <= now_ms {
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
         }
-        if is_due(self.run().task_due_ms()) {
-            self.time_out_task();
+        let mut needs_task = false;
+        for (_, event_id, deadline) in self.expired_deadlines() {
+            match deadline {
+                RunDeadline::Task => {
+                    self.report_problem("WorkflowTaskTimedOut", TimeoutType::StartToClose);
+                    self.time_out_task();
+                }
+                RunDeadline::Timer(timer_id) => {
+                    self.deliver(
+                        self.event(TimerFiredEventAttributes { timer_id, started_event_id: event_id }),
+                    );
+                    needs_task = true;
+                }
+                RunDeadline::Activity => {
+                    self.tick_activity(event_id);
+                    needs_task |= !self.workflow.activities.contains_key(&event_id);
+                }
+            }
         }
         self.tick_operations();
-        let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= now_ms);
-        let mut timers: Vec<_> =
-            timers.map(|(id, timer)| (timer.due_ms, timer.started_id, id.clone())).collect();
-        timers.sort();
-        for (_, started_event_id, timer_id) in timers {
-            self.notify(self.event(TimerFiredEventAttributes { timer_id, started_event_id }));
+        if needs_task {
+            self.schedule_task();
         }
-        let activities = self.workflow.activities.iter().filter(|(_, activity)| is_due(activity.due_ms()));
+    }
+
+    /// Returns each expired deadline with its time, and the event that has set it. The event orders equal times.
+    fn expired_deadlines(&self) -> Vec<(u64, i64, RunDeadline)> {
+        let (run, activities) = (self.run(), &self.workflow.activities);
+        let task = run.task_due_ms().zip(run.task.as_ref());
+        let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= self.now_ms);
+        let mut expired: Vec<_> = timers
+            .map(|(id, timer)| (timer.due_ms, timer.started_id, RunDeadline::Timer(id.clone())))
+            .chain(task.map(|(due_ms, task)| (due_ms, task.scheduled_id, RunDeadline::Task)))
+            .chain(activities.iter().filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Activity))))
+            .filter(|(due_ms, ..)| *due_ms <= self.now_ms)
+            .collect();
+        expired.sort_by_key(|(due_ms, event_id, _)| (*due_ms, *event_id));
         // Only the details of heartbeats can make an activity large.
-        let (large, small): (Vec<_>, Vec<_>) =
-            activities.partition(|(_, activity)| activity.heartbeat_details.is_some());
-        let ids: Vec<i64> =
-            small.into_iter().chain(large.into_iter().take(MAX_DUE_ACTIVITIES)).map(|(id, _)| *id).collect();
-        for id in ids {
-            self.tick_activity(id);
-        }
+        let is_large = |id| activities.get(&id).is_some_and(|activity| activity.heartbeat_details.is_some());
+        let end = (0..expired.len()).filter(|index| is_large(expired[*index].1)).nth(MAX_DUE_ACTIVITIES);
+        expired.truncate(end.unwrap_or(usize::MAX));
+        expired
     }
 }

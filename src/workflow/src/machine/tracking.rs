@@ -2,17 +2,19 @@
 //!
 //! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::state::{
     MessageBody, OutboxMessage, ParentRun, PendingActivity, PendingChild, PendingTimer, RunDetails,
     UpdateProgress, Workflow,
 };
 use crate::api::common::{Payload, WorkflowExecution};
-use crate::api::enums::WorkflowExecutionStatus;
+use crate::api::enums::{IndexedValueType, WorkflowExecutionStatus};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{self, HistoryEvent};
 use crate::api::service::StartWorkflowExecutionRequest;
+use crate::api::workflow::WorkflowExecutionPauseInfo;
+use crate::attributes::attribute_payload;
 use crate::proto::{Proto, unwrapped};
 use crate::time::{duration_ms, unix_ms};
 
@@ -23,8 +25,12 @@ impl Workflow {
         let (id, at_ms) = (event.event_id, unix_ms(&event.event_time));
         self.track_nexus(event, attributes);
         if let Some(scheduled_id) = closed_activity(attributes) {
-            self.activities.remove(&scheduled_id);
+            self.activity_notes.remove(&scheduled_id);
+            if self.activities.remove(&scheduled_id).is_some_and(|activity| activity.is_paused) {
+                self.update_pause_attribute();
+            }
         }
+        self.head.run.notes.count_external_payloads(attributes);
         if let Some(initiated_id) = closed_child(attributes) {
             self.children.remove(&initiated_id);
         }
@@ -40,6 +46,15 @@ impl Workflow {
             Event::WorkflowExecutionCancelRequestedEventAttributes(_) => {
                 self.head.run.is_cancel_requested = true
             }
+            Event::WorkflowExecutionPausedEventAttributes(it) => {
+                let (identity, reason) = (it.identity.clone(), it.reason.clone());
+                self.track_pause(Some(WorkflowExecutionPauseInfo {
+                    identity,
+                    reason,
+                    paused_time: event.event_time,
+                }));
+            }
+            Event::WorkflowExecutionUnpausedEventAttributes(_) => self.track_pause(None),
             Event::ActivityTaskScheduledEventAttributes(scheduled) => {
                 self.activities.insert(id, activity(scheduled, at_ms))
             }
@@ -118,6 +133,43 @@ impl Workflow {
         change(&mut details);
         if details != RunDetails::default() {
             self.details.insert((), details);
+        }
+    }
+
+    fn track_pause(&mut self, pause: Option<WorkflowExecutionPauseInfo>) {
+        let status =
+            if pause.is_some() { WorkflowExecutionStatus::Paused } else { WorkflowExecutionStatus::Running };
+        (self.head.run.status, self.head.run.notes.pause) = (status.into(), pause.map(Proto).map(Box::new));
+        self.update_pause_attribute();
+    }
+
+    /// Lists the pauses of a workflow and of its activities in the search attribute `TemporalPauseInfo`.
+    pub(super) fn update_pause_attribute(&mut self) {
+        const MAX_TYPES: usize = 32;
+        if self.is_standalone_activity() {
+            return;
+        }
+        let mut entries = Vec::new();
+        if let Some(pause) = &self.run().notes.pause {
+            entries.push(format!("Workflow:{}", self.name.id));
+            entries.extend((!pause.reason.is_empty()).then(|| format!("Reason:{}", pause.reason)));
+        }
+        let types =
+            BTreeSet::from_iter(self.activities.values().filter(|it| it.is_paused).map(|it| &it.type_name));
+        entries.extend(types.into_iter().take(MAX_TYPES).map(|name| format!("property:activityType={name}")));
+        self.set_keywords("TemporalPauseInfo", entries);
+    }
+
+    /// Sets a search attribute that the server maintains. An empty list removes it.
+    pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
+        let value = (!values.is_empty()).then(|| attribute_payload(IndexedValueType::KeywordList, values));
+        if self.details.get(&()).and_then(|it| it.search_attributes.indexed_fields.get(name))
+            != value.as_ref()
+        {
+            self.change_details(|details| {
+                details.search_attributes.indexed_fields.remove(name);
+                details.search_attributes.indexed_fields.extend(value.map(|value| (name.to_owned(), value)));
+            });
         }
     }
 

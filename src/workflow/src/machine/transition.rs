@@ -79,10 +79,13 @@ impl WorkflowTransition<'_> {
         &mut self.workflow.head.run
     }
 
-    pub(super) fn new_uuid(&mut self) -> String {
+    pub(super) fn random(&mut self) -> u128 {
         self.ids += 1;
-        let random = xxh3_128_with_seed(&self.seed.to_be_bytes(), self.ids);
-        let [bytes @ .., _, _, _, _, _, _] = random.to_be_bytes();
+        xxh3_128_with_seed(&self.seed.to_be_bytes(), self.ids)
+    }
+
+    pub(super) fn new_uuid(&mut self) -> String {
+        let [bytes @ .., _, _, _, _, _, _] = self.random().to_be_bytes();
         uuid::Builder::from_unix_timestamp_millis(self.now_ms, &bytes).into_uuid().to_string()
     }
 
@@ -232,7 +235,9 @@ impl WorkflowTransition<'_> {
     }
 
     fn finish_and_store(mut self, must_store: bool) -> WorkflowChange {
-        let is_new = self.run().id != self.stored_head.run.id;
+        let (run, old) = (self.run(), &self.stored_head.run);
+        let is_new = (&run.id, run.status, &run.queue, run.execution_ms)
+            != (&old.id, old.status, &old.queue, old.execution_ms);
         if self.run().is_running() && (is_new || self.workflow.details.changed_keys().next().is_some()) {
             self.store_listing();
         }
@@ -309,7 +314,7 @@ impl WorkflowRun {
         });
         let scheduled = WorkflowTaskScheduledEventAttributes {
             task_queue: sticky.or_else(|| normal_queue(&self.queue)),
-            start_to_close_timeout: duration(self.task_timeout_ms),
+            start_to_close_timeout: duration(self.attempt_timeout_ms(task.attempt)),
             attempt: task.attempt,
         };
         event_at(task.scheduled_id, task.scheduled_ms, scheduled.into())

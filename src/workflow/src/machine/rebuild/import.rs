@@ -150,9 +150,17 @@ impl WorkflowTransition<'_> {
         let started_ms = self.run().started_ms;
         for pending in &original.pending_activities {
             let found = self.workflow.activities.iter().find(|(_, it)| it.id == pending.activity_id);
-            let id = *found.ok_or_else(|| disagreement("pending activities"))?.0;
+            let (id, options) = found
+                .map(|(id, it)| (*id, it.options()))
+                .ok_or_else(|| disagreement("pending activities"))?;
             self.change_activity(id, |activity| restore_activity(activity, pending, started_ms));
+            let has_changed = self.workflow.activities.get(&id).is_some_and(|it| it.options() != options);
+            self.change_notes(id, |notes| {
+                notes.original_options = has_changed.then_some(Proto(options));
+                notes.pause = pending.pause_info.clone().map(Proto);
+            });
         }
+        self.workflow.update_pause_attribute();
         let extended = original.workflow_extended_info.as_ref();
         let expires_ms = extended.map(|it| unix_ms(&it.execution_expiration_time)).filter(|ms| *ms > 0);
         let run = self.run_mut();

@@ -1,5 +1,6 @@
 //! Tests of the workflow state machine.
 
+mod activities;
 mod model;
 mod scenarios;
 mod world;

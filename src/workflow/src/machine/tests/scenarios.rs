@@ -5,7 +5,7 @@ use crate::api::common::{Payload, Payloads};
 use crate::api::failure::Failure;
 use crate::api::{command, update};
 use crate::machine::{
-    ActivityControl, ActivityReport, ActivitySelector, MessageKey, MessageReceipt, OutboxMessage,
+    ActivityAction, ActivityControl, ActivityReport, MessageKey, MessageReceipt, OutboxMessage,
 };
 use crate::{ApiCode, ApiError, Proto};
 
@@ -44,7 +44,9 @@ fn only_the_first_of_several_failed_tasks_leaves_events() {
     let mut world = WorkflowWorld::started("w");
     for attempt in 1..=4 {
         assert_eq!(world.take_task().expect("ready").attempt, attempt);
-        world.pass(10_000);
+        let timeout_ms = if attempt < 4 { 10_000 } else { 15_000 };
+        assert_eq!(world.workflow.due_ms(), Some(world.now_ms + timeout_ms));
+        world.pass(timeout_ms);
     }
     assert_eq!(world.events_from(2), "TaskScheduled TaskStarted TaskTimedOut");
     world.run_task(vec![finish()]);
@@ -175,8 +177,10 @@ fn a_paused_activity_is_not_attempted_again_until_it_is_unpaused() {
     world.run_task(vec![activity("a")]);
     let token = world.take_activity(5).expect("ready");
     let set_paused = |world: &mut WorkflowWorld, is_paused| {
-        let control = ActivityControl { is_paused: Some(is_paused), ..ActivityControl::default() };
-        world.apply(|it| it.control_activities("", &ActivitySelector::All, control)).expect("changed");
+        let action =
+            if is_paused { ActivityAction::Pause } else { ActivityAction::Unpause(Default::default()) };
+        let control = ActivityControl { action, ..ActivityControl::default() };
+        world.apply(|it| it.control_activities(&control)).expect("changed");
     };
     set_paused(&mut world, true);
     assert!(

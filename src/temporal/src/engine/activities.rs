@@ -1,0 +1,104 @@
+//! Operators' changes of activities, and the calls about standalone activities.
+
+use super::history::RunSnapshot;
+use super::reads::is_run;
+use super::state::{WorkflowEngine, workflow_key};
+use kvorum_durable::WaitLimit;
+use kvorum_types::codec;
+use kvorum_workflow::api::activity::ActivityOptions;
+use kvorum_workflow::api::service::{
+    DescribeActivityExecutionRequest, DescribeActivityExecutionResponse as Description,
+    PollActivityExecutionResponse,
+};
+use kvorum_workflow::machine::{ActivityControl, add_to_description, no_activity};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, checks};
+
+impl WorkflowEngine {
+    pub(super) async fn control_activities(
+        &self,
+        name: &ObjectName,
+        control: &ActivityControl,
+    ) -> ApiResult<ActivityOptions> {
+        match self.change(name, |transition| transition.control_activities(control)).await {
+            Ok((options, _)) => Ok(options),
+            Err(error) if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity => {
+                let run = self.find_run(name, &control.run_id).await?.run;
+                Err(if run.is_running() {
+                    error
+                } else {
+                    control.action.refusal(&format!("{:?}", run.status()))
+                })
+            }
+            Err(error) => Err(self.explain(name, &control.run_id, error).await),
+        }
+    }
+
+    /// With a token, first waits for a change. The response is empty if there is none before the time limit.
+    pub(super) async fn describe_activity(
+        &self,
+        name: &ObjectName,
+        request: &DescribeActivityExecutionRequest,
+        limit: &WaitLimit,
+    ) -> ApiResult<Description> {
+        let (token, run_id) = (&request.long_poll_token, &request.run_id);
+        if !token.is_empty() {
+            checks::require(!run_id.is_empty(), "run id is required when long poll token is provided")?;
+            let invalid = || ApiError::invalid("invalid long poll token");
+            let (id, seen): (String, u64) =
+                codec::decode_message(token, "the token").map_err(|_| invalid())?;
+            checks::require(id == *run_id, "long poll token does not match execution")?;
+            let mut changes = self.waiters.subscribe(workflow_key(name), false);
+            while self.find_run(name, run_id).await?.run.transitions == seen {
+                if changes.next(limit).await?.is_empty() {
+                    return Ok(Description::default());
+                }
+            }
+        }
+        let latest = self.change(name, |it| Ok(it.workflow().standalone_activity_info())).await?;
+        let (info, run) = if is_run(&latest.1.run, run_id) {
+            latest
+        } else {
+            (None, self.earlier_run(name, run_id).await?.1)
+        };
+        let long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
+        let mut description =
+            Description { run_id: run.run.id.clone(), info, long_poll_token, ..Description::default() };
+        self.complete_description(&run, &mut description).await?;
+        description.input.take_if(|_| !request.include_input);
+        description.outcome.take_if(|_| !request.include_outcome);
+        let info = description.info.get_or_insert_default();
+        info.heartbeat_details.take_if(|_| !request.include_heartbeat_details);
+        info.last_failure.take_if(|_| !request.include_last_failure);
+        Ok(description)
+    }
+
+    async fn complete_description(&self, run: &RunSnapshot, description: &mut Description) -> ApiResult<()> {
+        self.visit_events(run, &mut |event| add_to_description(description, event)).await?;
+        // A deletion closes the run without an outcome.
+        if run.run.is_running() || description.outcome.is_some() {
+            Ok(())
+        } else {
+            Err(no_activity(&run.name))
+        }
+    }
+
+    /// Waits for the outcome of a standalone activity. The response is empty at the time limit.
+    pub(super) async fn activity_outcome(
+        &self,
+        name: &ObjectName,
+        run_id: &str,
+        limit: &WaitLimit,
+    ) -> ApiResult<PollActivityExecutionResponse> {
+        let mut changes = self.waiters.subscribe(workflow_key(name), true);
+        let run = self.find_run(name, run_id).await?;
+        let (run_id, mut description) = (run.run.id.clone(), Description::default());
+        let Some(event) = self.wait_for_close(run, &mut changes, limit).await?.events.pop() else {
+            return Ok(PollActivityExecutionResponse::default());
+        };
+        add_to_description(&mut description, event)?;
+        if description.outcome.is_none() {
+            self.complete_description(&self.find_run(name, &run_id).await?, &mut description).await?;
+        }
+        Ok(PollActivityExecutionResponse { run_id, outcome: description.outcome, ..Default::default() })
+    }
+}

@@ -1,0 +1,249 @@
+//! Operators' changes of pending activities.
+//!
+//! Temporal has two implementations of activities, and kvorum follows their differences:
+//!
+//! | | In a workflow | Standalone |
+//! | --- | --- | --- |
+//! | unpause | retries at once | waits for the rest of the backoff |
+//! | new options during a backoff | waits for the next longer interval | applies only a new retry policy to the backoff |
+//! | reset of a running attempt | makes it the first attempt | starts a first attempt as soon as it fails |
+
+use serde::{Deserialize, Serialize};
+
+use super::options::OptionsUpdate;
+use crate::api::activity::ActivityOptions;
+use crate::api::workflow::pending_activity_info::PauseInfo;
+use crate::api::workflow::pending_activity_info::pause_info::{Manual, PausedBy};
+use crate::checks;
+use crate::error::{ApiError, ApiResult};
+use crate::machine::retry::backoff_ms;
+use crate::machine::state::{ActivityPhase, PendingActivity};
+use crate::machine::transition::WorkflowTransition;
+use crate::proto::Proto;
+use crate::time::{duration_ms, timestamp};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum ActivitySelector {
+    Id(String),
+    Type(String),
+    #[default]
+    All,
+}
+
+/// An operator's change of pending activities.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct ActivityControl {
+    pub run_id: String,
+    pub selector: ActivitySelector,
+    pub action: ActivityAction,
+    pub request_id: String,
+    pub identity: String,
+    pub reason: String,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub enum ActivityAction {
+    #[default]
+    Pause,
+    Unpause(ActivityRestart),
+    Reset(ActivityRestart),
+    Update(OptionsUpdate),
+    /// Only for standalone activities.
+    Cancel,
+    /// Only for standalone activities.
+    Terminate,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ActivityRestart {
+    /// A reset implies this.
+    pub resets_attempts: bool,
+    pub resets_heartbeat: bool,
+    pub restores_options: bool,
+    pub keeps_paused: bool,
+    /// The maximum random delay of the next attempt.
+    pub jitter_ms: u64,
+}
+
+impl ActivityControl {
+    pub fn check(&self) -> ApiResult<()> {
+        checks::length("Identity", &self.identity)?;
+        checks::length("Reason", &self.reason)
+    }
+}
+
+impl ActivityAction {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Pause => "pause",
+            Self::Unpause(_) => "unpause",
+            Self::Reset(_) => "reset",
+            Self::Update(_) => "update",
+            Self::Cancel => "cancel",
+            Self::Terminate => "terminate",
+        }
+    }
+
+    /// Returns the error for a standalone activity whose state, in Temporal's terms, doesn't allow the action.
+    pub fn refusal(&self, state: &str) -> ApiError {
+        ApiError::precondition(match (self, state) {
+            (Self::Pause, _) => format!("activity is in non-pausable state {state}"),
+            (Self::Unpause(_), _) => format!("activity is in non-unpausable state {state}"),
+            (Self::Reset(_), _) => format!("cannot reset an activity in state {state}"),
+            (Self::Update(_), _) => format!("Cannot update options for activity in state {state}"),
+            (Self::Cancel, "CancelRequested") => "cancellation already requested".to_owned(),
+            (Self::Cancel, _) => format!("activity is in terminal state {state}"),
+            (Self::Terminate, _) => format!("invalid transition from {state}"),
+        })
+    }
+
+    fn check_standalone(&self, activity: &PendingActivity, now_ms: u64) -> ApiResult<()> {
+        let is_running = activity.started_ms().is_some();
+        let state = match self {
+            Self::Terminate => return Ok(()),
+            _ if activity.cancel_event_id > 0 => "CancelRequested",
+            Self::Cancel => return Ok(()),
+            _ if activity.is_reset => "ResetRequested",
+            Self::Pause if activity.is_paused && is_running => "PauseRequested",
+            Self::Pause if activity.is_paused => "Paused",
+            Self::Unpause(_) if !activity.is_paused && is_running => "Started",
+            Self::Unpause(_) if !activity.is_paused => "Scheduled",
+            Self::Update(update) if update.sets_start_delay() && !is_delayed(activity, now_ms) => {
+                return Err(ApiError::precondition(
+                    "cannot update start_delay: the first activity attempt has already been dispatched",
+                ));
+            }
+            _ => return Ok(()),
+        };
+        Err(self.refusal(state))
+    }
+}
+
+/// Whether the start delay of a standalone activity can still change.
+fn is_delayed(activity: &PendingActivity, now_ms: u64) -> bool {
+    activity.starts == 0 && (activity.scheduled_ms > now_ms || activity.is_paused)
+}
+
+impl WorkflowTransition<'_> {
+    /// Applies an operator's change, and returns the options of the last selected activity.
+    pub fn control_activities(&mut self, control: &ActivityControl) -> ApiResult<ActivityOptions> {
+        let selected = self.workflow.activities.iter().filter(|(_, activity)| match &control.selector {
+            ActivitySelector::Id(id) => activity.id == *id,
+            ActivitySelector::Type(name) => activity.type_name == *name,
+            ActivitySelector::All => true,
+        });
+        let ids = Vec::from_iter(selected.map(|(id, _)| *id));
+        let unique_id = format!("{} {:?} {}", control.action.name(), control.selector, control.request_id);
+        if !self.knows_request(&unique_id) {
+            self.check_running(&control.run_id, "")?;
+            if ids.is_empty() {
+                return Err(ApiError::not_found(
+                    "Can't find pending activity with such ID. Invalid activityID or activity already completed",
+                ));
+            }
+            match self.note_request(&unique_id) {
+                // The limit of request ids must not keep an activity alive.
+                Err(_) if control.action == ActivityAction::Terminate => {}
+                noted => noted?,
+            }
+            ids.iter().try_for_each(|id| self.control_activity(*id, control))?;
+            self.workflow.update_pause_attribute();
+        }
+        let last = ids.last().and_then(|id| self.workflow.activities.get(id));
+        Ok(last.map(|activity| self.workflow.options_of(activity)).unwrap_or_default())
+    }
+
+    fn control_activity(&mut self, id: i64, control: &ActivityControl) -> ApiResult<()> {
+        let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
+        if self.workflow.is_standalone_activity() {
+            control.action.check_standalone(activity, self.now_ms)?;
+        }
+        let (identity, reason) = (control.identity.clone(), control.reason.clone());
+        match (&control.action, activity.is_paused) {
+            (ActivityAction::Pause, true) if matches!(control.selector, ActivitySelector::Id(_)) => {
+                return Err(ApiError::precondition("activity is already paused"));
+            }
+            (ActivityAction::Pause, true) | (ActivityAction::Unpause(_), false) => {}
+            (ActivityAction::Pause, false) => self.pause_activity(id, Manual { identity, reason }),
+            (ActivityAction::Unpause(restart), true) => self.restart_activity(id, *restart, false)?,
+            (ActivityAction::Reset(restart), _) => self.restart_activity(id, *restart, true)?,
+            (ActivityAction::Update(update), _) => self.update_options(id, update)?,
+            (ActivityAction::Cancel, _) => self.cancel_standalone_activity(identity, reason),
+            (ActivityAction::Terminate, _) => self.terminate_standalone_activity(identity, reason),
+        }
+        Ok(())
+    }
+
+    fn pause_activity(&mut self, id: i64, by: Manual) {
+        let now_ms = self.now_ms;
+        let pause = PauseInfo { pause_time: timestamp(now_ms), paused_by: Some(PausedBy::Manual(by)) };
+        self.change_notes(id, |notes| notes.pause = Some(Proto(pause)));
+        self.change_activity(id, |activity| {
+            activity.is_paused = true;
+            if activity.started_ms().is_none() {
+                activity.wait_until(activity.ready_ms, now_ms);
+            }
+        });
+    }
+
+    /// Unpauses or resets an activity.
+    fn restart_activity(&mut self, id: i64, restart: ActivityRestart, is_reset: bool) -> ApiResult<()> {
+        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let is_running = self.workflow.activities.get(&id).is_some_and(|it| it.started_ms().is_some());
+        let is_deferred = is_running && is_standalone;
+        if restart.restores_options && !is_deferred {
+            self.update_options(id, &OptionsUpdate::Original)?;
+        }
+        self.change_notes(id, |notes| {
+            notes.pause.take_if(|_| !restart.keeps_paused);
+            notes.resets_heartbeat |= restart.resets_heartbeat && is_running;
+            notes.restores_options |= restart.restores_options && is_deferred;
+        });
+        let jitter_ms = (self.random() as u64).checked_rem(restart.jitter_ms).unwrap_or(0);
+        self.change_activity(id, |activity| {
+            activity.is_paused &= restart.keeps_paused;
+            activity.is_reset |= is_reset && is_running;
+            if (is_reset || restart.resets_attempts) && !is_deferred {
+                activity.attempt = 1;
+            }
+            if is_running {
+                return;
+            }
+            if restart.resets_heartbeat {
+                (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
+            }
+            activity.last_failure.take_if(|_| !is_standalone && !activity.is_paused);
+            let earliest_ms =
+                if is_standalone && !is_reset { activity.ready_ms } else { activity.scheduled_ms };
+            activity.wait_until(earliest_ms.max(now_ms + jitter_ms), now_ms);
+        });
+        Ok(())
+    }
+
+    fn update_options(&mut self, id: i64, update: &OptionsUpdate) -> ApiResult<()> {
+        let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
+        let (old, new) =
+            (self.workflow.options_of(activity), self.workflow.updated_options(id, activity, update)?);
+        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let has_new_policy = old.retry_policy != new.retry_policy;
+        let first_ms = self.run().started_ms + duration_ms(&new.start_delay);
+        self.change_notes(id, |notes| _ = notes.original_options.get_or_insert(Proto(old)));
+        self.change_activity(id, |it| {
+            it.set_options(&new);
+            let is_retrying = it.phase == ActivityPhase::BackingOff && it.attempt > 1;
+            let ready_ms = if is_standalone && is_delayed(it, now_ms) {
+                it.scheduled_ms = first_ms;
+                first_ms
+            } else if is_retrying && !is_standalone {
+                it.last_failure = None;
+                it.failed_ms + backoff_ms(&it.retry_policy, it.attempt, None)
+            } else if is_retrying && has_new_policy {
+                it.failed_ms + backoff_ms(&it.retry_policy, it.attempt - 1, it.last_failure.as_deref())
+            } else {
+                return;
+            };
+            it.wait_until(ready_ms.max(now_ms), now_ms);
+        });
+        Ok(())
+    }
+}

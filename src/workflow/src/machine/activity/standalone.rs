@@ -1,0 +1,284 @@
+//! Standalone activities. Each is a run with one activity and no workflow tasks. Clients never see its history:
+//!
+//! ```text
+//! 1 WorkflowExecutionStarted      search attributes, links, callbacks
+//! 2 ActivityTaskScheduled         options, input
+//! 3 MarkerRecorded                the final description
+//! 4 WorkflowExecutionCompleted    the result
+//! ```
+
+use prost::Message;
+
+use crate::api::activity::activity_execution_outcome::Value;
+use crate::api::activity::{ActivityExecutionInfo, ActivityExecutionListInfo, ActivityExecutionOutcome};
+use crate::api::common::{ActivityType, Link, Payload, Payloads, link};
+use crate::api::details::ActivityExecutionAlreadyStartedFailure;
+use crate::api::enums::{ActivityExecutionStatus, TimeoutType, WorkflowExecutionStatus as Status};
+use crate::api::failure::{CanceledFailureInfo, Failure, TerminatedFailureInfo, failure::FailureInfo};
+use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
+use crate::api::service::{
+    DescribeActivityExecutionResponse as Description, StartActivityExecutionResponse,
+    StartWorkflowExecutionRequest,
+};
+use crate::api::workflow::WorkflowExecutionInfo;
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::keys::{ExecutionKind, ObjectName};
+use crate::machine::state::Workflow;
+use crate::machine::transition::WorkflowTransition;
+use crate::time::{duration, timestamp};
+use kvorum_types::Error;
+
+/// The id of the event that schedules the activity.
+const SCHEDULED_ID: i64 = 2;
+const MAX_DESCRIBED_LINKS: usize = 2_000;
+
+pub fn no_activity(name: &ObjectName) -> ApiError {
+    ApiError::not_found(format!("activity not found for ID: {}", name.public_id()))
+}
+
+impl WorkflowTransition<'_> {
+    /// Starts a standalone activity, or finds the existing one. `request` describes the run that contains it.
+    pub fn start_standalone_activity(
+        &mut self,
+        request: &StartWorkflowExecutionRequest,
+        scheduled: &history::ActivityTaskScheduledEventAttributes,
+        delay_ms: u64,
+    ) -> ApiResult<StartActivityExecutionResponse> {
+        let (earlier_id, now_ms) = (self.run().id.clone(), self.now_ms);
+        let run_id = match self.start(request, None) {
+            Err(error) if error.code == ApiCode::AlreadyExists => {
+                let start_request_id = self.run().request_id.clone();
+                let detail = ActivityExecutionAlreadyStartedFailure { start_request_id, run_id: earlier_id };
+                return Err(
+                    ApiError::new(error.code, "activity execution already started").with_detail(&detail)
+                );
+            }
+            response => response?.run_id,
+        };
+        let started = run_id != earlier_id;
+        if started {
+            self.record(scheduled.clone());
+            self.change_activity(SCHEDULED_ID, |activity| {
+                activity.scheduled_ms += delay_ms;
+                activity.wait_until(activity.scheduled_ms, now_ms);
+            });
+        }
+        let variant = Some(link::Variant::Activity(link::Activity {
+            namespace: self.workflow.name.namespace.clone(),
+            activity_id: scheduled.activity_id.clone(),
+            run_id: run_id.clone(),
+        }));
+        Ok(StartActivityExecutionResponse {
+            run_id,
+            started,
+            link: Some(Link { variant }),
+            eager_activity_task: None,
+        })
+    }
+
+    pub(super) fn cancel_standalone_activity(&mut self, identity: String, reason: String) {
+        let details = Payload {
+            metadata: [("encoding".to_owned(), b"json/plain".to_vec())].into(),
+            data: serde_json::Value::from(&*reason).to_string().into_bytes(),
+            ..Payload::default()
+        };
+        self.change_notes(SCHEDULED_ID, |notes| {
+            (notes.cancel_identity, notes.cancel_reason) = (identity, reason)
+        });
+        self.record(history::ActivityTaskCancelRequestedEventAttributes {
+            scheduled_event_id: SCHEDULED_ID,
+            workflow_task_completed_event_id: 0,
+        });
+        if !self.workflow.has_running_task() {
+            self.close_as_canceled(Some(Payloads { payloads: vec![details] }));
+        }
+    }
+
+    fn close_as_canceled(&mut self, details: Option<Payloads>) {
+        let notes = self.workflow.activity_notes.get(&SCHEDULED_ID);
+        let identity = notes.map(|notes| notes.cancel_identity.clone()).unwrap_or_default();
+        let info =
+            FailureInfo::CanceledFailureInfo(CanceledFailureInfo { details: details.clone(), identity });
+        let canceled = history::WorkflowExecutionCanceledEventAttributes { details, ..Default::default() };
+        self.close_with_description(
+            Status::Canceled,
+            canceled.into(),
+            interruption("Activity canceled", info),
+        );
+    }
+
+    pub(super) fn terminate_standalone_activity(&mut self, identity: String, reason: String) {
+        let info = FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: identity.clone() });
+        let outcome = interruption(&reason, info);
+        let terminated =
+            history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
+        self.close_with_description(Status::Terminated, terminated.into(), outcome);
+    }
+
+    /// Closes the run. `result` is the event that would close the activity in a workflow.
+    pub(in crate::machine) fn close_standalone_activity(&mut self, result: Event) {
+        let now_ms = self.now_ms;
+        let (status, failure, retry_state) = match result {
+            Event::ActivityTaskCompletedEventAttributes(it) => {
+                self.change_activity(SCHEDULED_ID, |activity| {
+                    (activity.failed_ms, activity.identity) = (now_ms, it.identity)
+                });
+                let completed = history::WorkflowExecutionCompletedEventAttributes {
+                    result: it.result,
+                    ..Default::default()
+                };
+                return self.close_with_description(Status::Completed, completed.into(), None);
+            }
+            Event::ActivityTaskCanceledEventAttributes(it) => return self.close_as_canceled(it.details),
+            Event::ActivityTaskFailedEventAttributes(it) => (Status::Failed, it.failure, it.retry_state),
+            Event::ActivityTaskTimedOutEventAttributes(it) => (Status::TimedOut, it.failure, it.retry_state),
+            _ => return,
+        };
+        if let Some(failure) = failure.as_ref().filter(|failure| belongs_to_attempt(failure)) {
+            self.change_activity(SCHEDULED_ID, |activity| activity.note_failure(failure, now_ms));
+        }
+        let failed =
+            history::WorkflowExecutionFailedEventAttributes { failure, retry_state, ..Default::default() };
+        self.close_with_description(status, failed.into(), None);
+    }
+
+    /// `outcome` is only needed if `event` doesn't contain it.
+    fn close_with_description(
+        &mut self,
+        status: Status,
+        event: Event,
+        outcome: Option<ActivityExecutionOutcome>,
+    ) {
+        let info = self.workflow.standalone_activity_info().map(|info| ActivityExecutionInfo {
+            status: activity_status(status).into(),
+            run_state: 0,
+            close_time: timestamp(self.now_ms),
+            execution_duration: duration(self.now_ms.saturating_sub(self.run().started_ms)),
+            current_retry_interval: None,
+            next_attempt_schedule_time: None,
+            state_transition_count: info.state_transition_count + 1,
+            ..info
+        });
+        let data = Description { info, outcome, ..Description::default() }.encode_to_vec();
+        let details =
+            [(String::new(), Payloads { payloads: vec![Payload { data, ..Payload::default() }] })].into();
+        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
+        self.close(status, self.event(event), None);
+    }
+}
+
+fn interruption(message: &str, info: FailureInfo) -> Option<ActivityExecutionOutcome> {
+    let failure = Failure { message: message.to_owned(), failure_info: Some(info), ..Failure::default() };
+    Some(ActivityExecutionOutcome { value: Some(Value::Failure(failure)), retry_state: 0 })
+}
+
+fn belongs_to_attempt(failure: &Failure) -> bool {
+    let Some(FailureInfo::TimeoutFailureInfo(info)) = &failure.failure_info else { return true };
+    matches!(info.timeout_type(), TimeoutType::StartToClose | TimeoutType::Heartbeat)
+}
+
+fn activity_status(status: Status) -> ActivityExecutionStatus {
+    match status {
+        Status::Unspecified | Status::ContinuedAsNew => ActivityExecutionStatus::Unspecified,
+        Status::Running => ActivityExecutionStatus::Running,
+        Status::Completed => ActivityExecutionStatus::Completed,
+        Status::Failed => ActivityExecutionStatus::Failed,
+        Status::Canceled => ActivityExecutionStatus::Canceled,
+        Status::Terminated => ActivityExecutionStatus::Terminated,
+        Status::TimedOut => ActivityExecutionStatus::TimedOut,
+        Status::Paused => ActivityExecutionStatus::Paused,
+    }
+}
+
+impl Workflow {
+    /// Describes a standalone activity unless it has closed. [`add_to_description`] adds the remaining fields.
+    pub fn standalone_activity_info(&self) -> Option<ActivityExecutionInfo> {
+        let (run, activity) = (self.run(), self.activities.get(&SCHEDULED_ID)?);
+        let notes = self.activity_notes.get(&SCHEDULED_ID).cloned().unwrap_or_default();
+        let (pending, options) = (self.activity_info(SCHEDULED_ID, activity), self.options_of(activity));
+        Some(ActivityExecutionInfo {
+            activity_id: pending.activity_id,
+            run_id: run.id.clone(),
+            activity_type: pending.activity_type,
+            status: activity_status(run.status()).into(),
+            run_state: pending.state,
+            task_queue: activity.queue.clone(),
+            schedule_to_close_timeout: options.schedule_to_close_timeout,
+            schedule_to_start_timeout: options.schedule_to_start_timeout,
+            start_to_close_timeout: options.start_to_close_timeout,
+            heartbeat_timeout: options.heartbeat_timeout,
+            retry_policy: options.retry_policy,
+            priority: options.priority,
+            start_delay: options.start_delay,
+            heartbeat_details: pending.heartbeat_details,
+            last_heartbeat_time: pending.last_heartbeat_time,
+            total_heartbeat_count: notes.heartbeats,
+            last_started_time: activity.started_ms().or(notes.started_ms).and_then(timestamp),
+            attempt: pending.attempt,
+            schedule_time: timestamp(run.started_ms),
+            execution_time: timestamp(run.execution_ms),
+            expiration_time: pending.expiration_time,
+            last_failure: pending.last_failure,
+            last_worker_identity: pending.last_worker_identity,
+            last_deployment_version: pending.last_deployment_version,
+            current_retry_interval: pending.current_retry_interval,
+            last_attempt_complete_time: pending.last_attempt_complete_time,
+            next_attempt_schedule_time: pending.next_attempt_schedule_time,
+            state_transition_count: run.transitions.cast_signed(),
+            canceled_reason: notes.cancel_reason,
+            ..Default::default()
+        })
+    }
+}
+
+/// Adds the contents of an event to the description of a standalone activity.
+pub fn add_to_description(description: &mut Description, event: HistoryEvent) -> ApiResult<()> {
+    let info = description.info.get_or_insert_default();
+    info.state_size_bytes += event.encoded_len() as i64;
+    info.links.extend(event.links);
+    info.links.truncate(MAX_DESCRIBED_LINKS);
+    let outcome = |value, retry_state| Some(ActivityExecutionOutcome { value: Some(value), retry_state });
+    match event.attributes {
+        Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
+            info.search_attributes = Some(it.search_attributes.unwrap_or_default());
+            info.user_metadata = event.user_metadata;
+        }
+        Some(Event::ActivityTaskScheduledEventAttributes(it)) => {
+            (description.input, info.header) = (it.input, it.header)
+        }
+        Some(Event::MarkerRecordedEventAttributes(it)) => {
+            for payload in it.details.values().flat_map(|details| &details.payloads) {
+                description.merge(&payload.data[..]).map_err(|error| {
+                    Error::corrupt(format!("the description of an activity is damaged: {error}"))
+                })?;
+            }
+        }
+        Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
+            description.outcome = outcome(Value::Result(it.result.unwrap_or_default()), 0);
+        }
+        Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
+            description.outcome = outcome(Value::Failure(it.failure.unwrap_or_default()), it.retry_state);
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Converts the listing row of a standalone activity.
+pub fn listed_activity(run: WorkflowExecutionInfo) -> ActivityExecutionListInfo {
+    let (status, execution) = (activity_status(run.status()).into(), run.execution.unwrap_or_default());
+    ActivityExecutionListInfo {
+        activity_id: ExecutionKind::split(&execution.workflow_id).1.to_owned(),
+        run_id: execution.run_id,
+        activity_type: run.r#type.map(|kind| ActivityType { name: kind.name }),
+        schedule_time: run.start_time,
+        execution_time: run.execution_time,
+        close_time: run.close_time,
+        execution_duration: run.execution_duration,
+        status,
+        search_attributes: run.search_attributes,
+        task_queue: run.task_queue,
+        state_transition_count: run.state_transition_count,
+        state_size_bytes: run.history_size_bytes,
+    }
+}
