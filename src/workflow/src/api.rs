@@ -4,10 +4,10 @@ pub use prost_wkt_types::{Any, Duration, Timestamp};
 pub use temporalio_protos::google::rpc::Status as RpcStatus;
 pub use temporalio_protos::grpc::health::v1 as health;
 pub use temporalio_protos::temporal::api::{
-    activity::v1 as activity, batch::v1 as batch, command::v1 as command, common::v1 as common,
-    deployment::v1 as deployment, enums::v1 as enums, errordetails::v1 as details, failure::v1 as failure,
-    filter::v1 as filter, history::v1 as history, namespace::v1 as namespace, nexus::v1 as nexus,
-    operatorservice::v1 as operator, protocol::v1 as protocol, query::v1 as query,
+    activity::v1 as activity, batch::v1 as batch, callback::v1 as callback, command::v1 as command,
+    common::v1 as common, deployment::v1 as deployment, enums::v1 as enums, errordetails::v1 as details,
+    failure::v1 as failure, filter::v1 as filter, history::v1 as history, namespace::v1 as namespace,
+    nexus::v1 as nexus, operatorservice::v1 as operator, protocol::v1 as protocol, query::v1 as query,
     replication::v1 as replication, schedule::v1 as schedule, sdk::v1 as sdk, taskqueue::v1 as queue,
     update::v1 as update, worker::v1 as worker, workflow::v1 as workflow, workflowservice::v1 as service,
 };

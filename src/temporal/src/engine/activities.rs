@@ -54,15 +54,13 @@ impl WorkflowEngine {
                 }
             }
         }
-        let latest = self.change(name, |it| Ok(it.workflow().standalone_activity_info())).await?;
-        let (info, run) = if is_run(&latest.1.run, run_id) {
-            latest
-        } else {
-            (None, self.earlier_run(name, run_id).await?.1)
-        };
-        let long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
-        let mut description =
-            Description { run_id: run.run.id.clone(), info, long_poll_token, ..Description::default() };
+        let (mut description, mut run) =
+            self.change(name, |it| Ok(it.workflow().describe_standalone_activity())).await?;
+        if !is_run(&run.run, run_id) {
+            (description, run) = (Description::default(), self.earlier_run(name, run_id).await?.1);
+        }
+        description.run_id.clone_from(&run.run.id);
+        description.long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
         self.complete_description(&run, &mut description).await?;
         description.input.take_if(|_| !request.include_input);
         description.outcome.take_if(|_| !request.include_outcome);

@@ -104,6 +104,7 @@ impl WorkflowTransition<'_> {
         workflow.routes.clear();
         workflow.operations.clear();
         workflow.activity_notes.clear();
+        workflow.list_external_payloads();
         workflow.timers.clear();
         workflow.children.clear();
         workflow.buffered.clear();

@@ -83,6 +83,7 @@ impl WorkflowRun {
                 .collect(),
             execution_expiration_time: self.expires_ms.and_then(timestamp),
             run_expiration_time: self.run_expires_ms().and_then(timestamp),
+            reset_run_id: self.notes.reset_run_id.clone(),
             cancel_requested: self.is_cancel_requested,
             pause_info: self.notes.pause.as_ref().map(|pause| pause.0.clone()),
             original_start_time: timestamp(self.original_started_ms),

@@ -30,7 +30,6 @@ mod tasks;
 
 mod closing;
 
-mod activities;
 mod activity;
 mod pause;
 mod requests;
@@ -49,10 +48,9 @@ mod completion;
 #[cfg(test)]
 mod tests;
 
-pub use activities::{ActivityReport, ActivityStatus};
 pub use activity::{
-    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, add_to_description,
-    listed_activity, no_activity, scheduled_event,
+    ActivityAction, ActivityControl, ActivityReport, ActivityRestart, ActivitySelector, ActivityStatus,
+    OptionsUpdate, add_to_description, listed_activity, no_activity, scheduled_event,
 };
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;

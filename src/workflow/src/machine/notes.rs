@@ -17,6 +17,8 @@ pub struct RunNotes {
     /// The number of payloads in the history that an SDK has moved to external storage.
     pub external_payloads: i64,
     pub external_bytes: i64,
+    /// The run that a reset has created from this one, while this one was the latest.
+    pub reset_run_id: String,
 }
 
 /// Exists only for standalone activities, and for those that an operator has changed.

@@ -12,6 +12,7 @@ enum RunDeadline {
     Task,
     Timer(String),
     Activity,
+    Operation,
 }
 
 impl WorkflowTransition<'_> {
@@ -41,13 +42,13 @@ impl WorkflowTransition<'_> {
                     );
                     needs_task = true;
                 }
+                RunDeadline::Operation => self.tick_operation(event_id),
                 RunDeadline::Activity => {
                     self.tick_activity(event_id);
                     needs_task |= !self.workflow.activities.contains_key(&event_id);
                 }
             }
         }
-        self.tick_operations();
         if needs_task {
             self.schedule_task();
         }
@@ -55,13 +56,15 @@ impl WorkflowTransition<'_> {
 
     /// Returns each expired deadline with its time, and the event that has set it. The event orders equal times.
     fn expired_deadlines(&self) -> Vec<(u64, i64, RunDeadline)> {
-        let (run, activities) = (self.run(), &self.workflow.activities);
+        let (run, activities, operations) =
+            (self.run(), &self.workflow.activities, &self.workflow.operations);
         let task = run.task_due_ms().zip(run.task.as_ref());
         let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= self.now_ms);
         let mut expired: Vec<_> = timers
             .map(|(id, timer)| (timer.due_ms, timer.started_id, RunDeadline::Timer(id.clone())))
             .chain(task.map(|(due_ms, task)| (due_ms, task.scheduled_id, RunDeadline::Task)))
             .chain(activities.iter().filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Activity))))
+            .chain(operations.iter().filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Operation))))
             .filter(|(due_ms, ..)| *due_ms <= self.now_ms)
             .collect();
         expired.sort_by_key(|(due_ms, event_id, _)| (*due_ms, *event_id));

@@ -160,6 +160,20 @@ impl Workflow {
         self.set_keywords("TemporalPauseInfo", entries);
     }
 
+    /// Copies the totals of a closing run's external payloads to its search attributes.
+    pub(super) fn list_external_payloads(&mut self) {
+        let notes = &self.run().notes;
+        if notes.external_payloads > 0 {
+            let totals = [
+                ("TemporalExternalPayloadCount", notes.external_payloads),
+                ("TemporalExternalPayloadSizeBytes", notes.external_bytes),
+            ];
+            let totals = totals
+                .map(|(name, total)| (name.to_owned(), attribute_payload(IndexedValueType::Int, total)));
+            self.change_details(|details| details.search_attributes.indexed_fields.extend(totals));
+        }
+    }
+
     /// Sets a search attribute that the server maintains. An empty list removes it.
     pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
         let value = (!values.is_empty()).then(|| attribute_payload(IndexedValueType::KeywordList, values));

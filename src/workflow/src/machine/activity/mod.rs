@@ -1,4 +1,4 @@
-//! The options of activities, operators' changes, and activities without a workflow.
+//! Activities: their attempts, their options, operators' changes, and activities without a workflow.
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
@@ -6,8 +6,11 @@ mod options;
 
 mod standalone;
 
+mod attempts;
+
 mod control;
 
+pub use attempts::{ActivityReport, ActivityStatus};
 pub use control::{ActivityAction, ActivityControl, ActivityRestart, ActivitySelector};
 pub use options::{OptionsUpdate, scheduled_event};
 pub use standalone::{add_to_description, listed_activity, no_activity};

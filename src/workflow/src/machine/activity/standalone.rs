@@ -21,6 +21,7 @@ use crate::api::service::{
     StartWorkflowExecutionRequest,
 };
 use crate::api::workflow::WorkflowExecutionInfo;
+use crate::api::{activity, callback};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::keys::{ExecutionKind, ObjectName};
 use crate::machine::state::Workflow;
@@ -116,7 +117,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Closes the run. `result` is the event that would close the activity in a workflow.
-    pub(in crate::machine) fn close_standalone_activity(&mut self, result: Event) {
+    pub(super) fn close_standalone_activity(&mut self, result: Event) {
         let now_ms = self.now_ms;
         let (status, failure, retry_state) = match result {
             Event::ActivityTaskCompletedEventAttributes(it) => {
@@ -191,8 +192,33 @@ fn activity_status(status: Status) -> ActivityExecutionStatus {
 }
 
 impl Workflow {
-    /// Describes a standalone activity unless it has closed. [`add_to_description`] adds the remaining fields.
-    pub fn standalone_activity_info(&self) -> Option<ActivityExecutionInfo> {
+    /// Describes the latest run of a standalone activity. [`add_to_description`] adds the remaining fields.
+    pub fn describe_standalone_activity(&self) -> Description {
+        use crate::api::activity::callback_info::{ActivityClosed, Trigger, trigger::Variant};
+        let callbacks =
+            self.callbacks.values().map(|it| it.info.0.clone()).map(|it| activity::CallbackInfo {
+                trigger: Some(Trigger { variant: Some(Variant::ActivityClosed(ActivityClosed {})) }),
+                info: Some(callback::CallbackInfo {
+                    callback: it.callback,
+                    registration_time: it.registration_time,
+                    state: it.state,
+                    attempt: it.attempt,
+                    last_attempt_complete_time: it.last_attempt_complete_time,
+                    last_attempt_failure: it.last_attempt_failure,
+                    next_attempt_schedule_time: it.next_attempt_schedule_time,
+                    blocked_reason: it.blocked_reason,
+                    request_id: it.request_id,
+                }),
+            });
+        Description {
+            info: self.standalone_activity_info(),
+            callbacks: callbacks.collect(),
+            ..Description::default()
+        }
+    }
+
+    /// Returns `None` once the activity has closed.
+    fn standalone_activity_info(&self) -> Option<ActivityExecutionInfo> {
         let (run, activity) = (self.run(), self.activities.get(&SCHEDULED_ID)?);
         let notes = self.activity_notes.get(&SCHEDULED_ID).cloned().unwrap_or_default();
         let (pending, options) = (self.activity_info(SCHEDULED_ID, activity), self.options_of(activity));

@@ -258,13 +258,10 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Applies the timeouts of operations and requests, and begins the attempts that are due.
-    pub(crate) fn tick_operations(&mut self) {
+    /// Applies the timeout of an operation or of its request, or begins the attempt that is due.
+    pub(crate) fn tick_operation(&mut self, id: i64) {
         let now_ms = self.now_ms;
-        let due =
-            self.workflow.operations.iter().filter(|(_, it)| it.due_ms().is_some_and(|ms| ms <= now_ms));
-        let due = Vec::from_iter(due.map(|(id, it)| (*id, it.phase, it.timeout())));
-        for (id, phase, timeout) in due {
+        if let Some((phase, timeout)) = self.workflow.operations.get(&id).map(|it| (it.phase, it.timeout())) {
             let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
             match (timeout.filter(|(due_ms, _)| *due_ms <= now_ms), phase) {
                 (Some((_, kind)), _) => {

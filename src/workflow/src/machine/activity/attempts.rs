@@ -5,11 +5,6 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::notes::ActivityNotes;
-use super::retry::{self, server_failure, timeout_failure};
-use super::state::{ActivityPhase, PendingActivity};
-use super::tracking::start_reference;
-use super::transition::{WorkflowTransition, event_at};
 use crate::api::common::{ActivityType, Payloads};
 use crate::api::enums::{RetryState, TimeoutType, WorkflowExecutionStatus as Status};
 use crate::api::execution;
@@ -19,6 +14,11 @@ use crate::api::service::PollActivityTaskQueueResponse;
 use crate::checks::{is_oversized, require};
 use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_LAST_FAILURE_BYTES, MAX_PENDING_BYTES};
+use crate::machine::notes::ActivityNotes;
+use crate::machine::retry::{self, server_failure, timeout_failure};
+use crate::machine::state::{ActivityPhase, PendingActivity};
+use crate::machine::tracking::start_reference;
+use crate::machine::transition::{WorkflowTransition, event_at};
 use crate::proto::{Proto, unwrapped};
 use crate::time::{duration, timestamp};
 use crate::token::{self, TokenTask, WorkerToken};
@@ -43,7 +43,7 @@ pub struct ActivityStatus {
 
 impl PendingActivity {
     /// Makes the next attempt wait until `ready_ms`, and until the activity is not paused.
-    pub(super) fn wait_until(&mut self, ready_ms: u64, now_ms: u64) {
+    pub(crate) fn wait_until(&mut self, ready_ms: u64, now_ms: u64) {
         self.ready_ms = ready_ms;
         self.phase = if self.is_paused || ready_ms > now_ms {
             ActivityPhase::BackingOff
@@ -52,7 +52,7 @@ impl PendingActivity {
         };
     }
 
-    pub(super) fn note_failure(&mut self, failure: &Failure, now_ms: u64) {
+    pub(crate) fn note_failure(&mut self, failure: &Failure, now_ms: u64) {
         let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
         self.last_failure =
             Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
@@ -248,7 +248,7 @@ impl WorkflowTransition<'_> {
         Ok(status)
     }
 
-    pub(super) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
+    pub(crate) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
         let is_standalone = self.workflow.is_standalone_activity();
         let Some(activity) = self.workflow.activities.get_mut(&id) else { return };
         change(activity);
@@ -262,7 +262,7 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    pub(super) fn change_notes(&mut self, id: i64, change: impl FnOnce(&mut ActivityNotes)) {
+    pub(crate) fn change_notes(&mut self, id: i64, change: impl FnOnce(&mut ActivityNotes)) {
         let mut notes = self.workflow.activity_notes.remove(&id).unwrap_or_default();
         change(&mut notes);
         if notes != ActivityNotes::default() {
@@ -357,7 +357,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Handles an activity whose timeout has expired, or whose next attempt is due. Doesn't schedule a workflow task.
-    pub(super) fn tick_activity(&mut self, id: i64) {
+    pub(crate) fn tick_activity(&mut self, id: i64) {
         let Some(activity) = self.workflow.activities.get(&id) else { return };
         let Some((_, kind)) = activity.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms) else {
             return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
