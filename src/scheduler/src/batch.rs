@@ -19,12 +19,12 @@ use kvorum_workflow::api::enums::{
 };
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::api::service::start_batch_operation_request::Operation;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::api::workflow::{ResetPointInfo, WorkflowExecutionInfo};
 use kvorum_workflow::api::{details, service};
 use kvorum_workflow::checks;
 use kvorum_workflow::keys::ObjectName;
 use kvorum_workflow::machine::{
-    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate,
+    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, check_options,
 };
 use kvorum_workflow::namespace::{Namespace, derived_uuid};
 use kvorum_workflow::time::{duration_ms, timestamp, unix_ms};
@@ -65,6 +65,7 @@ pub enum BatchOperationEffect {
     /// The driver must find the id of the event in the run's history, and add it to the request.
     Reset(service::ResetWorkflowExecutionRequest, BatchOperationResetPoint),
     ControlActivities(ActivityControl),
+    UpdateOptions(service::UpdateWorkflowExecutionOptionsRequest),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +73,8 @@ pub enum BatchOperationResetPoint {
     FirstTask,
     LastTask,
     Event(i64),
+    /// The point is in the run's description: see [`BatchOperationRecord::build_reset_point`].
+    Build,
 }
 
 impl BatchOperationResetPoint {
@@ -83,6 +86,7 @@ impl BatchOperationResetPoint {
             Self::FirstTask => ids.next(),
             Self::LastTask => ids.next_back(),
             Self::Event(id) => Some(id),
+            Self::Build => None,
         }
     }
 
@@ -95,9 +99,7 @@ impl BatchOperationResetPoint {
                 Ok(Self::LastTask)
             }
             (Some(Target::WorkflowTaskId(id)), _) => Ok(Self::Event(*id)),
-            (Some(Target::BuildId(_)), _) => {
-                Err(ApiError::unimplemented("resetting workflows to a build id"))
-            }
+            (Some(Target::BuildId(_)), _) => Ok(Self::Build),
             (None, ResetType::Unspecified) => Err(ApiError::invalid("batch reset missing target")),
         }
     }
@@ -167,6 +169,7 @@ impl BatchOperationRecord {
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
             BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
+            BatchOperationEffect::UpdateOptions(request) => check_options(&request)?,
             BatchOperationEffect::ControlActivities(control) => control.check()?,
             _ => {}
         }
@@ -304,6 +307,15 @@ impl BatchOperationRecord {
                 };
                 BatchOperationEffect::Reset(request, BatchOperationResetPoint::of(reset)?)
             }
+            Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
+                BatchOperationEffect::UpdateOptions(service::UpdateWorkflowExecutionOptionsRequest {
+                    namespace,
+                    workflow_execution,
+                    identity,
+                    workflow_execution_options: it.workflow_execution_options.clone(),
+                    update_mask: it.update_mask.clone(),
+                })
+            }
             operation => {
                 let base = ActivityControl {
                     run_id: run.run_id.clone(),
@@ -315,6 +327,22 @@ impl BatchOperationRecord {
                 BatchOperationEffect::ControlActivities(activity_control(operation.clone(), base)?)
             }
         })
+    }
+
+    /// Returns the first workflow task that the requested build has completed, in a run or in its predecessors.
+    pub fn build_reset_point(&self, run: WorkflowExecutionInfo, now_ms: u64) -> ApiResult<ResetPointInfo> {
+        let options = match &self.request.operation {
+            Some(Operation::ResetOperation(reset)) => reset.options.clone().unwrap_or_default(),
+            _ => Default::default(),
+        };
+        let is_requested = |point: &ResetPointInfo| {
+            matches!(&options.target, Some(Target::BuildId(id)) if *id == point.build_id)
+                && point.resettable
+                // Only the points of predecessors expire.
+                && (point.expire_time.is_none() || (!options.current_run_only && unix_ms(&point.expire_time) > now_ms))
+        };
+        let point = run.auto_reset_points.unwrap_or_default().points.into_iter().find(is_requested);
+        point.ok_or_else(|| ApiError::precondition("the run has no usable reset point for the build id"))
     }
 
     /// Records the results of a page. A workflow that has closed or disappeared counts as a success.
@@ -377,6 +405,9 @@ impl BatchOperationRecord {
                 (BatchOperationType::TerminateActivity, &it.identity)
             }
             Some(Operation::DeleteActivitiesOperation(_)) => (BatchOperationType::DeleteActivity, ""),
+            Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
+                (BatchOperationType::UpdateWorkflowExecutionOptions, &it.identity)
+            }
             _ => (BatchOperationType::Unspecified, ""),
         }
     }
@@ -482,6 +513,7 @@ fn reset_settings(reset: &BatchOperationReset) -> service::ResetWorkflowExecutio
             .map(|options| options.reset_reapply_exclude_types.clone())
             .unwrap_or_default(),
         identity: reset.identity.clone(),
+        post_reset_operations: reset.post_reset_operations.clone(),
         ..Default::default()
     }
 }

@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
+use kvorum_workflow::api::enums::TaskQueueType;
 use kvorum_workflow::api::history::ActivityTaskScheduledEventAttributes;
 use kvorum_workflow::api::nexus::{self, EndpointSpec};
 use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::deployment::DeploymentRequest;
 use kvorum_workflow::machine::{ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::nexus::answer::NexusOutcome;
@@ -46,6 +48,8 @@ pub enum ShardCall {
     Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
     Batch(ObjectName, Box<BatchOperationCall>),
+    /// Contains a namespace and a revision of its deployments. Returns whether the waiting tasks follow it, as `bool`.
+    Reroute(String, u64),
 }
 
 impl ShardCall {
@@ -121,6 +125,7 @@ pub enum WorkflowCall {
     /// Contains the run id, and returns `Proto<PollActivityExecutionResponse>`.
     ActivityOutcome(String, u64),
     SetPaused(bool, Proto<rpc::PauseWorkflowExecutionRequest>),
+    UpdateOptions(Proto<rpc::UpdateWorkflowExecutionOptionsRequest>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -129,6 +134,16 @@ pub enum QueueKind {
     Sticky,
     Activity,
     Nexus,
+}
+
+impl From<TaskQueueType> for QueueKind {
+    fn from(kind: TaskQueueType) -> Self {
+        match kind {
+            TaskQueueType::Unspecified | TaskQueueType::Workflow => Self::Workflow,
+            TaskQueueType::Activity => Self::Activity,
+            TaskQueueType::Nexus => Self::Nexus,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -251,6 +266,9 @@ pub enum NamespaceChange {
     AddAttributes(HashMap<String, i32>),
     RemoveAttributes(Vec<String>),
     Delete,
+    Deployment(DeploymentRequest),
+    /// All shards follow this revision of the deployments.
+    Propagated(u64),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

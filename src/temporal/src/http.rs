@@ -50,13 +50,14 @@ impl TemporalApi {
 fn unknown_method(path: &str) -> Status {
     let name = path.rsplit('/').next().unwrap_or_default();
     let feature = match () {
-        () if ["Deployment", "Versioning", "BuildId", "Reachability"]
+        () if ["VersioningRules", "BuildIdCompatibility", "TaskReachability"]
             .iter()
-            .any(|word| name.contains(word)) =>
+            .any(|end| name.ends_with(end)) =>
         {
-            ", because it has no worker deployments and no versioning"
+            return to_status(ApiError::older_versioning());
         }
-        () if name.contains("ActivityExecution") => ", because it has no standalone activities",
+        () if name.ends_with("ComputeConfig") => ", because it doesn't start workers",
+        () if name.contains("Deployment") => ", which worker deployments have replaced",
         () if name.contains("Archived") => ", because it has no archival",
         () => "",
     };

@@ -42,7 +42,9 @@ impl ListKind {
 impl ListScan {
     /// Returns the request for the first page, with the maximum number of entries.
     pub fn new(kind: ListKind, namespace: &Namespace, query: &str) -> Self {
-        let (namespace, query) = (namespace.clone(), query.to_owned());
+        let (mut namespace, query) = (namespace.clone(), query.to_owned());
+        // They can be large, and no query needs them.
+        namespace.deployments = Default::default();
         Self { kind, namespace, query, after: Bytes::new(), max_entries: MAX_PAGE_ENTRIES }
     }
 

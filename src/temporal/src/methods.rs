@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
-    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, listing, namespaces, schedules,
-    workers, workflows,
+    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing, namespaces,
+    schedules, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_types::Error;
@@ -111,6 +111,18 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "ShutdownWorker" Write workers::shut_down;
         "DescribeTaskQueue" Read workers::describe_queue;
         "ListTaskQueuePartitions" Read workers::list_partitions;
+        "UpdateWorkflowExecutionOptions" Write deployments::update_options;
+        "CreateWorkerDeployment" Write deployments::create;
+        "CreateWorkerDeploymentVersion" Write deployments::create_version;
+        "DescribeWorkerDeployment" Read deployments::describe;
+        "DescribeWorkerDeploymentVersion" Read deployments::describe_version;
+        "ListWorkerDeployments" Read deployments::list;
+        "SetWorkerDeploymentCurrentVersion" Write deployments::set_current;
+        "SetWorkerDeploymentRampingVersion" Write deployments::set_ramping;
+        "SetWorkerDeploymentManager" Write deployments::set_manager;
+        "UpdateWorkerDeploymentVersionMetadata" Write deployments::set_metadata;
+        "DeleteWorkerDeploymentVersion" Write deployments::delete_version;
+        "DeleteWorkerDeployment" Write deployments::delete;
         "GetSystemInfo" Read cluster::system_info;
         "GetClusterInfo" Read cluster::cluster_info;
         "DescribeNamespace" Read namespaces::describe;

@@ -92,6 +92,14 @@ impl EngineRouter {
         Ok(replies)
     }
 
+    /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
+    pub async fn reroute(&self, namespace: &str, revision: u64) -> ApiResult<bool> {
+        Ok(!self
+            .call_all::<bool>(|_| ShardCall::Reroute(namespace.to_owned(), revision))
+            .await?
+            .contains(&false))
+    }
+
     async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
         let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
         let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();

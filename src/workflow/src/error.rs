@@ -70,6 +70,14 @@ impl ApiError {
         )
     }
 
+    /// The answer to the kinds of versioning that preceded worker deployments. By default, Temporal refuses them too.
+    pub fn older_versioning() -> Self {
+        let message =
+            "Worker versioning by version sets or rules is disabled. Use worker deployments instead.";
+        Self::new(ApiCode::PermissionDenied, message)
+            .with_detail(&details::PermissionDeniedFailure::default())
+    }
+
     /// Whether the same request may succeed later, or may have taken effect.
     pub fn is_temporary(&self) -> bool {
         use ApiCode::{Aborted, DeadlineExceeded, Internal, ResourceExhausted, Unavailable};

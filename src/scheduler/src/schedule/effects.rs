@@ -151,6 +151,7 @@ impl ScheduleRecord {
             last_completion_result: unwrapped(&self.last_result).filter(|_| start.is_tracked),
             user_metadata: workflow.user_metadata,
             priority: workflow.priority,
+            versioning_override: workflow.versioning_override,
             ..Default::default()
         }
     }

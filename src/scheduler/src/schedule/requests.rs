@@ -12,6 +12,7 @@ use kvorum_workflow::api::{details, service};
 use kvorum_workflow::attributes::AttributeValue;
 use kvorum_workflow::calendar::{ActionTime, canonical_spec};
 use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::deployment::check_override;
 use kvorum_workflow::keys::ObjectName;
 use kvorum_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use kvorum_workflow::namespace::Namespace;
@@ -222,9 +223,7 @@ fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
     require(workflow.cron_schedule.is_empty(), "Scheduled workflow must not contain CronSchedule")?;
     let has_default_policy = matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate);
     require(has_default_policy, "Scheduled workflow must not contain WorkflowIDReusePolicy")?;
-    if workflow.versioning_override.is_some() {
-        return Err(ApiError::unimplemented("worker versioning"));
-    }
+    workflow.versioning_override.iter_mut().try_for_each(check_override)?;
     workflow.retry_policy.iter_mut().try_for_each(checks::retry_policy)
 }
 

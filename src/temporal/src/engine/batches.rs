@@ -124,6 +124,29 @@ impl WorkflowEngine {
                     .await
                     .map(drop);
             }
+            BatchOperationEffect::UpdateOptions(request) => {
+                return self
+                    .router
+                    .workflow::<Bytes>(&name, WorkflowCall::UpdateOptions(Proto(request)))
+                    .await
+                    .map(drop);
+            }
+            BatchOperationEffect::Reset(mut request, BatchOperationResetPoint::Build) => {
+                let description: Proto<rpc::DescribeWorkflowExecutionResponse> =
+                    self.router.workflow(&name, WorkflowCall::Describe(run.run_id)).await?;
+                let point = batch.build_reset_point(
+                    description.0.workflow_execution_info.unwrap_or_default(),
+                    self.clock.now_ms(),
+                )?;
+                request.workflow_execution =
+                    Some(WorkflowExecution { workflow_id: run.workflow_id, run_id: point.run_id });
+                request.workflow_task_finish_event_id = point.first_workflow_task_completed_id;
+                return self
+                    .router
+                    .workflow::<String>(&name, WorkflowCall::Reset(Proto(request)))
+                    .await
+                    .map(drop);
+            }
             BatchOperationEffect::Delete(request) => {
                 WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
             }

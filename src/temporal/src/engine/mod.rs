@@ -13,6 +13,7 @@
 //! | `changelog` | copies of the listing rows in users' keys |
 //! | `schedules`, `batches`, `namespaces` | the driver's records |
 //! | `listing`, `indexer`, `retention` | lists and counts, and their index; deleting old runs |
+//! | `versions` | the routing of worker deployments |
 //! | `process` | the calls from the driver |
 //! | `serve` | the calls from the API |
 
@@ -27,6 +28,7 @@ mod history;
 mod indexer;
 
 mod transition;
+mod versions;
 
 mod batches;
 mod listing;

@@ -76,6 +76,15 @@ impl WorkflowEngine {
             (_, Some(old)) if old.deleted_ms.is_some() => return Err(namespace_not_found(name)),
             (NamespaceChange::Register(new), Some(old)) if new.registration_id == old.registration_id => old,
             (NamespaceChange::Register(_), Some(_)) => return Err(namespace_already_exists(name)),
+            (NamespaceChange::Deployment(request), Some(mut old)) => {
+                old.deployments = old.deployments.changed(&request, self.clock.now_ms())?;
+                old
+            }
+            (NamespaceChange::Propagated(revision), Some(mut old)) => {
+                let all = &mut old.deployments;
+                all.propagated_revision = revision.max(all.propagated_revision).min(all.revision);
+                old
+            }
             (NamespaceChange::Update(request), Some(old)) => old.updated(&request)?,
             (NamespaceChange::AddAttributes(attributes), Some(old)) => {
                 old.with_search_attributes(&attributes)?
@@ -87,9 +96,14 @@ impl WorkflowEngine {
         Ok(namespace)
     }
 
-    /// Continues the deletion of a namespace. Does nothing for other namespaces.
+    /// Continues the deletion of a namespace, or else the work on its deployments.
     pub(super) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
         let mut loaded = self.driver.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
+        if let Some(namespace) = loaded.value.take_if(|namespace| namespace.deleted_ms.is_none()) {
+            // The next step reserves the record's memory again.
+            drop(loaded);
+            return self.tick_deployments(&namespace).await;
+        }
         let Some(namespace @ Namespace { deleted_ms: Some(deleted_ms), .. }) = &loaded.value else {
             return Ok(());
         };

@@ -55,7 +55,12 @@ impl WorkflowEngine {
             }
             return Ok(());
         }
-        let (started, run) = self.change(name, |transition| Ok(start(transition, task, &offer))).await?;
+        let (started, run) = self
+            .change(name, |transition| {
+                transition.route_tasks();
+                Ok(start(transition, task, &offer))
+            })
+            .await?;
         if let Some(task) = started {
             self.send_task(&run, task, offer).await;
         }

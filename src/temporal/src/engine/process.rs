@@ -98,13 +98,15 @@ impl ProcessEngine for WorkflowEngine {
                 workflow.load_part(&key, &row.value)?;
             }
         }
-        Ok(CachedWorkflow { workflow, namespace: Arc::default(), recent: Vec::new(), memory })
+        Ok(CachedWorkflow { workflow, recent: Vec::new(), memory })
     }
 
     async fn refresh(&self, cached: &mut CachedWorkflow) -> Result<()> {
-        match self.namespaces.get(&self.router, &cached.workflow.name.namespace).await {
-            Ok(namespace) if Arc::ptr_eq(&namespace, &cached.namespace) => {}
-            Ok(namespace) => (cached.workflow.limits, cached.namespace) = (namespace.limits(), namespace),
+        match self.routed_namespace(&cached.workflow.name.namespace).await {
+            Ok(namespace) if Arc::ptr_eq(&namespace, &cached.workflow.settings) => {}
+            Ok(namespace) => {
+                (cached.workflow.limits, cached.workflow.settings) = (namespace.limits(), namespace)
+            }
             // The remaining workflows of a deleted namespace must still be able to close.
             Err(error) if error.code == ApiCode::NotFound => {}
             Err(error) => return Err(for_driver(error)),

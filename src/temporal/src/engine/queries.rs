@@ -20,6 +20,7 @@ use kvorum_workflow::api::service::{
     RespondQueryTaskCompletedRequest,
 };
 use kvorum_workflow::api::{execution, normal_queue};
+use kvorum_workflow::deployment::versioned_queue;
 use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::token::{TokenTask, WorkerToken};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
@@ -30,10 +31,6 @@ fn not_ready(message: &str) -> ApiError {
 
 fn timed_out() -> ApiError {
     ApiError::new(ApiCode::DeadlineExceeded, "query timed out before a worker could process it")
-}
-
-fn normal_queue_of(run: &RunSnapshot) -> String {
-    queue_key(&run.name.namespace, QueueKind::Workflow, &run.run.queue)
 }
 
 impl WorkflowEngine {
@@ -57,11 +54,12 @@ impl WorkflowEngine {
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
         let (number, (answer, answered)) = (rand::random::<u64>() | FIRST_QUERY_ID, oneshot::channel());
-        let (id, query, task) = (number.into(), request.query.unwrap_or_default(), self.ready_query(&run));
+        let (id, query, task) =
+            (number.into(), request.query.unwrap_or_default(), self.ready_query(&run).await?);
         self.queries
             .lock()
             .insert(id, WaitingQuery { run_id: run.run.id.clone(), query, task: task.clone(), answer });
-        let answer = self.ask_worker(&run, id, answered, limit).await;
+        let answer = self.ask_worker(&run, id, &task.queue, answered, limit).await;
         self.queries.lock().remove(&id);
         self.driver.queues.remove(&workflow_key(name), number, &task);
         match answer? {
@@ -73,17 +71,24 @@ impl WorkflowEngine {
         }
     }
 
-    fn ready_query(&self, run: &RunSnapshot) -> ReadyTask {
-        let sticky = run.run.sticky.as_ref().filter(|_| run.run.is_running());
-        ReadyTask {
-            queue: normal_queue_of(run),
+    async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
+        let namespace = self.routed_namespace(&run.name.namespace).await?;
+        let version = run.run.target_version(&namespace.deployments, &run.name.id);
+        let sticky =
+            run.run.sticky.as_ref().filter(|_| run.run.is_running() && version == run.run.versions.route);
+        Ok(ReadyTask {
+            queue: queue_key(
+                &namespace.name,
+                QueueKind::Workflow,
+                &versioned_queue(&run.run.queue, version.as_ref()),
+            ),
             preferred_queue: sticky
                 .map(|sticky| queue_key(&run.name.namespace, QueueKind::Sticky, &sticky.name)),
             priority: u8::MAX,
             ready_ms: self.clock.now_ms(),
             size_bytes: 0,
             turn: None,
-        }
+        })
     }
 
     async fn wait_for_earlier_events(
@@ -120,6 +125,7 @@ impl WorkflowEngine {
         &self,
         run: &RunSnapshot,
         id: u128,
+        queue: &str,
         mut answered: oneshot::Receiver<RespondQueryTaskCompletedRequest>,
         limit: &WaitLimit,
     ) -> ApiResult<RespondQueryTaskCompletedRequest> {
@@ -132,8 +138,14 @@ impl WorkflowEngine {
                 Some(Err(_)) => {}
                 None => break,
             }
+            if self.ready_query(&self.find_run(&run.name, &run.run.id).await?).await?.queue != queue {
+                return Err(ApiError::new(
+                    ApiCode::Unavailable,
+                    "the workflow has moved to another version: retry",
+                ));
+            }
         }
-        if self.workers.list(&normal_queue_of(run)).is_empty() {
+        if self.workers.list(queue).is_empty() {
             Err(ApiError::precondition("no poller seen for task queue recently, worker may be down"))
         } else {
             Err(timed_out())

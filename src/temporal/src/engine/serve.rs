@@ -89,6 +89,7 @@ impl WorkflowEngine {
             ShardCall::DescribeQueue(queue) => {
                 encode(cancelled.run_until_cancelled(self.describe_queue(&queue)).await.ok_or_else(stopped)?)
             }
+            ShardCall::Reroute(name, revision) => encode(Box::pin(self.reroute(&name, revision)).await),
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
             ShardCall::ListNamespaces(after, max_entries) => {
@@ -133,6 +134,9 @@ impl WorkflowEngine {
                 self.change_run(name, run_id_in(&it.workflow_execution), |run| run.terminate(&it)).await,
             ),
             WorkflowCall::Reset(request) => encode(self.reset(name, &request).await),
+            WorkflowCall::UpdateOptions(request) => {
+                encode(Box::pin(self.update_options(name, &request)).await.map(Proto))
+            }
             WorkflowCall::Delete(run_id) => encode(self.delete(name, &run_id).await),
             WorkflowCall::Describe(run_id) => encode(self.describe(name, &run_id).await.map(Proto)),
             WorkflowCall::History(request, wait_ms) => {
@@ -221,6 +225,9 @@ impl WorkflowEngine {
         request: &StartWorkflowExecutionRequest,
         signal: Option<&SignalWorkflowExecutionRequest>,
     ) -> ApiResult<StartWorkflowExecutionResponse> {
+        if let Some(it) = &request.versioning_override {
+            Box::pin(self.prepare_override(&name.namespace, it)).await?;
+        }
         let (mut response, run) = self.change(name, |transition| transition.start(request, signal)).await?;
         if let Some(task) = &mut response.eager_workflow_task {
             self.add_history(&run, task, false).await?;

@@ -64,8 +64,6 @@ pub fn encode(reply: &impl Serialize) -> Bytes {
 
 pub struct CachedWorkflow {
     pub workflow: Workflow,
-    /// The cached settings, updated before each transition.
-    pub namespace: Arc<Namespace>,
     /// The last events of the latest run.
     pub recent: Vec<Arc<HistoryEvent>>,
     pub memory: WorkflowMemory,
@@ -106,6 +104,14 @@ pub struct ChangeNotice {
     pub rejections: Arc<[(String, Failure)]>,
 }
 
+/// The newest deployments of a namespace that an engine has seen.
+pub struct ShardRouting {
+    pub namespace: Arc<Namespace>,
+    /// The revision up to which the waiting tasks have moved.
+    pub applied_revision: u64,
+    pub is_moving: bool,
+}
+
 /// The workflow engine of one shard.
 pub struct WorkflowEngine {
     pub(super) driver: Arc<Driver<Self>>,
@@ -117,6 +123,7 @@ pub struct WorkflowEngine {
     pub(super) indexer: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
     pub(super) namespaces: Arc<NamespaceCache>,
+    pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
     pub(super) waiters: ChangeWaiters<ChangeNotice>,
     pub(super) workers: RecentWorkers,
     pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
@@ -135,6 +142,7 @@ impl WorkflowEngine {
             driver,
             router: EngineRouter::new(client),
             namespaces,
+            routings: Mutex::default(),
             waiters: ChangeWaiters::default(),
             workers: RecentWorkers::default(),
             queries: Mutex::default(),

@@ -41,7 +41,7 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         WorkflowTaskId::Nexus(_) => QueueKind::Nexus,
     };
     Some(ReadyTask {
-        queue: queue_key(namespace, kind, ready.queue),
+        queue: queue_key(namespace, kind, &workflow.routed_queue(task, ready.queue)?),
         preferred_queue: ready.sticky_queue.map(|name| queue_key(namespace, QueueKind::Sticky, name)),
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
@@ -98,6 +98,7 @@ impl WorkflowEngine {
             let mut compute = |cached: &mut CachedWorkflow| self.compute(cached, operation);
             let (effects, mut process) =
                 self.driver.change(&workflow_key(name), Freshness::Cached, &mut compute).await?;
+            self.recheck_routes(&process.state.workflow);
             let run = match effects.change {
                 Some(change) => self.publish(&mut process, change),
                 None => snapshot(&process),
@@ -121,6 +122,7 @@ impl WorkflowEngine {
             return (ProcessChange { tasks: Some(Vec::new()), ..ProcessChange::default() }, effects);
         }
         effects.error = transition.enforce_limits();
+        transition.route_tasks();
         // Handing a task over in this transition saves a commit, and the rows of its queue.
         for task in transition.changed_tasks() {
             if let Some(ready) = ready_task(transition.workflow(), task)

@@ -21,7 +21,7 @@ pub async fn system_info(
         activity_failure_include_heartbeat: true,
         supports_schedules: true,
         encoded_failure_attributes: true,
-        // Only with this capability do workers report their build ids. Polls that ask for versioning are rejected.
+        // Only with this capability do workers report their build ids.
         build_id_based_versioning: true,
         upsert_memo: true,
         nexus: true,

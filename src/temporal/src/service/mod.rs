@@ -9,6 +9,7 @@ mod call;
 
 pub mod batches;
 pub mod cluster;
+pub mod deployments;
 pub mod listing;
 pub mod nexus;
 

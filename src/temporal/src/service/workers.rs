@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::call::{Encoded, TemporalCall};
+use super::deployments::join_version;
 use super::nexus::tasks::resolve_endpoints;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
 use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities};
 use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
-use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType, WorkerVersioningMode};
+use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType};
 use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::queue::{
     PollerInfo, TaskQueue, TaskQueuePartitionMetadata, TaskQueueStats, TaskQueueStatus, TaskQueueTypeInfo,
@@ -19,6 +20,7 @@ use kvorum_workflow::api::queue::{
 };
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::deployment::WorkerVersion;
 use kvorum_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
 use kvorum_workflow::time::timestamp;
 use kvorum_workflow::token::{self, TokenTask, WorkerToken};
@@ -30,7 +32,7 @@ const MIN_POLL: Duration = Duration::from_secs(2);
 async fn poll(
     call: &TemporalCall,
     (namespace, kind, queue): (String, QueueKind, &Option<TaskQueue>),
-    identity: String,
+    (identity, version): (String, Option<WorkerVersion>),
     rate_per_s: Option<f64>,
 ) -> ApiResult<Option<DispatchedTask>> {
     call.namespace(&namespace).await?;
@@ -38,22 +40,26 @@ async fn poll(
         return Err(ApiError::precondition("Context timeout is too short."));
     }
     checks::length("Identity", &identity)?;
-    let queue = QueueName { namespace, kind, name: checks::queue(queue)?.to_owned() };
+    let mut queue = QueueName { namespace, kind, name: checks::queue(queue)?.to_owned() };
+    if let Some(version) = &version {
+        Box::pin(join_version(call, &mut queue, version, &identity)).await?;
+    }
     let until = Instant::now() + Duration::from_millis(call.wait_ms(LONG_POLL));
     let poll = TaskPoll { id: rand::random(), queue, identities: vec![identity], wait_ms: 0, rate_per_s };
     call.api.matcher.poll(&call.router, poll, until).await
 }
 
-/// Rejects workers that rely on versioning. They would otherwise receive the tasks of other versions.
-fn check_unversioned(
+/// Rejects workers that rely on an older kind of versioning. They would otherwise receive the tasks of other versions.
+fn worker_version(
     capabilities: &Option<WorkerVersionCapabilities>,
     deployment: &Option<WorkerDeploymentOptions>,
-) -> ApiResult<()> {
-    let is_versioned = capabilities.as_ref().is_some_and(|it| it.use_versioning)
-        || deployment
-            .as_ref()
-            .is_some_and(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
-    if is_versioned { Err(ApiError::unimplemented("workers that use versioning")) } else { Ok(()) }
+) -> ApiResult<Option<WorkerVersion>> {
+    match WorkerVersion::of_worker(deployment)? {
+        None if capabilities.as_ref().is_some_and(|it| it.use_versioning) => {
+            Err(ApiError::older_versioning())
+        }
+        version => Ok(version),
+    }
 }
 
 #[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
@@ -61,10 +67,12 @@ pub async fn poll_workflow_task(
     call: &TemporalCall,
     request: rpc::PollWorkflowTaskQueueRequest,
 ) -> ApiResult<rpc::PollWorkflowTaskQueueResponse> {
-    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
+    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
     let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let kind = if is_sticky { QueueKind::Sticky } else { QueueKind::Workflow };
-    match poll(call, (request.namespace, kind, &request.task_queue), request.identity, None).await? {
+    match poll(call, (request.namespace, kind, &request.task_queue), (request.identity, version), None)
+        .await?
+    {
         Some(DispatchedTask::Workflow(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -75,7 +83,7 @@ pub async fn poll_activity_task(
     call: &TemporalCall,
     request: rpc::PollActivityTaskQueueRequest,
 ) -> ApiResult<rpc::PollActivityTaskQueueResponse> {
-    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
+    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
     let rate_per_s = request
         .task_queue_metadata
         .and_then(|it| it.max_tasks_per_second)
@@ -83,7 +91,7 @@ pub async fn poll_activity_task(
     match poll(
         call,
         (request.namespace, QueueKind::Activity, &request.task_queue),
-        request.identity,
+        (request.identity, version),
         rate_per_s,
     )
     .await?
@@ -98,9 +106,14 @@ pub async fn poll_nexus_task(
     call: &TemporalCall,
     request: rpc::PollNexusTaskQueueRequest,
 ) -> ApiResult<rpc::PollNexusTaskQueueResponse> {
-    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
-    match poll(call, (request.namespace, QueueKind::Nexus, &request.task_queue), request.identity, None)
-        .await?
+    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
+    match poll(
+        call,
+        (request.namespace, QueueKind::Nexus, &request.task_queue),
+        (request.identity, version),
+        None,
+    )
+    .await?
     {
         Some(DispatchedTask::Nexus(task)) => Ok(task.0),
         _ => Ok(Default::default()),
@@ -113,6 +126,7 @@ pub async fn complete_task(
 ) -> ApiResult<Encoded> {
     let (token, namespace) = call.token(&request.namespace, &request.task_token).await?;
     checks::length("Identity", &request.identity)?;
+    WorkerVersion::of_worker(&request.deployment_options)?;
     if request.intermediate_page || request.page_number > 0 {
         return Err(ApiError::unimplemented("the completion of a workflow task in several pages"));
     }

@@ -97,9 +97,6 @@ pub async fn reset(
 ) -> ApiResult<rpc::ResetWorkflowExecutionResponse> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::id("RequestId", &request.request_id)?;
-    if !request.post_reset_operations.is_empty() {
-        return Err(ApiError::unimplemented("operations after a reset"));
-    }
     Ok(rpc::ResetWorkflowExecutionResponse {
         run_id: call.send(&name, WorkflowCall::Reset(Proto(request))).await?,
     })

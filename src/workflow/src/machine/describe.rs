@@ -135,7 +135,11 @@ impl Workflow {
         }
     }
 
+    #[expect(deprecated, reason = "SDKs still read the version as text")]
     pub(super) fn activity_info(&self, id: i64, activity: &PendingActivity) -> PendingActivityInfo {
+        let version = self
+            .activity_version(id)
+            .filter(|_| activity.starts > 0 && activity.phase != ActivityPhase::Ready);
         let (state, last_started_time) = match activity.phase {
             ActivityPhase::Running(started_ms) if activity.is_paused => {
                 (PendingActivityState::PauseRequested, timestamp(started_ms))
@@ -163,6 +167,8 @@ impl Workflow {
             scheduled_time: timestamp(activity.ready_ms),
             expiration_time: activity.expires_ms().and_then(timestamp),
             last_failure: unwrapped(&activity.last_failure),
+            last_deployment_version: version.map(|it| it.message()),
+            last_worker_deployment_version: version.map(|it| it.dotted()).unwrap_or_default(),
             last_worker_identity: activity.identity.clone(),
             current_retry_interval: duration(activity.ready_ms.saturating_sub(activity.failed_ms))
                 .filter(|_| is_backing_off && has_failed),

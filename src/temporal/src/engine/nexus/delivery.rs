@@ -5,9 +5,11 @@ use prost::{Message, Name};
 use crate::calls::{NexusCall, WorkflowCall};
 use crate::engine::state::WorkflowEngine;
 use kvorum_workflow::api::common::{Link, Payload};
+use kvorum_workflow::api::enums::TaskQueueType;
 use kvorum_workflow::api::service::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
+use kvorum_workflow::deployment::versioned_queue;
 use kvorum_workflow::machine::{MessageKey, WorkflowTransition};
 use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
 use kvorum_workflow::nexus::endpoint::target_of;
@@ -27,7 +29,7 @@ impl WorkflowEngine {
     ) -> ApiResult<()> {
         match message {
             NexusMessage::FindEndpoint { id, name } => {
-                let target = self.find_target(id, name).await?;
+                let target = self.find_target(sender, id, name).await?;
                 self.confirm(sender, |it| it.confirm_endpoint(key, target.as_ref())).await
             }
             NexusMessage::SignalWithStart { request_id, link, input } => {
@@ -65,10 +67,21 @@ impl WorkflowEngine {
         confirmed.await.map(drop)
     }
 
-    async fn find_target(&self, id: &str, name: &str) -> ApiResult<Option<NexusTarget>> {
+    async fn find_target(&self, caller: &ObjectName, id: &str, name: &str) -> ApiResult<Option<NexusTarget>> {
         let endpoint = self.router.find_endpoint(id, name).await?;
         let Some(worker) = endpoint.as_ref().and_then(target_of) else { return Ok(None) };
-        Ok(Some(NexusTarget { namespace: worker.namespace.clone(), queue: worker.task_queue.clone() }))
+        let version = match self.routed_namespace(&worker.namespace).await {
+            Ok(namespace) => {
+                namespace.deployments.routing(&worker.task_queue, TaskQueueType::Nexus).target(&caller.id)
+            }
+            Err(error) if error.is_temporary() => return Err(error),
+            // The namespace was deleted, so the attempt times out.
+            Err(_) => None,
+        };
+        Ok(Some(NexusTarget {
+            namespace: worker.namespace.clone(),
+            queue: versioned_queue(&worker.task_queue, version.as_ref()),
+        }))
     }
 
     async fn send_callback(

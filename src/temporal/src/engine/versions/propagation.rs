@@ -1,0 +1,80 @@
+//! The background work on the deployments of a namespace: propagating their routing, and draining old versions.
+
+use crate::calls::{NamespaceChange, ShardCall};
+use crate::engine::state::WorkflowEngine;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::api::workflow::VersioningOverride;
+use kvorum_workflow::deployment::{DeploymentChange, DeploymentRequest, WorkerVersion, override_version};
+use kvorum_workflow::keys::namespace_key;
+use kvorum_workflow::machine::{pinned_runs_query, run_id_in};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiResult, ObjectName};
+
+/// The time after which the shards are asked again whether their tasks have moved.
+const PROPAGATION_PAUSE_MS: u64 = 100;
+
+fn note_runs(version: &WorkerVersion, has_runs: bool, at_ms: u64) -> NamespaceChange {
+    NamespaceChange::Deployment(DeploymentRequest::for_version(
+        version,
+        "",
+        DeploymentChange::NoteRuns { has_runs, at_ms },
+    ))
+}
+
+impl WorkflowEngine {
+    /// Takes one step. Each write of the namespace causes another call.
+    pub(in crate::engine) async fn tick_deployments(&self, namespace: &Namespace) -> ApiResult<()> {
+        let (name, all, now_ms) = (&namespace.name, &namespace.deployments, self.clock.now_ms());
+        if all.propagated_revision < all.revision {
+            if self.router.reroute(name, all.revision).await? {
+                self.change_namespace(name, NamespaceChange::Propagated(all.revision)).await?;
+            } else {
+                self.driver.wake_record(&namespace_key(name), now_ms + PROPAGATION_PAUSE_MS);
+            }
+        } else if let Some((due_ms, version)) = all.next_drainage_check() {
+            if due_ms <= now_ms {
+                let runs = self.router.count_runs(namespace, &pinned_runs_query(&version)).await?;
+                self.change_namespace(name, note_runs(&version, runs.total() > 0, now_ms)).await?;
+            } else {
+                self.driver.wake_record(&namespace_key(name), due_ms);
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::engine) async fn update_options(
+        &self,
+        name: &ObjectName,
+        request: &rpc::UpdateWorkflowExecutionOptionsRequest,
+    ) -> ApiResult<rpc::UpdateWorkflowExecutionOptionsResponse> {
+        if let Some(it) =
+            request.workflow_execution_options.as_ref().and_then(|it| it.versioning_override.as_ref())
+        {
+            self.prepare_override(&name.namespace, it).await?;
+        }
+        let options = self
+            .change_run(name, run_id_in(&request.workflow_execution), |run| run.update_options(request))
+            .await?;
+        Ok(rpc::UpdateWorkflowExecutionOptionsResponse {
+            workflow_execution_options: Some(options),
+            ..Default::default()
+        })
+    }
+
+    /// Call this before an override is applied. Its version may be new, or may have to be drained again.
+    pub(in crate::engine) async fn prepare_override(
+        &self,
+        namespace: &str,
+        it: &VersioningOverride,
+    ) -> ApiResult<()> {
+        let Some(version) = override_version(it) else { return Ok(()) };
+        if self.read_routing(namespace).await?.deployments.version(&version).is_some_and(|it| it.is_drained())
+        {
+            let change = Box::new(note_runs(&version, true, self.clock.now_ms()));
+            self.router
+                .call::<Namespace>(0, &ShardCall::ChangeNamespace(namespace.to_owned(), change))
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,125 @@
+//! Keeps the routing of this shard current, and moves waiting tasks when it changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::calls::QueueKind;
+use crate::engine::state::{ShardRouting, WorkflowEngine, workflow_key};
+use crate::engine::workers::queue_key;
+use kvorum_durable::{Freshness, ProcessEngine};
+use kvorum_pacing::Backoff;
+use kvorum_workflow::machine::Workflow;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiError, ApiResult};
+
+/// After this time, a namespace without deployments continues with its cached settings.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl WorkflowEngine {
+    /// Returns the cached settings of a namespace. Their routing is never older than in an earlier result.
+    pub(in crate::engine) async fn routed_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        let cached = self
+            .namespaces
+            .get(&self.router, name)
+            .await
+            .inspect_err(|error| self.forget_deleted(name, error))?;
+        let is_known = self
+            .routings
+            .lock()
+            .get(name)
+            .is_some_and(|it| it.namespace.registration_id == cached.registration_id);
+        if is_known {
+            return Ok(self.follow(cached));
+        }
+        let read = Box::pin(self.read_routing(name));
+        if cached.deployments.revision > 0 {
+            return read.await;
+        }
+        match tokio::time::timeout(FIRST_READ_TIMEOUT, read).await {
+            Ok(Ok(current)) => Ok(current),
+            _ => Ok(self.follow(cached)),
+        }
+    }
+
+    pub(super) async fn read_routing(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        let read = self.namespaces.read(&self.router, name).await;
+        Ok(self.follow(read.inspect_err(|error| self.forget_deleted(name, error))?))
+    }
+
+    fn forget_deleted(&self, name: &str, error: &ApiError) {
+        if !error.is_temporary() {
+            self.routings.lock().remove(name);
+        }
+    }
+
+    /// Adopts a revision of a namespace's deployments. Returns whether all waiting tasks have moved accordingly.
+    pub(in crate::engine) async fn reroute(&self, name: &str, revision: u64) -> ApiResult<bool> {
+        if self.routed_namespace(name).await?.deployments.revision < revision {
+            self.read_routing(name).await?;
+        }
+        Ok(self.routings.lock().get(name).is_some_and(|it| it.applied_revision >= revision))
+    }
+
+    /// Returns the settings with the newest routing that this engine has seen.
+    fn follow(&self, namespace: Arc<Namespace>) -> Arc<Namespace> {
+        let mut routings = self.routings.lock();
+        let routing = match routings.get_mut(&namespace.name) {
+            Some(known) if known.namespace.registration_id == namespace.registration_id => known,
+            _ => {
+                let new =
+                    ShardRouting { namespace: namespace.clone(), applied_revision: 0, is_moving: false };
+                routings.entry(namespace.name.clone()).insert_entry(new).into_mut()
+            }
+        };
+        if namespace.deployments.revision >= routing.namespace.deployments.revision {
+            routing.namespace = namespace;
+        }
+        if !routing.is_moving
+            && routing.applied_revision < routing.namespace.deployments.revision
+            && let Ok(engine) = self.driver.engine()
+        {
+            routing.is_moving = true;
+            kvorum_durable::spawn(engine.move_tasks(routing.namespace.clone(), routing.applied_revision));
+        }
+        routing.namespace.clone()
+    }
+
+    async fn move_tasks(self: Arc<Self>, mut namespace: Arc<Namespace>, mut applied_revision: u64) {
+        while applied_revision < namespace.deployments.revision {
+            for (queue, kind) in namespace.deployments.changed_queues(applied_revision) {
+                let key = queue_key(&namespace.name, QueueKind::from(kind), &queue);
+                while let Err(error) = self.driver.tick_queue(&key).await {
+                    if self.driver.stopping.is_cancelled() {
+                        return;
+                    }
+                    tracing::debug!(%error, "can't move tasks to another version; retrying");
+                    tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
+                }
+            }
+            let mut routings = self.routings.lock();
+            let own = routings
+                .get_mut(&namespace.name)
+                .filter(|it| it.namespace.registration_id == namespace.registration_id);
+            let Some(routing) = own else { return };
+            (applied_revision, namespace) = (namespace.deployments.revision, routing.namespace.clone());
+            (routing.applied_revision, routing.is_moving) =
+                (applied_revision, applied_revision < namespace.deployments.revision);
+        }
+    }
+
+    /// Call this after a commit. If the routing has changed meanwhile, `move_tasks` may have missed the new tasks.
+    pub(in crate::engine) fn recheck_routes(&self, workflow: &Workflow) {
+        let is_newer =
+            |it: &ShardRouting| it.namespace.deployments.revision > workflow.settings.deployments.revision;
+        let is_outdated = self.routings.lock().get(&workflow.name.namespace).is_some_and(is_newer);
+        if is_outdated && let Ok(engine) = self.driver.engine() {
+            let key = workflow_key(&workflow.name);
+            kvorum_durable::spawn(async move {
+                if let Err(error) = engine.tick(&key, Freshness::Cached).await {
+                    // A failed transition sets a timer for another attempt.
+                    tracing::debug!(%error, "can't move tasks to another version now");
+                }
+            });
+        }
+    }
+}

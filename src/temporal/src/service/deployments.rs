@@ -1,0 +1,335 @@
+//! The calls that manage worker deployments and versioning overrides.
+
+#![expect(deprecated, reason = "SDKs still use the fields that contain a version as text")]
+
+use std::time::Duration;
+
+use prost::Message;
+
+use super::call::{Encoded, TemporalCall, ensure_id};
+use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport, ShardCall, WorkflowCall};
+use crate::listing::page_entries;
+use kvorum_workflow::api::deployment::RoutingConfig;
+use kvorum_workflow::api::enums::TaskQueueType;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::deployment::{
+    DeploymentChange, DeploymentRequest, Deployments, RoutingChange, UNVERSIONED, WorkerVersion,
+    check_deployment_name, versioned_queue,
+};
+use kvorum_workflow::machine::check_options;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiError, ApiResult, Proto};
+
+/// How long a change of the routing waits for unavailable shards. They receive it later.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The call must be authorized.
+async fn change(call: &TemporalCall, namespace: &str, request: DeploymentRequest) -> ApiResult<Deployments> {
+    check_deployment_name(&request.deployment)?;
+    checks::length("Identity", &request.identity)?;
+    let change =
+        ShardCall::ChangeNamespace(namespace.to_owned(), Box::new(NamespaceChange::Deployment(request)));
+    Ok(call.router.call::<Namespace>(0, &change).await?.deployments)
+}
+
+fn for_deployment(deployment: &str, identity: String, change: DeploymentChange) -> DeploymentRequest {
+    DeploymentRequest { deployment: deployment.to_owned(), build_id: String::new(), identity, change }
+}
+
+async fn report(
+    call: &TemporalCall,
+    namespace: &str,
+    name: String,
+    kind: TaskQueueType,
+) -> ApiResult<QueueReport> {
+    call.router.describe_queue(QueueName { namespace: namespace.to_owned(), kind: kind.into(), name }).await
+}
+
+async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &WorkerVersion) -> ApiResult<bool> {
+    let queues =
+        namespace.deployments.version(version).map(|it| Vec::from_iter(it.queues())).unwrap_or_default();
+    for (name, kind) in queues {
+        if !report(call, &namespace.name, versioned_queue(name, Some(version)), kind)
+            .await?
+            .workers
+            .is_empty()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Deletes an unused version if the deployment is too full for `new`.
+async fn make_room(call: &TemporalCall, namespace: &Namespace, new: &WorkerVersion) -> ApiResult<()> {
+    for old in namespace.deployments.replaceable_versions(new) {
+        if !has_pollers(call, namespace, &old).await? {
+            let deletion = DeploymentChange::DeleteVersion {
+                skips_drainage: false,
+                has_pollers: false,
+                is_automatic: true,
+            };
+            return change(call, &namespace.name, DeploymentRequest::for_version(&old, "", deletion))
+                .await
+                .map(drop);
+        }
+    }
+    Ok(())
+}
+
+/// Adds a polled queue to the worker's version, and replaces it with the version's internal queue.
+pub(super) async fn join_version(
+    call: &TemporalCall,
+    queue: &mut QueueName,
+    version: &WorkerVersion,
+    identity: &str,
+) -> ApiResult<()> {
+    let kind = match queue.kind {
+        QueueKind::Sticky => return Ok(()),
+        QueueKind::Workflow => TaskQueueType::Workflow,
+        QueueKind::Activity => TaskQueueType::Activity,
+        QueueKind::Nexus => TaskQueueType::Nexus,
+    };
+    let is_member = |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
+    if !is_member(&*call.namespace(&queue.namespace).await?) {
+        let namespace = call.current_namespace(&queue.namespace).await?;
+        if !is_member(&namespace) {
+            make_room(call, &namespace, version).await?;
+            let addition = DeploymentChange::AddQueue { name: queue.name.clone(), kind: kind.into() };
+            change(call, &namespace.name, DeploymentRequest::for_version(version, identity, addition))
+                .await?;
+        }
+    }
+    queue.name = versioned_queue(&queue.name, Some(version));
+    Ok(())
+}
+
+pub async fn create(
+    call: &TemporalCall,
+    mut request: rpc::CreateWorkerDeploymentRequest,
+) -> ApiResult<rpc::CreateWorkerDeploymentResponse> {
+    call.namespace(&request.namespace).await?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    let (name, creation) =
+        (&request.deployment_name, DeploymentChange::Create { request_id: request.request_id });
+    let all = change(call, &request.namespace, for_deployment(name, request.identity, creation)).await?;
+    Ok(rpc::CreateWorkerDeploymentResponse { conflict_token: all.get(name)?.conflict_token() })
+}
+
+pub async fn create_version(
+    call: &TemporalCall,
+    mut request: rpc::CreateWorkerDeploymentVersionRequest,
+) -> ApiResult<()> {
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let version = WorkerVersion::requested(request.deployment_version.as_ref(), "")?;
+    if request.compute_config.is_some_and(|config| config.encoded_len() > 0) {
+        return Err(ApiError::unimplemented("starting workers at a compute provider"));
+    }
+    ensure_id("RequestId", &mut request.request_id)?;
+    make_room(call, &namespace, &version).await?;
+    let creation = DeploymentChange::CreateVersion { request_id: request.request_id };
+    change(call, &namespace.name, DeploymentRequest::for_version(&version, &request.identity, creation))
+        .await
+        .map(drop)
+}
+
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeWorkerDeploymentRequest,
+) -> ApiResult<rpc::DescribeWorkerDeploymentResponse> {
+    let namespace = call.current_namespace(&request.namespace).await?;
+    check_deployment_name(&request.deployment_name)?;
+    namespace.deployments.describe(&request.deployment_name)
+}
+
+pub async fn describe_version(
+    call: &TemporalCall,
+    request: rpc::DescribeWorkerDeploymentVersionRequest,
+) -> ApiResult<rpc::DescribeWorkerDeploymentVersionResponse> {
+    use rpc::describe_worker_deployment_version_response::VersionTaskQueue;
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
+    let (info, mut version_task_queues) = (namespace.deployments.describe_version(&version)?, Vec::new());
+    for queue in &info.task_queue_infos {
+        let mut entry =
+            VersionTaskQueue { name: queue.name.clone(), r#type: queue.r#type, ..Default::default() };
+        if request.report_task_queue_stats {
+            let report =
+                report(call, &namespace.name, versioned_queue(&queue.name, Some(&version)), queue.r#type())
+                    .await?;
+            (entry.stats, entry.stats_by_priority_key) = (Some(report.stats()), report.stats_by_priority());
+        }
+        version_task_queues.push(entry);
+    }
+    Ok(rpc::DescribeWorkerDeploymentVersionResponse {
+        worker_deployment_version_info: Some(info),
+        version_task_queues,
+    })
+}
+
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListWorkerDeploymentsRequest,
+) -> ApiResult<rpc::ListWorkerDeploymentsResponse> {
+    let mut page =
+        call.current_namespace(&request.namespace).await?.deployments.list(&request.next_page_token);
+    let rest = page.split_off(page_entries(request.page_size).min(page.len()));
+    let last = page.last().filter(|_| !rest.is_empty());
+    let next_page_token = last.map(|it| it.name.clone().into_bytes()).unwrap_or_default();
+    Ok(rpc::ListWorkerDeploymentsResponse { next_page_token, worker_deployments: page })
+}
+
+/// Returns the new conflict token, and the previous routing.
+async fn route(
+    call: &TemporalCall,
+    request: rpc::SetWorkerDeploymentCurrentVersionRequest,
+    ramp_percent: Option<f32>,
+) -> ApiResult<(Vec<u8>, RoutingConfig)> {
+    let (namespace, name) = (call.current_namespace(&request.namespace).await?, &request.deployment_name);
+    let is_valid = ramp_percent.is_none_or(|percent| (0.0..=100.0).contains(&percent));
+    require(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
+    let version = match (&*request.build_id, &*request.version) {
+        ("", "" | UNVERSIONED) => None,
+        ("", text) => Some(WorkerVersion::requested(None, text)?),
+        (build_id, _) => Some(WorkerVersion::new(name, build_id)?),
+    };
+    require(
+        version.as_ref().is_none_or(|it| it.deployment == *name),
+        "the version belongs to another deployment",
+    )?;
+    if let (Some(version), true) = (&version, request.allow_no_pollers) {
+        make_room(call, &namespace, version).await?;
+    }
+    let (build_id, mut lacks_queues) = (version.map(|it| it.build_id).unwrap_or_default(), false);
+    if !request.ignore_missing_task_queues {
+        for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
+            let stats = report(call, &namespace.name, queue, kind).await?.stats();
+            lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
+        }
+    }
+    let (conflict_token, allows_no_pollers) = (request.conflict_token, request.allow_no_pollers);
+    let routing = DeploymentChange::Route(RoutingChange {
+        ramp_percent,
+        conflict_token,
+        allows_no_pollers,
+        lacks_queues,
+    });
+    let routing = DeploymentRequest { build_id, ..for_deployment(name, request.identity, routing) };
+    let all = change(call, &namespace.name, routing).await?;
+    let sent =
+        tokio::time::timeout(PROPAGATION_TIMEOUT, call.router.reroute(&namespace.name, all.revision)).await;
+    if !matches!(sent, Ok(Ok(_))) {
+        tracing::debug!(?sent, "not all shards have received a new routing yet");
+    }
+    let previous = namespace.deployments.get(name).map(|it| it.routing_config()).unwrap_or_default();
+    Ok((all.get(name)?.conflict_token(), previous))
+}
+
+pub async fn set_current(
+    call: &TemporalCall,
+    request: rpc::SetWorkerDeploymentCurrentVersionRequest,
+) -> ApiResult<rpc::SetWorkerDeploymentCurrentVersionResponse> {
+    let (conflict_token, previous) = route(call, request, None).await?;
+    Ok(rpc::SetWorkerDeploymentCurrentVersionResponse {
+        conflict_token,
+        previous_version: previous.current_version,
+        previous_deployment_version: previous.current_deployment_version,
+    })
+}
+
+pub async fn set_ramping(
+    call: &TemporalCall,
+    request: rpc::SetWorkerDeploymentRampingVersionRequest,
+) -> ApiResult<rpc::SetWorkerDeploymentRampingVersionResponse> {
+    let common = rpc::SetWorkerDeploymentCurrentVersionRequest {
+        namespace: request.namespace,
+        deployment_name: request.deployment_name,
+        version: request.version,
+        build_id: request.build_id,
+        conflict_token: request.conflict_token,
+        identity: request.identity,
+        ignore_missing_task_queues: request.ignore_missing_task_queues,
+        allow_no_pollers: request.allow_no_pollers,
+    };
+    let (conflict_token, previous) = route(call, common, Some(request.percentage)).await?;
+    Ok(rpc::SetWorkerDeploymentRampingVersionResponse {
+        conflict_token,
+        previous_version: previous.ramping_version,
+        previous_deployment_version: previous.ramping_deployment_version,
+        previous_percentage: previous.ramping_version_percentage,
+    })
+}
+
+pub async fn set_manager(
+    call: &TemporalCall,
+    request: rpc::SetWorkerDeploymentManagerRequest,
+) -> ApiResult<rpc::SetWorkerDeploymentManagerResponse> {
+    use rpc::set_worker_deployment_manager_request::NewManagerIdentity;
+    let (namespace, name) = (call.current_namespace(&request.namespace).await?, &request.deployment_name);
+    let manager = match request.new_manager_identity {
+        Some(NewManagerIdentity::ManagerIdentity(manager)) => manager,
+        Some(NewManagerIdentity::Self_(true)) => request.identity.clone(),
+        _ => return Err(ApiError::invalid("NewManagerIdentity is not set on request.")),
+    };
+    checks::length("ManagerIdentity", &manager)?;
+    let update = DeploymentChange::SetManager { manager, conflict_token: request.conflict_token };
+    let all = change(call, &namespace.name, for_deployment(name, request.identity, update)).await?;
+    Ok(rpc::SetWorkerDeploymentManagerResponse {
+        conflict_token: all.get(name)?.conflict_token(),
+        previous_manager_identity: namespace
+            .deployments
+            .get(name)
+            .map(|it| it.manager.clone())
+            .unwrap_or_default(),
+    })
+}
+
+pub async fn set_metadata(
+    call: &TemporalCall,
+    request: rpc::UpdateWorkerDeploymentVersionMetadataRequest,
+) -> ApiResult<rpc::UpdateWorkerDeploymentVersionMetadataResponse> {
+    call.namespace(&request.namespace).await?;
+    let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
+    let upserts =
+        request.upsert_entries.into_iter().map(|(name, value)| (name, value.encode_to_vec())).collect();
+    let update = DeploymentChange::SetMetadata { upserts, removals: request.remove_entries };
+    let all =
+        change(call, &request.namespace, DeploymentRequest::for_version(&version, &request.identity, update))
+            .await?;
+    Ok(rpc::UpdateWorkerDeploymentVersionMetadataResponse {
+        metadata: all.describe_version(&version)?.metadata,
+    })
+}
+
+pub async fn delete_version(
+    call: &TemporalCall,
+    request: rpc::DeleteWorkerDeploymentVersionRequest,
+) -> ApiResult<()> {
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
+    let has_pollers = has_pollers(call, &namespace, &version).await?;
+    let deletion = DeploymentChange::DeleteVersion {
+        skips_drainage: request.skip_drainage,
+        has_pollers,
+        is_automatic: false,
+    };
+    change(call, &namespace.name, DeploymentRequest::for_version(&version, &request.identity, deletion))
+        .await
+        .map(drop)
+}
+
+pub async fn delete(call: &TemporalCall, request: rpc::DeleteWorkerDeploymentRequest) -> ApiResult<()> {
+    call.namespace(&request.namespace).await?;
+    let deletion = for_deployment(&request.deployment_name, request.identity, DeploymentChange::Delete);
+    change(call, &request.namespace, deletion).await.map(drop)
+}
+
+pub async fn update_options(
+    call: &TemporalCall,
+    request: rpc::UpdateWorkflowExecutionOptionsRequest,
+) -> ApiResult<Encoded> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    check_options(&request)?;
+    call.send(&name, WorkflowCall::UpdateOptions(Proto(request))).await
+}
