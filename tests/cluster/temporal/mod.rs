@@ -71,6 +71,7 @@ impl RealTemporal {
             command.arg(format!("--dynamic-config-value=history.{queue}ProcessorUpdateAckInterval=\"1s\""));
         }
         command.arg("--dynamic-config-value=frontend.WorkflowPauseEnabled=true");
+        command.arg("--dynamic-config-value=nexusoperation.enableStandalone=true");
         let process = command.stdout(Stdio::null()).spawn().expect("Temporal starts");
         wait_until_ready(&address).await;
         Self { address, _resources: (process, reservation) }
@@ -112,9 +113,7 @@ async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
         "invalid_schedules: patch twice",
         // kvorum answers UNIMPLEMENTED.
         "outside_the_scope: ListArchivedWorkflowExecutions",
-        "outside_the_scope: ListNexusEndpoints",
         "outside_the_scope: ListWorkerDeployments",
-        "outside_the_scope: PollNexusTaskQueue",
     ];
     assert_same_as_temporal("bad_input.py", &start().await, &intended).await;
 }
@@ -133,6 +132,12 @@ async fn activities_timeouts_and_pauses_work_as_with_temporal() {
         "paused_workflows: closed, activities",
     ];
     assert_same_as_temporal("activities.py", &start().await, &intended).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn nexus_works_as_with_temporal() {
+    assert_same_as_temporal("nexus.py", &start().await, &[]).await;
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,

@@ -71,11 +71,11 @@ async fn every_call_needs_credentials_and_the_right_role() {
             .as_mut()
             .is_some_and(|it| it.try_set_field_by_name("namespace", Value::String("default".into())).is_ok());
         let lowest = match method.access {
+            NamespaceAccess::Cluster => 4,
             _ if !has_namespace => 0,
             NamespaceAccess::Read => 1,
             NamespaceAccess::Write => 2,
             NamespaceAccess::Admin => 3,
-            NamespaceAccess::Cluster => 4,
         };
         let request = request.map(|request| request.encode_to_vec()).unwrap_or_default();
         let code = async |user: &TemporalConnection| {

@@ -37,8 +37,10 @@ impl CallbackAddress {
     pub fn of(callback: &Callback) -> Option<Self> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(header(callback, ADDRESS_HEADER)?).ok()?;
         let address: Self = codec::decode(&bytes, "the address of a callback").ok()?;
-        let (namespace, id) = (&address.caller.namespace, address.caller.public_id());
-        (!namespace.contains('\0') && namespace.len().max(id.len()) <= MAX_ID_BYTES).then_some(address)
+        let is_valid = (1..=MAX_ID_BYTES).contains(&address.caller.namespace.len())
+            && !address.caller.namespace.contains('\0')
+            && address.caller.public_id().len() <= MAX_ID_BYTES;
+        is_valid.then_some(address)
     }
 }
 

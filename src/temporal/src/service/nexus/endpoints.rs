@@ -7,7 +7,7 @@ use kvorum_workflow::api::nexus::{Endpoint, EndpointSpec};
 use kvorum_workflow::api::{normal_queue, operator as rpc};
 use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::namespace::derived_uuid;
-use kvorum_workflow::nexus::endpoint::{check_id, check_spec, name_of, target_of};
+use kvorum_workflow::nexus::endpoint::{MAX_NAME_BYTES, check_id, check_spec, name_of, target_of};
 use kvorum_workflow::{ApiError, ApiResult, Proto};
 
 const DEFAULT_PAGE_ENTRIES: usize = 100;
@@ -17,10 +17,15 @@ fn is_visible(call: &TemporalCall, endpoint: &Endpoint) -> bool {
     target_of(endpoint).is_some_and(|target| call.may_read(&target.namespace))
 }
 
+/// The audit log names the endpoint, whose name or id has not been checked yet.
+async fn authorize(call: &TemporalCall, endpoint: &str) -> ApiResult<()> {
+    call.authorize(&format!("{endpoint:.MAX_NAME_BYTES$}")).await
+}
+
 /// Authorizes the call, and checks the new settings of an endpoint.
 async fn checked(call: &TemporalCall, spec: Option<EndpointSpec>) -> ApiResult<Proto<EndpointSpec>> {
     let spec = spec.unwrap_or_default();
-    call.authorize(&spec.name).await?;
+    authorize(call, &spec.name).await?;
     let target = check_spec(&spec)?;
     match call.api.namespaces.read(&call.router, &target.namespace).await {
         Err(error) if !error.is_temporary() => {
@@ -59,7 +64,7 @@ pub async fn update(
 
 /// As in Temporal, the version doesn't have to be the current one.
 pub async fn delete(call: &TemporalCall, request: rpc::DeleteNexusEndpointRequest) -> ApiResult<()> {
-    call.authorize(&request.id).await?;
+    authorize(call, &request.id).await?;
     require(request.version > 0, "endpoint version is non-positive")?;
     change(call, request.id, EndpointChange::Delete).await.map(drop)
 }

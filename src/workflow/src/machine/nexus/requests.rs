@@ -160,7 +160,10 @@ impl WorkflowTransition<'_> {
     fn apply_answer(&mut self, id: i64, answer: NexusAnswer) {
         match (answer, self.cancel_event_id(id)) {
             (NexusAnswer::HandlerFailed(failure), _) => self.fail_request(id, *failure),
-            (NexusAnswer::Started(token, links), None) => self.note_operation_start(id, token, links),
+            (NexusAnswer::Started(token, links), None) => {
+                self.note_operation_start(id, token, links);
+                self.schedule_task();
+            }
             (NexusAnswer::Finished(outcome, links), None) => {
                 self.end_nexus_attempt(id, None);
                 self.close_operation(id, outcome, links);
@@ -220,7 +223,7 @@ impl WorkflowTransition<'_> {
             operation_token: token,
         });
         self.end_nexus_attempt(id, None);
-        self.notify(HistoryEvent { links, ..started });
+        self.deliver(HistoryEvent { links, ..started });
     }
 
     /// Completes an operation with the outcome of a run in `namespace`.

@@ -2,5 +2,6 @@
 
 mod activities;
 mod model;
+mod nexus;
 mod scenarios;
 mod world;
