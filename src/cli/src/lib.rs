@@ -118,7 +118,7 @@ enum Command {
     Txn(txn::Args),
     /// Print a new timestamp, for consistent reads of several keys or ranges.
     Timestamp(data::timestamp::Args),
-    /// Write the records of a file, or the keys of a running etcd, to the store.
+    /// Import the records of a file, the keys of an etcd, or the workflows of a Temporal server.
     Import(import::Args),
     /// Write all rows, or only rows with a prefix, to standard output.
     Export(data::export::Args),

@@ -222,6 +222,7 @@ impl RunCopier {
             check_description(run)?;
         }
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
+        trial.limits = self.settings.limits();
         let copied_id = if before.run_id == run.run_id { before.last_event_id } else { 0 };
         let (mut part, mut part_bytes) = (self.empty_part(run, before), 0);
         let (mut pages, mut inspection) = (SourcePages::default(), HistoryInspection::default());

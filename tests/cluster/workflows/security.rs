@@ -135,3 +135,28 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
     let listed: rpc::ListNamespacesResponse = stranger.call("ListNamespaces", ()).await.expect("listed");
     assert!(listed.namespaces.is_empty(), "{listed:?}");
 }
+
+/// The source is a kvorum node too, because Temporal's development server has neither TLS nor users.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_needs_only_read_access_to_its_source() {
+    let source = start().await;
+    connect(&source, Some(("writer", "write namespace default")))
+        .await
+        .try_start("moved")
+        .await
+        .expect("started");
+    source.create_user("reader", "read namespace default");
+    let mut target = crate::support::Process::new(source.dir.path(), "target");
+    target.start();
+    target.wait_state("serving").await;
+    let import = |api_key: &str| {
+        let mut command = crate::support::kvorum();
+        command.env("KVORUM_ENDPOINTS", &target.grpc).env("KVORUM_TEMPORAL_API_KEY", api_key);
+        command.args(["import", "--from-temporal", &source.nodes[0].temporal, "--temporal-ca"]);
+        tokio::task::block_in_place(|| command.arg(source.certificates.path("ca.crt")).output())
+    };
+    let refused = import("").expect("started");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("Nothing was written"), "{refused:?}");
+    let output = crate::security::success(import(&source.token("reader", "1h")));
+    assert!(output.contains("default: 1 open runs") && output.contains("has finished"), "{output}");
+}

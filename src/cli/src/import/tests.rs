@@ -44,6 +44,8 @@ impl File {
         Args {
             #[cfg(feature = "etcd")]
             etcd: Default::default(),
+            #[cfg(feature = "temporal")]
+            temporal: Default::default(),
             source,
             on_error: BadLinePolicy::Stop,
             in_flight: 16,

@@ -18,7 +18,7 @@ use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
 use crate::checks::{self, require};
 use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::limits::{MAX_EVENTS, MAX_HISTORY_BYTES, MAX_PENDING_TIMERS};
+use crate::limits::MAX_PENDING_TIMERS;
 use crate::machine::state::{ActivityPhase, MessageBody, PendingActivity, Workflow, WorkflowTaskKind};
 use crate::machine::transition::WorkflowTransition;
 use crate::proto::Proto;
@@ -68,9 +68,10 @@ impl WorkflowTransition<'_> {
     /// `Aborted` if the original is in the middle of a step, so that a later attempt may succeed. Other errors give the
     /// reason why the run can't be imported.
     pub fn import(&mut self, part: &RunImport) -> ApiResult<ImportProgress> {
+        let has_new_events = part.events.last().is_some_and(|last| last.event_id > self.run().last_event_id);
         if self.run().id != part.run_id {
             self.begin_import(part)?;
-        } else if !self.workflow.is_held() {
+        } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
             return Ok(self.workflow.import_progress());
         }
         self.workflow.hold.insert((), 0);
@@ -184,7 +185,7 @@ impl WorkflowTransition<'_> {
             let reason = format!("its message to the workflow {:?} is still in transit", message.to);
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
-        let (max_events, max_bytes) = (MAX_EVENTS, MAX_HISTORY_BYTES);
+        let (max_events, max_bytes) = (workflow.limits.events as i64, workflow.limits.history_bytes as u64);
         if run.last_event_id > max_events || run.history_bytes > max_bytes {
             return Err(ApiError::invalid(format!(
                 "its history has {} events and {} bytes, but the limits are {max_events} and {max_bytes}",

@@ -12,7 +12,8 @@ use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::{self as rpc, PollWorkflowTaskQueueResponse};
 use crate::api::update;
 use crate::machine::tracking::start_reference;
-use crate::machine::{ActivityReport, WorkflowTaskId};
+use crate::machine::{ActivityReport, RunImport, Workflow, WorkflowTaskId};
+use crate::proto::Proto;
 use crate::token::WorkerToken;
 
 #[derive(Default)]
@@ -161,6 +162,41 @@ fn check_history(history: &[HistoryEvent]) {
     }
 }
 
+/// Imports the latest run in small parts, each of them twice, and compares the copy with the original.
+fn check_import(world: &WorkflowWorld) {
+    let (original, run, mut copy) = (&world.workflow, world.workflow.run(), WorkflowWorld::new("w"));
+    if run.is_task_running() || original.outbox().next().is_some() {
+        return;
+    }
+    let (run_id, started_ms, execution_ms) = (run.id.clone(), run.started_ms, run.execution_ms);
+    let mut part = RunImport { run_id, started_ms, execution_ms, ..RunImport::default() };
+    for events in world.history_of(&run.id).chunks(7).flat_map(|events| [events; 2]) {
+        part.events = events.iter().cloned().map(Proto).collect();
+        copy.apply(|it| it.import(&part)).expect("imported");
+    }
+    part.description = run.is_running().then(|| Box::new(Proto(original.describe())));
+    copy.apply(|it| it.import(&part)).expect("the description agrees");
+    assert_eq!(copy.workflow.due_ms(), None);
+    assert!(copy.workflow.task_ids().all(|task| copy.workflow.ready(task).is_none()));
+    copy.apply(|it| it.signal(&Default::default()).and_then(|()| it.check_hold()))
+        .expect_err("held or closed");
+    copy.apply(|it| it.release()).expect("released");
+    let state = |it: &Workflow| {
+        let activities =
+            Vec::from_iter(it.activities.values().map(|it| (it.attempt, it.ready_ms, it.timeout())));
+        (
+            it.run().status,
+            it.run().closed_ms,
+            it.run().has_task(),
+            it.timers.clone(),
+            it.children.clone(),
+            activities,
+        )
+    };
+    assert_eq!(state(&copy.workflow), state(original));
+    assert_eq!(copy.history_of(&run.id), world.history_of(&run.id));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -179,6 +215,7 @@ proptest! {
             let is_stuck = run.is_running() && !run.has_task() && !run.is_delayed && world.history_of(&run.id).iter().any(is_unseen);
             prop_assert!(!is_stuck, "no task delivers the new events");
         }
+        check_import(&world);
         _ = world.apply(|it| it.terminate(&rpc::TerminateWorkflowExecutionRequest::default()));
         actors.runs.iter().for_each(|run_id| check_history(&world.history_of(run_id)));
         for (run_id, request_id) in &actors.signals {
