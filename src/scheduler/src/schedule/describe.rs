@@ -26,6 +26,7 @@ impl ScheduleRecord {
             missed_catchup_window: self.counters.missed,
             overlap_skipped: self.counters.skipped,
             buffer_dropped: self.counters.dropped,
+            state_size_bytes: kvorum_types::codec::encode(self).len() as i64,
             buffer_size: (self.waiting.len() + self.starting.len()) as i64,
             running_workflows: running.collect(),
             recent_actions: self.latest_actions(DESCRIBED_ACTIONS),
@@ -52,6 +53,7 @@ impl ScheduleRecord {
         let info = ScheduleListInfo {
             spec: Some(self.definition.spec.0.clone()),
             workflow_type: self.definition.workflow.workflow_type.clone(),
+            state_size_bytes: kvorum_types::codec::encode(self).len() as i64,
             notes: self.definition.state.notes.clone(),
             paused: self.definition.state.paused,
             recent_actions: self.latest_actions(LISTED_ACTIONS),

@@ -103,7 +103,8 @@ impl WorkflowEngine {
             if run.run.is_delayed {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
-            if run.run.failed_tasks >= 2 && run.run.is_running() {
+            // A query that is already waiting outlasts the timeouts of a slow worker.
+            if changes.is_none() && run.run.failed_tasks >= 2 && run.run.is_running() {
                 return Err(not_ready("Unable to query workflow due to Workflow Task in failed state."));
             }
             if !run.run.is_running() && run.run.previous_started_id == 0 {

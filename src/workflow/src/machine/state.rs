@@ -397,8 +397,10 @@ impl PendingActivity {
     /// Returns the earliest timeout of the current attempt. Within one millisecond, the timeout that
     /// began first expires first.
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
+        // Temporal needs about a second to notice a shorter timeout. Activities that succeed there must not fail here.
+        const MIN_TIMEOUT_MS: u64 = 1_000;
         let after =
-            |from_ms: u64, timeout_ms: u64, kind| (timeout_ms > 0).then_some((from_ms + timeout_ms, kind));
+            |from_ms: u64, timeout_ms: u64, kind| (timeout_ms > 0).then_some((from_ms, timeout_ms, kind));
         let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
         let waiting = after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart);
         let timeouts = match self.phase {
@@ -411,7 +413,9 @@ impl PendingActivity {
             _ if self.attempt == 1 => [waiting, total, None],
             _ => [total, waiting, None],
         };
-        timeouts.into_iter().flatten().min_by_key(|(due_ms, _)| *due_ms)
+        let (from_ms, timeout_ms, kind) =
+            timeouts.into_iter().flatten().min_by_key(|(from_ms, timeout_ms, _)| from_ms + timeout_ms)?;
+        Some((from_ms + timeout_ms.max(MIN_TIMEOUT_MS), kind))
     }
 
     pub fn due_ms(&self) -> Option<u64> {

@@ -6,7 +6,9 @@ use crate::api::common::{ActivityType, RetryPolicy};
 use crate::api::enums::{ActivityExecutionStatus, RetryState, TimeoutType};
 use crate::api::failure::failure::FailureInfo;
 use crate::api::{normal_queue, service as rpc};
-use crate::machine::{ActivityAction, ActivityControl, ActivityRestart, add_to_description, scheduled_event};
+use crate::machine::{
+    ActivityAction, ActivityControl, ActivityRestart, OptionsUpdate, add_to_description, scheduled_event,
+};
 use crate::time::duration;
 use crate::{ExecutionKind, ObjectName, checks};
 
@@ -64,6 +66,16 @@ fn deadlines_expire_in_the_order_of_their_times_and_then_of_their_commands() {
     ]);
     world.pass(40_000);
     assert_eq!(world.events_from(9), "TimerFired ActivityTaskTimedOut TimerFired TimerFired TaskScheduled");
+}
+
+#[test]
+fn a_timeout_lasts_at_least_a_second() {
+    let mut world = standalone(0);
+    let options = ActivityOptions { start_to_close_timeout: duration(200), ..Default::default() };
+    let update = OptionsUpdate::new(Some(options), Some(vec!["start_to_close_timeout".to_owned()]), false);
+    control(&mut world, ActivityAction::Update(update.unwrap()));
+    world.take_activity(2).unwrap();
+    assert_eq!(world.workflow.due_ms(), Some(world.now_ms + 1_000));
 }
 
 #[test]
