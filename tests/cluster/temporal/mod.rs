@@ -114,7 +114,6 @@ async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
         "invalid_schedules: patch twice",
         // kvorum answers UNIMPLEMENTED.
         "outside_the_scope: ListArchivedWorkflowExecutions",
-        "outside_the_scope: ListWorkerDeployments",
     ];
     assert_same_as_temporal("bad_input.py", &start().await, &intended).await;
 }
@@ -139,6 +138,23 @@ async fn activities_timeouts_and_pauses_work_as_with_temporal() {
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn nexus_works_as_with_temporal() {
     assert_same_as_temporal("nexus.py", &start().await, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn worker_deployments_work_as_with_temporal() {
+    let intended = [
+        // Temporal doesn't route an eager first task, so it shows neither the move nor the revision.
+        "eager: started, description",
+        "eager: completed, description",
+    ];
+    assert_same_as_temporal("versions.py", &start().await, &intended).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for three minutes: run scripts/test --full"]
+async fn versions_are_drained_as_with_temporal() {
+    assert_same_as_temporal("drainage.py", &start().await, &[]).await;
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,

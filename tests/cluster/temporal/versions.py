@@ -5,10 +5,10 @@ import json
 import os
 import re
 import sys
-from pathlib import Path
 
 import grpc
 
+from command_line import PROGRAM
 from observe import ADDRESSES, attributes, event_type, eventually, main, run_scenarios, scenario
 from raw import LONG, RawObserver, as_dict, command, complete, open_channels, payloads
 
@@ -20,6 +20,9 @@ VERSIONING_FIELD = re.compile("versioning|deployment|inherited|declined|reset_po
 def stable(value):
     """Removes times, tokens, and the order of lists."""
     if isinstance(value, dict):
+        # Temporal keeps the times of a drainage without a status for some versions that are in use.
+        if "status" not in value.get("drainage_info", ["status"]):
+            del value["drainage_info"]
         return {name: stable(field) for name, field in value.items() if name != "conflict_token"}
     if isinstance(value, list):
         return sorted(map(stable, value), key=lambda entry: json.dumps(entry, sort_keys=True))
@@ -131,10 +134,9 @@ class VersionObserver(RawObserver):
         await self.attempt(label, calling, lambda response: stable(as_dict(response)))
 
     async def cli(self, label, arguments):
-        program = Path(sys.executable).with_name("temporal")
         arguments = f"worker deployment {arguments} --address {ADDRESSES[0]} --identity test --disable-config-file -o json"
         pipes = {"stdin": asyncio.subprocess.DEVNULL, "stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.PIPE}
-        process = await asyncio.create_subprocess_exec(program, *arguments.split(), **pipes, env={**os.environ, "TZ": "UTC"})
+        process = await asyncio.create_subprocess_exec(PROGRAM, *arguments.split(), **pipes, env={**os.environ, "TZ": "UTC"})
         output, errors = await process.communicate()
         value = json.loads(output or "null")
         if isinstance(value, list):
@@ -331,9 +333,10 @@ async def commands(t):
         "metadata": f"update-version-metadata {of} --build-id B --metadata a=1 --metadata b=2",
         "remove metadata": f"update-version-metadata {of} --build-id B --remove-entries a",
         "describe a version": f"describe-version {of} --build-id B",
-        "end the ramp": f"set-ramping-version {of} --build-id B --delete --yes",
+        "end the ramp": f"set-ramping-version {of} --unversioned --delete --yes",
         "manager": f"manager-identity set {of} --self --yes",
         "describe": f"describe {name}",
+        "list": "list",
         "no manager": f"manager-identity unset {of} --yes",
         "delete the current version": f"delete-version {of} --build-id A",
         "delete a draining version": f"delete-version {of} --build-id B",
@@ -343,10 +346,10 @@ async def commands(t):
         "delete a version": f"delete-version {of} --build-id N --skip-drainage",
         "deleted version": f"describe-version {of} --build-id N",
         "delete": f"delete {name}",
-        "list": "list",
     }.items():
         await t.cli(label, arguments)
-        await t.deployment()
+        if label in ("current", "ramp", "end the ramp"):
+            await t.deployment()
 
 
 async def program():

@@ -15,6 +15,8 @@ const LOST_SIGNAL: &str = "lost-signal";
 const DUPLICATE_SIGNAL: &str = "duplicate-signal";
 const UNEXPECTED_SIGNAL: &str = "unexpected-signal";
 const REPLAY_FAILED: &str = "replay-failed";
+const PINNED_RUN_MOVED: &str = "pinned-run-moved";
+const WRONG_VERSION: &str = "wrong-version";
 
 /// Checks that each workflow runs exactly once, to its end.
 ///
@@ -27,6 +29,8 @@ const REPLAY_FAILED: &str = "replay-failed";
 /// - `duplicate-signal`: a workflow has received a signal twice.
 /// - `unexpected-signal`: a workflow has received a signal that failed, or that was not sent to it.
 /// - `replay-failed`: the SDK's replayer has rejected the history of a workflow or its child.
+/// - `pinned-run-moved`: several versions have worked for a pinned run, its activities and its child.
+/// - `wrong-version`: a workflow task of a run that was not pinned has gone to a version that was not current.
 ///
 /// If a workflow never closes, its final read fails, and the run reports `final-read-failed`.
 #[derive(Clone, Debug)]
@@ -56,6 +60,8 @@ impl Checker for TemporalChecker {
             DUPLICATE_SIGNAL,
             UNEXPECTED_SIGNAL,
             REPLAY_FAILED,
+            PINNED_RUN_MOVED,
+            WRONG_VERSION,
         ]
     }
 
@@ -78,6 +84,7 @@ impl Checker for TemporalChecker {
                 Some(end) => {
                     check_result(calls, end, &mut findings);
                     signals += check_signals(calls, end, &mut findings);
+                    check_versions(calls, end, &mut findings);
                     completed += 1;
                     kills = kills.max(field(end, "worker-kills").unsigned_abs());
                 }
@@ -87,6 +94,10 @@ impl Checker for TemporalChecker {
         findings.require("a closed workflow", completed, self.options.min_ok.div_ceil(4));
         findings.require("a received signal", signals, 1);
         findings.require("a killed worker", kills, 1);
+        if history.calls().any(|call| field(&call, "versions") > 0) {
+            let epoch = history.calls().map(|call| field(&call, "settled-epoch").unsigned_abs()).max();
+            findings.require("a change of the current version", epoch.unwrap_or(0), 1);
+        }
         findings.finish()
     }
 }
@@ -149,6 +160,30 @@ fn check_result(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut F
     }
     if field(end, "replay-failures") > 0 {
         report(findings, REPLAY_FAILED, &[end], "or its child can't be replayed: see temporal.log");
+    }
+}
+
+/// In the epoch `n`, the version `n % versions` is current. A read that lacks the start of a task shows that the task
+/// has started in the read's settled epoch or later. A read that contains it gives an upper bound.
+fn check_versions(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut Findings) {
+    let (Some(OpValue::Map(fields)), versions @ 1..) = (end.response(), field(end, "versions")) else {
+        return;
+    };
+    if field(end, "pinned-versions") > 1 {
+        report(findings, PINNED_RUN_MOVED, &[end], "or its child is pinned, but has used several versions");
+    }
+    for (name, version) in fields {
+        let Some(Ok(event_id)) = name.strip_prefix("task-").map(str::parse::<i64>) else { continue };
+        let (before, after): (Vec<_>, Vec<_>) =
+            successful(calls, Function::Read).partition(|read| field(read, "events") < event_id);
+        let first = before.iter().map(|read| field(read, "settled-epoch")).max().unwrap_or(0);
+        let last = after.iter().map(|read| field(read, "requested-epoch")).min().unwrap_or(first + versions);
+        if !(first..=last).any(|epoch| epoch % versions == *version) {
+            let what = format!(
+                "has sent the task of event {event_id} to version {version} in the epochs {first} to {last}"
+            );
+            report(findings, WRONG_VERSION, &[end], &what);
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The `temporal` workload: workflows with activities, a timer, signals and a child, through Temporal's Python SDK.
 //!
-//! `program.py` contains the workflows and the client. It also runs the workers, and kills one every few seconds.
+//! `program.py` contains the workflows and the client. It also runs the workers. Every few seconds, it kills one,
+//! and makes another version current.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

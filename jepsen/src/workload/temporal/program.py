@@ -15,12 +15,13 @@ from collections import Counter
 from datetime import timedelta
 
 from temporalio import activity, workflow
-from temporalio.api.enums.v1 import EventType
+from temporalio.api.enums.v1 import EventType, RoutingConfigUpdateState, WorkerVersioningMode
+from temporalio.api.workflowservice import v1 as api
 from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.common import RetryPolicy, VersioningBehavior, WorkerDeploymentVersion, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Replayer, UnsandboxedWorkflowRunner, Worker
+from temporalio.worker import Replayer, UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
 QUEUE = "jepsen"
 SECOND = timedelta(seconds=1)
@@ -29,6 +30,11 @@ TASK_TIMEOUT = 4 * SECOND
 # Starts wait while this many workflows are open, so that a slow machine is not overloaded.
 MAX_OPEN_WORKFLOWS = 40
 SECONDS_BETWEEN_KILLS = (2, 6)
+DEPLOYMENT = "jepsen"
+# In the epoch `n`, the version `n % VERSIONS` is current. The last version has no workers, so its tasks have to move on.
+VERSIONS = 3
+ABANDONED_VERSION = VERSIONS - 1
+SECONDS_PER_EPOCH = (2, 5)
 
 
 @activity.defn
@@ -42,7 +48,7 @@ def run_double(number):
     return workflow.execute_activity(double, number, start_to_close_timeout=TASK_TIMEOUT, retry_policy=retry)
 
 
-@workflow.defn
+@workflow.defn(versioning_behavior=VersioningBehavior.PINNED)
 class Child:
     @workflow.run
     async def run(self, number):
@@ -50,7 +56,7 @@ class Child:
         return await run_double(number)
 
 
-@workflow.defn
+@workflow.defn(versioning_behavior=VersioningBehavior.AUTO_UPGRADE)
 class Parent:
     """Returns `8 * number + 4` as `value`, and how often it has received each signal."""
 
@@ -71,8 +77,19 @@ class Parent:
         self.counts[name] += 1
 
 
+@workflow.defn(versioning_behavior=VersioningBehavior.PINNED)
+class PinnedParent(Parent):
+    @workflow.run
+    async def run(self, number):
+        return await super().run(number)
+
+
 # The sandbox only costs time here. The debug mode turns off deadlock detection, which a busy machine would trigger.
-RUNNER_OPTIONS = {"workflows": [Parent, Child], "workflow_runner": UnsandboxedWorkflowRunner(), "debug_mode": True}
+RUNNER_OPTIONS = {
+    "workflows": [Parent, PinnedParent, Child],
+    "workflow_runner": UnsandboxedWorkflowRunner(),
+    "debug_mode": True,
+}
 
 
 def run_worker(address):
@@ -82,14 +99,23 @@ def run_worker(address):
 
     async def work():
         options = {"activities": [double], "sticky_queue_schedule_to_start_timeout": 2 * SECOND, **RUNNER_OPTIONS}
-        await Worker(await Client.connect(address), task_queue=QUEUE, **options).run()
+        client, workers = await Client.connect(address), []
+        for build in map(str, range(ABANDONED_VERSION)):
+            config = WorkerDeploymentConfig(WorkerDeploymentVersion(DEPLOYMENT, build), use_worker_versioning=True)
+            workers.append(Worker(client, task_queue=QUEUE, identity=build, deployment_config=config, **options).run())
+        try:
+            await asyncio.gather(*workers)
+        except Exception as error:
+            # The remaining worker would keep the process alive, so it would not be replaced.
+            print(f"A worker has stopped: {error!r}", file=sys.stderr, flush=True)
+            os._exit(1)
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
     asyncio.run(work())
 
 
 class Workers:
-    """One worker process for each node."""
+    """One worker process for each node. Each runs all versions that have workers."""
 
     def __init__(self, addresses):
         self.context = multiprocessing.get_context("forkserver")
@@ -115,11 +141,62 @@ class Workers:
                 self.kills += 1
 
 
+class Releases:
+    """Changes the current version. `settled` is the last epoch that the server has reported as in effect."""
+
+    def __init__(self, clients):
+        self.clients, self.requested, self.settled = clients, 0, 0
+
+    async def call(self, method, request_type, **fields):
+        """Returns `None` if the call fails."""
+        send = getattr(random.choice(self.clients).workflow_service, method)
+        try:
+            return await send(request_type(namespace="default", **fields), timeout=3 * SECOND)
+        except (RPCError, RuntimeError) as error:
+            print(f"{method} has failed: {error!r}", file=sys.stderr)
+            await asyncio.sleep(0.2)
+
+    async def register(self, build):
+        """Polls until the version has both types of the queue."""
+        version = {"deployment_name": DEPLOYMENT, "build_id": str(build)}
+        options = {**version, "worker_versioning_mode": WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED}
+        fields, found = {"task_queue": {"name": QUEUE}, "deployment_options": options}, None
+        while not (found and len(found.version_task_queues) == 2):
+            await asyncio.gather(
+                self.call("poll_workflow_task_queue", api.PollWorkflowTaskQueueRequest, **fields),
+                self.call("poll_activity_task_queue", api.PollActivityTaskQueueRequest, **fields),
+            )
+            request_type = api.DescribeWorkerDeploymentVersionRequest
+            found = await self.call("describe_worker_deployment_version", request_type, deployment_version=version)
+
+    async def begin(self, epoch):
+        self.requested, build, name = epoch, str(epoch % VERSIONS), {"deployment_name": DEPLOYMENT}
+        while True:
+            if not (found := await self.call("describe_worker_deployment", api.DescribeWorkerDeploymentRequest, **name)):
+                continue
+            info = found.worker_deployment_info
+            if info.routing_config.current_deployment_version.build_id != build:
+                # With the token, a delayed request has no effect in a later epoch.
+                fields = {**name, "build_id": build, "conflict_token": found.conflict_token}
+                request_type = api.SetWorkerDeploymentCurrentVersionRequest
+                await self.call("set_worker_deployment_current_version", request_type, **fields)
+            elif info.routing_config_update_state == RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_COMPLETED:
+                self.settled = epoch
+                return
+            await asyncio.sleep(0.1)
+
+    async def release_repeatedly(self, rng):
+        while True:
+            is_abandoned = self.settled % VERSIONS == ABANDONED_VERSION
+            await asyncio.sleep(0.5 if is_abandoned else rng.uniform(*SECONDS_PER_EPOCH))
+            await self.begin(self.settled + 1)
+
+
 class Requests:
     """Executes requests. Each of them goes to a random node."""
 
     def __init__(self, clients, workers):
-        self.clients, self.workers = clients, workers
+        self.clients, self.workers, self.releases = clients, workers, Releases(clients)
         self.open = asyncio.Semaphore(MAX_OPEN_WORKFLOWS)
         self.tasks = set()
 
@@ -148,7 +225,8 @@ class Requests:
         await self.open.acquire()
         try:
             options = {"task_timeout": TASK_TIMEOUT, "id_reuse_policy": WorkflowIDReusePolicy.REJECT_DUPLICATE}
-            await random.choice(self.clients).start_workflow(Parent.run, number, id=key, task_queue=QUEUE, **options)
+            run = Parent.run if number % 2 else PinnedParent.run
+            await random.choice(self.clients).start_workflow(run, number, id=key, task_queue=QUEUE, **options)
             return 1
         except WorkflowAlreadyStartedError:
             return 0
@@ -161,16 +239,17 @@ class Requests:
 
     async def read(self, key, is_final):
         """Returns the number of events, which is 0 if there is no such workflow. A final read also waits for the end."""
-        handle = self.handle(key)
+        handle, settled = self.handle(key), self.releases.settled
         if is_final:
             self.workers.killing = False
         try:
             events = (await handle.describe()).history_length
         except RPCError as error:
             if is_not_found(error):
-                return {"events": 0}
+                return {"events": 0, "settled-epoch": settled}
             raise
-        return await self.inspect(handle) if is_final else {"events": events}
+        found = await self.inspect(handle) if is_final else {"events": events}
+        return {**found, "settled-epoch": settled, "requested-epoch": self.releases.requested}
 
     async def inspect(self, handle):
         try:
@@ -186,6 +265,7 @@ class Requests:
                 # If the child was started twice, its latest run is not the one that the parent knows.
                 child_runs |= {child.run_id, histories[-1].run_id}
         found = {"events": len(history.events), "child-runs": len(child_runs), "worker-kills": self.workers.kills}
+        found |= versions(histories)
         return {**result, **found, "replay-failures": sum([await fails_to_replay(one) for one in histories])}
 
     async def answer(self, request):
@@ -197,6 +277,23 @@ class Requests:
             is_closed = is_not_found(error) and "already completed" in error.message
             response = {"fail" if is_closed else "info": repr(error)}
         RESPONSES.write(json.dumps({"id": request["id"], "outcome": response}) + "\n")
+
+
+def versions(histories):
+    """Returns the versions that have worked for a parent and its child. The identity of a worker is its version."""
+    events = histories[0].events
+    is_pinned = events[0].workflow_execution_started_event_attributes.workflow_type.name == "PinnedParent"
+    found, pinned = {"versions": VERSIONS}, set()
+    for history in histories if is_pinned else histories[1:]:
+        for event in history.events:
+            pinned.add(event.workflow_task_completed_event_attributes.identity)
+            pinned.add(event.activity_task_started_event_attributes.identity)
+    tasks = [event.workflow_task_completed_event_attributes for event in events]
+    for task in [task for task in tasks if task.started_event_id][: 1 if is_pinned else None]:
+        # A later attempt enters the history only when it completes, so the reads don't show when it has started.
+        if events[task.scheduled_event_id - 1].workflow_task_scheduled_event_attributes.attempt == 1:
+            found[f"task-{task.started_event_id}"] = int(task.identity)
+    return {**found, "pinned-versions": len(pinned - {""})}
 
 
 def is_not_found(error):
@@ -217,8 +314,11 @@ async def serve(seed, addresses):
     requests = Requests([await Client.connect(address, lazy=True) for address in addresses], workers)
     requests.spawn(workers.keep_running())
     requests.spawn(workers.kill_repeatedly(random.Random(seed)))
+    await asyncio.wait_for(asyncio.gather(*map(requests.releases.register, range(VERSIONS))), 120)
+    await asyncio.wait_for(requests.releases.begin(0), 120)
     await asyncio.wait_for(requests.clients[0].execute_workflow(Parent.run, 0, id="ready", task_queue=QUEUE), 120)
     workers.killing = True
+    requests.spawn(requests.releases.release_repeatedly(random.Random(seed + 1)))
     RESPONSES.write("ready\n")
     while line := await asyncio.to_thread(sys.stdin.readline):
         requests.spawn(requests.answer(json.loads(line)))
