@@ -1,6 +1,7 @@
 //! Checks and copies the runs of one workflow id.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use prost::Message;
 use tokio::time::Instant;
@@ -25,6 +26,8 @@ const PART_BYTES: usize = 512 * 1024;
 const PART_EVENTS: usize = 1_000;
 /// Covers the difference between the clocks, and the time that Temporal needs to apply a close policy.
 const CLOSE_MARGIN_MS: u64 = 60_000;
+/// Each workflow gets this time to finish a step, even if others have used up the patience.
+const MIN_SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// What the import knows about a workflow id of the source.
 #[derive(Default)]
@@ -94,7 +97,7 @@ pub struct RunCopier {
 impl RunCopier {
     /// Checks or copies a workflow, and records the outcome in `known`. Waits for an unsettled workflow up to `until`.
     pub async fn visit(&self, id: &str, known: &mut KnownWorkflow, until: Instant) -> Result<()> {
-        let mut backoff = Backoff::BACKGROUND;
+        let (mut backoff, until) = (Backoff::BACKGROUND, until.max(Instant::now() + MIN_SETTLING_TIME));
         loop {
             match self.attempt(id, known).await {
                 Ok(()) => return Ok(()),

@@ -141,6 +141,7 @@ impl WorkflowTransition<'_> {
             let is_policy = matches!(message.body, MessageBody::ParentClosed { .. });
             message.from.run_id != run_id || (is_policy && informs_children && !is_reset)
         });
+        self.workflow.callbacks.clear();
         self.workflow.hold.clear();
     }
 
@@ -148,18 +149,8 @@ impl WorkflowTransition<'_> {
     fn restore(&mut self, original: &DescribeWorkflowExecutionResponse) -> ApiResult<()> {
         let info = original.workflow_execution_info.clone().unwrap_or_default();
         self.check_rebuilt(original, &info)?;
-        let started_ms = self.run().started_ms;
         for pending in &original.pending_activities {
-            let found = self.workflow.activities.iter().find(|(_, it)| it.id == pending.activity_id);
-            let (id, options) = found
-                .map(|(id, it)| (*id, it.options()))
-                .ok_or_else(|| disagreement("pending activities"))?;
-            self.change_activity(id, |activity| restore_activity(activity, pending, started_ms));
-            let has_changed = self.workflow.activities.get(&id).is_some_and(|it| it.options() != options);
-            self.change_notes(id, |notes| {
-                notes.original_options = has_changed.then_some(Proto(options));
-                notes.pause = pending.pause_info.clone().map(Proto);
-            });
+            self.restore_activity(pending)?;
         }
         self.workflow.update_pause_attribute();
         let extended = original.workflow_extended_info.as_ref();
@@ -172,6 +163,27 @@ impl WorkflowTransition<'_> {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
         self.workflow.hold.insert((), info.history_length.cast_unsigned());
+        Ok(())
+    }
+
+    fn restore_activity(&mut self, original: &PendingActivityInfo) -> ApiResult<()> {
+        let found = self.workflow.activities.iter().find(|(_, it)| it.id == original.activity_id);
+        let (&id, scheduled) = found.ok_or_else(|| disagreement("pending activities"))?;
+        let mut activity = scheduled.clone();
+        if let Some(options) = &original.activity_options {
+            activity.set_options(options);
+            activity.priority = activity.priority.or_else(|| scheduled.priority.clone());
+        }
+        restore_attempt(&mut activity, original, self.run().started_ms);
+        let mut notes = self.workflow.activity_notes.remove(&id).unwrap_or_default();
+        notes.pause = original.pause_info.clone().map(Proto);
+        if activity.options() != scheduled.options() {
+            notes.original_options.get_or_insert_with(|| Proto(scheduled.options()));
+        }
+        if notes != Default::default() {
+            self.workflow.activity_notes.insert(id, notes);
+        }
+        self.workflow.activities.insert(id, activity);
         Ok(())
     }
 
@@ -224,6 +236,7 @@ impl WorkflowTransition<'_> {
     pub fn abandon_import(&mut self) {
         if self.workflow.hold.remove(&()).is_some() {
             self.workflow.children.clear();
+            self.workflow.callbacks.clear();
             self.workflow.outbox.clear();
             self.run_mut().parent = None;
         }
@@ -258,11 +271,8 @@ fn status_after(event: &Event) -> Option<Status> {
     })
 }
 
-fn restore_activity(activity: &mut PendingActivity, original: &PendingActivityInfo, run_started_ms: u64) {
+fn restore_attempt(activity: &mut PendingActivity, original: &PendingActivityInfo, run_started_ms: u64) {
     use crate::api::enums::PendingActivityState::{Paused, Scheduled};
-    if let Some(options) = &original.activity_options {
-        activity.set_options(options);
-    }
     // A reset restarts the timeouts.
     activity.scheduled_ms = activity.scheduled_ms.max(run_started_ms);
     let (started_ms, retry_ms) =
