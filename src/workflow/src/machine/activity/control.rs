@@ -167,7 +167,7 @@ impl WorkflowTransition<'_> {
             (ActivityAction::Pause, false) => self.pause_activity(id, Manual { identity, reason }),
             (ActivityAction::Unpause(restart), true) => self.restart_activity(id, *restart, false)?,
             (ActivityAction::Reset(restart), _) => self.restart_activity(id, *restart, true)?,
-            (ActivityAction::Update(update), _) => self.update_options(id, update)?,
+            (ActivityAction::Update(update), _) => self.update_activity_options(id, update)?,
             (ActivityAction::Cancel, _) => self.cancel_standalone_activity(identity, reason),
             (ActivityAction::Terminate, _) => self.terminate_standalone_activity(identity, reason),
         }
@@ -192,7 +192,7 @@ impl WorkflowTransition<'_> {
         let is_running = self.workflow.activities.get(&id).is_some_and(|it| it.started_ms().is_some());
         let is_deferred = is_running && is_standalone;
         if restart.restores_options && !is_deferred {
-            self.update_options(id, &OptionsUpdate::Original)?;
+            self.update_activity_options(id, &OptionsUpdate::Original)?;
         }
         self.change_notes(id, |notes| {
             notes.pause.take_if(|_| !restart.keeps_paused);
@@ -220,7 +220,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    fn update_options(&mut self, id: i64, update: &OptionsUpdate) -> ApiResult<()> {
+    fn update_activity_options(&mut self, id: i64, update: &OptionsUpdate) -> ApiResult<()> {
         let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
         let (old, new) =
             (self.workflow.options_of(activity), self.workflow.updated_options(id, activity, update)?);
