@@ -130,6 +130,10 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let mut used: BTreeSet<&str> = words.filter(|word| word.starts_with("kvorum_")).collect();
     // This gauge exists only after a rebuild. The tests of damaged nodes check it.
     used.remove("kvorum_rebuild_timestamp_seconds");
+    // These series exist only while workflows run. The tests of task queues check them.
+    let help = include_str!("../../src/server/src/http/help.rs");
+    let has_help = |name: &str| help.contains(&format!("{:?}", name.trim_end_matches("_bucket")));
+    used.retain(|name| !(name.starts_with("kvorum_workflow_") && has_help(name)));
     assert!(used.len() > 15, "{used:?}");
     let text = eventually("the node has all metrics", async || {
         let text = cluster.https_get("/metrics", Some(&token)).await.1;

@@ -2,12 +2,14 @@
 //!
 //! Nodes of different versions exchange these types. Add variants only at the end, and don't change their fields.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use kvorum_scheduler::schedule::ScheduleRecord;
+use kvorum_durable::QueueFigures;
+use kvorum_workflow::api::worker::WorkerHeartbeat;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
 use kvorum_workflow::api::enums::TaskQueueType;
@@ -34,8 +36,8 @@ pub enum ShardCall {
     CancelPoll(u128),
     /// Notes that the worker of a sticky queue has stopped.
     CloseQueue(QueueName),
-    /// Returns a [`QueueReport`].
-    DescribeQueue(QueueName),
+    /// Returns a [`QueueReport`]. It has figures only if the flag is set.
+    DescribeQueue(QueueName, bool),
     /// Returns `Option<Namespace>`.
     ReadNamespace(String),
     ChangeNamespace(String, Box<NamespaceChange>),
@@ -50,6 +52,12 @@ pub enum ShardCall {
     Batch(ObjectName, Box<BatchOperationCall>),
     /// Contains a namespace and a revision of its deployments. Returns whether the waiting tasks follow it, as `bool`.
     Reroute(String, u64),
+    /// Makes the shard read the settings of a namespace again.
+    RefreshNamespace(String),
+    /// Contains the queue's limit in tasks per second. Returns the `Duration` until the permits may be used.
+    ReservePermits(QueueName, f64),
+    /// Contains the name and the registration id of a namespace.
+    Heartbeats((String, u128), HeartbeatCall),
 }
 
 impl ShardCall {
@@ -136,6 +144,16 @@ pub enum QueueKind {
     Nexus,
 }
 
+impl From<QueueKind> for TaskQueueType {
+    fn from(kind: QueueKind) -> Self {
+        match kind {
+            QueueKind::Workflow | QueueKind::Sticky => Self::Workflow,
+            QueueKind::Activity => Self::Activity,
+            QueueKind::Nexus => Self::Nexus,
+        }
+    }
+}
+
 impl From<TaskQueueType> for QueueKind {
     fn from(kind: TaskQueueType) -> Self {
         match kind {
@@ -161,7 +179,7 @@ pub struct TaskPoll {
     /// node.
     pub identities: Vec<String>,
     pub wait_ms: u64,
-    /// The maximum number of tasks per second that this shard may dispatch from the queue.
+    /// The worker's limit for the whole queue, in tasks per second.
     pub rate_per_s: Option<f64>,
 }
 
@@ -189,11 +207,32 @@ pub struct PollReply {
     pub backlog: usize,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct QueueReport {
-    pub backlog: usize,
+    pub figures: QueueFigures,
+    pub now_ms: u64,
+    pub worker_rate_per_s: Option<f64>,
+    /// Whether a rate limit has recently delayed a task.
+    pub is_throttled: bool,
     /// The identity of each recent worker, and the time of its last poll in milliseconds since 1970.
-    pub workers: Vec<(String, u64)>,
+    pub workers: BTreeMap<String, u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum HeartbeatCall {
+    Record(Vec<Proto<WorkerHeartbeat>>),
+    /// Returns a `ListPage` of heartbeats, and the number of all matching workers as `i64`.
+    List(WorkerScan),
+    /// Contains the key of a worker, and returns `Proto<WorkerHeartbeat>`.
+    Describe(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WorkerScan {
+    pub query: String,
+    pub includes_system: bool,
+    pub after: Bytes,
+    pub max_entries: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -269,6 +308,7 @@ pub enum NamespaceChange {
     Deployment(DeploymentRequest),
     /// All shards follow this revision of the deployments.
     Propagated(u64),
+    ConfigureQueue(Box<Proto<rpc::UpdateTaskQueueConfigRequest>>),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::WorkflowEngine;
+use crate::engine::{WorkflowEngine, queue_labels};
+use crate::queues::WorkflowMeters;
 use crate::namespaces::NamespaceCache;
 use crate::service::add_to_commit;
 use kvorum_core::access::{AccessLevel, GrantScope};
@@ -20,18 +21,33 @@ use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result};
 
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
+
 pub struct WorkflowFeature {
     namespaces: Arc<NamespaceCache>,
     host: EngineHost<WorkflowEngine>,
+    meters: Arc<WorkflowMeters>,
+}
+
+impl WorkflowFeature {
+    async fn measure_backlogs(&self) {
+        loop {
+            tokio::time::sleep(BACKLOG_INTERVAL).await;
+            let backlogs = self.host.drivers().into_iter().flat_map(|driver| driver.backlogs());
+            let backlogs = backlogs.map(|(queue, figures)| (queue_labels(&queue), figures.total()));
+            self.meters.set_backlogs(backlogs.collect(), self.host.clock.now_ms());
+        }
+    }
 }
 
 #[tonic::async_trait]
 impl Feature for WorkflowFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         let namespaces = Arc::<NamespaceCache>::default();
-        let shared = namespaces.clone();
-        let create = move |driver, client| WorkflowEngine::new(driver, client, shared.clone());
-        Self { namespaces, host: EngineHost::new(node, Box::new(create)) }
+        let meters = Arc::<WorkflowMeters>::default();
+let shared = (namespaces.clone(), meters.clone());
+        let create = move |driver, client| WorkflowEngine::new(driver, client, shared.0.clone(), shared.1.clone());
+        Self { namespaces, meters, host: EngineHost::new(node, Box::new(create)) }
     }
 
     fn name(&self) -> &'static str {
@@ -44,7 +60,7 @@ impl Feature for WorkflowFeature {
 
     async fn run(&self, stopping: CancellationToken) {
         let gauges = ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
-        self.host.run(gauges, &stopping).await;
+        tokio::join!(self.host.run(gauges, &stopping), stopping.run_until_cancelled(self.measure_backlogs()));
     }
 
     /// Only nodes call the engines. The API has checked the user's permissions before.

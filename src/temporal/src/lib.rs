@@ -17,6 +17,7 @@ mod router;
 
 mod listing;
 mod namespaces;
+mod queues;
 
 mod engine;
 mod service;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
-    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing, namespaces,
+    Encoded, TemporalApi, TemporalCall, queues, worker_list, activities, batches, cluster, deployments, listing, namespaces,
     schedules, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
@@ -109,8 +109,13 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "UnpauseWorkflowExecution" Write workflows::set_paused::<false>;
         "ResetStickyTaskQueue" Write workers::reset_sticky_queue;
         "ShutdownWorker" Write workers::shut_down;
-        "DescribeTaskQueue" Read workers::describe_queue;
-        "ListTaskQueuePartitions" Read workers::list_partitions;
+        "DescribeTaskQueue" Read queues::describe;
+        "ListTaskQueuePartitions" Read queues::list_partitions;
+        "UpdateTaskQueueConfig" Write queues::configure;
+        "RecordWorkerHeartbeat" Write worker_list::record;
+        "ListWorkers" Read worker_list::list;
+        "CountWorkers" Read worker_list::count;
+        "DescribeWorker" Read worker_list::describe;
         "UpdateWorkflowExecutionOptions" Write deployments::update_options;
         "CreateWorkerDeployment" Write deployments::create;
         "CreateWorkerDeploymentVersion" Write deployments::create_version;

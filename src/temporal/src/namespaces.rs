@@ -14,7 +14,7 @@ use kvorum_workflow::namespace::{Namespace, check_namespace_name, namespace_not_
 use kvorum_workflow::{ApiResult, checks};
 
 /// Changes of a namespace take effect after at most this time. New namespaces and search attributes work at once.
-const MAX_AGE: Duration = Duration::from_secs(2);
+pub const MAX_AGE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct NamespaceCache(Mutex<HashMap<String, (Instant, Arc<Namespace>)>>);

@@ -19,6 +19,7 @@ mod filter;
 mod query;
 
 pub mod index;
+mod workers;
 
 #[cfg(test)]
 mod tests;

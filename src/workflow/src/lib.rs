@@ -14,6 +14,7 @@ mod error;
 pub mod keys;
 
 pub mod limits;
+pub mod observation;
 pub mod nexus;
 
 pub mod attributes;

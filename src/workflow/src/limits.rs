@@ -84,7 +84,7 @@ macro_rules! workflow_limits {
     };
 }
 
-// The key, the default and the maximum. The maxima ensure that one transaction can delete all rows of a closing run.
+// The key, the default and the maximum. There are maxima because one transaction deletes all rows of a closing run.
 workflow_limits! {
     /// A run with more events is terminated.
     events: "kvorum.limit.historyCount.error", 50 * 1024, 200 * 1024;
@@ -94,8 +94,8 @@ workflow_limits! {
     suggested_events: "kvorum.limit.historyCount.suggestContinueAsNew", 4 * 1024, 200 * 1024;
     /// The size of the history at which workflow tasks begin to suggest continue-as-new.
     suggested_history_bytes: "kvorum.limit.historySize.suggestContinueAsNew", 4 * MIB, 200 * MIB;
-    pending_activities: "kvorum.limit.numPendingActivities.error", 2_000, 5_000;
-    pending_children: "kvorum.limit.numPendingChildExecutions.error", 2_000, 5_000;
+    pending_activities: "kvorum.limit.numPendingActivities.error", 2_000, 4_000;
+    pending_children: "kvorum.limit.numPendingChildExecutions.error", 2_000, 4_000;
     pending_nexus_operations: "kvorum.component.nexusoperations.limit.operation.concurrency", 30, 1_000;
     signals: "kvorum.history.maximumSignalsPerExecution", 10_000, 20_000;
     updates: "kvorum.history.maxTotalUpdates", 2_000, 5_000;

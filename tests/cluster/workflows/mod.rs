@@ -3,6 +3,7 @@
 
 mod coverage;
 mod elasticity;
+mod queues;
 mod schedules;
 mod security;
 mod shop;

@@ -19,6 +19,8 @@ use kvorum_types::{Error, Result};
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 const DURATION_BUCKETS_S: [f64; 15] =
     [0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+/// Tasks of workflows can wait much longer than requests.
+const WAIT_BUCKETS_S: [f64; 11] = [0.005, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0];
 
 /// The HTTP listeners. They start before the node, so that health checks already work while the node is starting.
 pub struct HttpListeners {
@@ -84,7 +86,8 @@ async fn bind(address: &str, option: &str) -> Result<(TcpListener, std::net::Soc
 
 fn install_metrics() -> Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &DURATION_BUCKETS_S);
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &DURATION_BUCKETS_S)
+.and_then(|builder| builder.set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S));
     let handle = builder
         .and_then(PrometheusBuilder::install_recorder)
         .map_err(|error| Error::unavailable(format!("can't install the metrics recorder: {error}")))?;

@@ -15,11 +15,16 @@ pub fn register() {
             metrics::counter!(name, labels).increment(0);
         }
     }
+    for &(name, help) in NAMED_COUNTERS {
+        metrics::describe_counter!(name, help);
+    }
     for &kind in RequestKind::NAMES {
         drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
     }
     drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
     metrics::gauge!("kvorum_etcd_watchers").increment(0);
+    metrics::describe_histogram!("kvorum_workflow_task_wait_seconds", "Time for which the tasks of workflows were ready before a worker got them.");
+    metrics::describe_histogram!("kvorum_workflow_timer_delay_seconds", "Time by which the timers, timeouts and retries of workflows were late.");
     metrics::describe_histogram!(
         "kvorum_request_duration_seconds",
         "Time that the node needed for requests, by kind."
@@ -67,6 +72,8 @@ const GAUGES: &[(&str, &str)] = &[
         "kvorum_workflow_list_rows_read_total",
         "Number of rows that lists and counts of workflows, and their indexer, have read. A read that finds nothing counts as one row.",
     ),
+("kvorum_workflow_backlog_tasks", "Number of tasks that wait for a worker, in the shards that this node leads."),
+("kvorum_workflow_backlog_age_seconds", "Time for which the oldest task of the backlog has waited."),
     ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
     ("kvorum_workflow_timers", "Number of timers of workflows and schedules in memory. More may be on disk."),
     (
@@ -170,4 +177,10 @@ const COUNTERS: &[(&str, &str)] = &[
     ("kvorum_snapshot_sent_bytes_total", "Size of the rows that were sent in Raft snapshots."),
     ("kvorum_txn_recoveries_total", "Number of transactions recovered after a coordinator failure."),
     ("kvorum_replica_faults_total", "Number of faults after which a replica was restarted."),
+];
+
+/// The labels of these counters are names that users choose, so their series can't exist from the start.
+const NAMED_COUNTERS: &[(&str, &str)] = &[
+("kvorum_workflow_runs_closed_total", "Number of workflow runs that have closed."),
+("kvorum_workflow_task_failures_total", "Number of attempts of workflow tasks, activities and Nexus requests that failed or timed out."),
 ];

@@ -52,3 +52,4 @@ mod serve;
 
 pub use state::WorkflowEngine;
 pub use updates::multi_operation_error;
+pub use workers::queue_labels;

@@ -43,6 +43,7 @@ impl ProcessEngine for WorkflowEngine {
     const ROWS: ProcessRows = WORKFLOW_ROWS;
     const RECORD_KINDS: &[u8] = &[WORKFLOW_SCHEDULE, WORKFLOW_BATCH, WORKFLOW_NAMESPACE];
     const MAX_COMMIT_DELAY: Duration = Duration::from_millis(3);
+    const HAS_FAIRNESS: bool = true;
     const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
     fn timer(CachedWorkflow { workflow, .. }: &CachedWorkflow) -> Option<ProcessTimer> {
@@ -177,9 +178,9 @@ impl ProcessEngine for WorkflowEngine {
         if let Ok(engine) = self.driver.engine() {
             kvorum_durable::spawn(engine.index_lists());
         }
-        for queue in self.workers.sweep() {
-            self.driver.queues.set_limit(&queue, None);
-        }
+self.workers.sweep();
+self.rate_limits.sweep();
+self.heartbeats.sweep(tokio::time::Instant::now());
     }
 
     /// Time is only skipped while a client waits for a workflow.

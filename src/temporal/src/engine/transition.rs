@@ -9,7 +9,7 @@ use super::history::RunSnapshot;
 use super::state::{CachedWorkflow, ChangeNotice, WORKFLOW_ROWS, WorkflowEngine, task_number, workflow_key};
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
-use kvorum_durable::{CachedProcess, Freshness, ProcessChange, ReadyTask, TaskOffer};
+use kvorum_durable::{CachedProcess, Freshness, ProcessChange, ReadyTask, TaskFlow, TaskOffer, TaskTurn};
 use kvorum_types::TxnWrite;
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
@@ -22,12 +22,14 @@ const MAX_RECENT_BYTES: usize = 16 * 1024;
 /// An operation may be called several times, and must have no other effects.
 type WorkflowOperation<'o> = dyn FnMut(&mut WorkflowTransition<'_>) -> ApiResult<()> + Send + 'o;
 
+type TaskHandover = (ReadyTask, DispatchedTask, TaskOffer<DispatchedTask>);
+
 /// What remains to be done after the commit of a transition.
 #[derive(Default)]
 struct TransitionEffects {
     /// `None` if nothing has changed.
     change: Option<WorkflowChange>,
-    handovers: Vec<(DispatchedTask, TaskOffer<DispatchedTask>)>,
+    handovers: Vec<TaskHandover>,
     /// The error of the operation, or the limit that the workflow has exceeded.
     error: Option<ApiError>,
 }
@@ -46,19 +48,20 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
-        turn: None,
+        turn: workflow.fairness(task).and_then(|it| Some(TaskTurn { key_hash: it.key_hash, number: it.turn? })),
     })
 }
 
-/// Gives a task to a worker. Returns `None` if the task isn't ready.
+/// Gives a task to a worker. Also returns where it was waiting, or `None` if it isn't ready.
 pub fn start(
     transition: &mut WorkflowTransition<'_>,
     task: WorkflowTaskId,
     offer: &TaskOffer<DispatchedTask>,
-) -> Option<DispatchedTask> {
+) -> Option<(ReadyTask, DispatchedTask)> {
     // The task may have moved to another queue since it was matched with this worker.
-    ready_task(transition.workflow(), task)?.queues().find(|queue| *queue == offer.queue())?;
-    match task {
+let ready = ready_task(transition.workflow(), task)?;
+ready.queues().find(|queue| *queue == offer.queue())?;
+    let started = match task {
         WorkflowTaskId::Workflow => {
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
             Some(DispatchedTask::Workflow(Box::new(Proto(task))))
@@ -70,7 +73,8 @@ pub fn start(
             Some(DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))))
         }
         WorkflowTaskId::Query(_) => None,
-    }
+};
+Some((ready, started?))
 }
 
 impl WorkflowEngine {
@@ -103,7 +107,8 @@ impl WorkflowEngine {
                 Some(change) => self.publish(&mut process, change),
                 None => snapshot(&process),
             };
-            for (task, offer) in effects.handovers {
+            for (ready, task, offer) in effects.handovers {
+self.driver.queues.note_flow(&ready, TaskFlow::HandedOver, self.clock.now_ms());
                 self.send_task(&run, task, offer).await;
             }
             effects.error.map_or(Ok(run), Err)
@@ -123,14 +128,7 @@ impl WorkflowEngine {
         }
         effects.error = transition.enforce_limits();
         transition.route_tasks();
-        // Handing a task over in this transition saves a commit, and the rows of its queue.
-        for task in transition.changed_tasks() {
-            if let Some(ready) = ready_task(transition.workflow(), task)
-                && let Some(offer) = self.driver.queues.waiting_offer(self.driver.queue_of(&ready), 0)
-            {
-                effects.handovers.extend(start(&mut transition, task, &offer).map(|task| (task, offer)));
-            }
-        }
+for task in transition.changed_tasks() { effects.handovers.extend(self.place(&mut transition, task)); }
         let mut change = transition.finish();
         let (writes, parts) = (std::mem::take(&mut change.writes), cached.workflow.parts_range());
         for write in
@@ -144,12 +142,29 @@ impl WorkflowEngine {
         (ProcessChange { writes, tasks, may_be_stale: false }, effects)
     }
 
+    /// Hands a ready task to a waiting worker, which saves a commit and the rows of its queue. If there is none, a task
+    /// with a fairness key gets its turn.
+    fn place(&self, transition: &mut WorkflowTransition<'_>, task: WorkflowTaskId) -> Option<TaskHandover> {
+        let ready = ready_task(transition.workflow(), task)?;
+        let queue = self.driver.queue_of(&ready);
+        if let Some(offer) = self.driver.queues.waiting_offer(queue, 0) {
+            return start(transition, task, &offer).map(|(ready, task)| (ready, task, offer));
+        }
+        if let Some(fairness) = transition.workflow().fairness(task).filter(|it| it.turn.is_none() && !is_sticky(queue))
+            && let Some(turn) = self.driver.queues.assign_turn(&ready, fairness.key_hash, fairness.weight)
+        {
+            transition.set_turn(task, turn.number);
+        }
+        None
+    }
+
     /// Remembers the new events, and notifies the waiting calls.
     fn publish(&self, process: &mut CachedProcess<CachedWorkflow>, change: WorkflowChange) -> RunSnapshot {
         if change.events.first().is_some_and(|first| first.event_id == 1) {
             process.state.recent.clear();
         }
         process.state.recent.extend(change.events.into_iter().map(Arc::new));
+        self.meters.record(change.observations);
         let run = snapshot(process);
         trim(&mut process.state.recent);
         let last = run.recent.last().filter(|_| change.has_closed_run && !run.run.is_running());

@@ -8,6 +8,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::calls::{QueueKind, TaskPoll};
+use crate::queues::OTHER_LABEL;
+use kvorum_workflow::api::enums::TaskQueueType;
+use kvorum_workflow::deployment::base_queue;
+use kvorum_workflow::observation::WorkLabels;
 
 /// A worker counts as running for this time after its poll would have ended.
 const GRACE: Duration = Duration::from_secs(5);
@@ -15,7 +19,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const LISTED: Duration = Duration::from_secs(5 * 60);
 const MAX_WORKERS_PER_QUEUE: usize = 1_000;
 /// The memory for the recent queues and workers of a shard. Beyond half of it, new workers are not listed. Beyond all
-/// of it, new queues are not remembered: they still work, but are not sticky and have no rate limit.
+/// of it, new queues are not remembered: they still work, but are not sticky.
 const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
@@ -28,9 +32,22 @@ pub fn is_sticky(queue_key: &str) -> bool {
     queue_key.as_bytes().first() == Some(&(b'0' + QueueKind::Sticky as u8))
 }
 
+/// Returns the labels for the backlog of a queue. The empty key stands for many queues.
+pub fn queue_labels(queue_key: &str) -> WorkLabels {
+    let kinds = [QueueKind::Workflow, QueueKind::Activity, QueueKind::Nexus];
+    let kind = kinds.into_iter().find(|kind| queue_key.starts_with(char::from(b'0' + *kind as u8)));
+    let names = queue_key.get(1..).and_then(|names| names.split_once('\0'));
+    let (namespace, queue) = names.unwrap_or((OTHER_LABEL, OTHER_LABEL));
+    WorkLabels {
+        namespace: namespace.to_owned(),
+        queue: base_queue(queue).to_owned(),
+        kind: kind.map_or(TaskQueueType::Unspecified, TaskQueueType::from),
+        type_name: OTHER_LABEL.to_owned(),
+    }
+}
+
 struct PolledQueue {
     active_until: Instant,
-    rate_per_s: Option<f64>,
     workers: HashMap<String, Instant>,
 }
 
@@ -42,13 +59,12 @@ pub struct RecentWorkers {
 }
 
 impl RecentWorkers {
-    /// Returns whether the poll changes the rate limit of its queue.
-    pub fn note(&self, key: &str, poll: &TaskPoll) -> bool {
+    pub fn note(&self, key: &str, poll: &TaskPoll) {
         let (now, mut queues) = (Instant::now(), self.queues.lock());
         if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
-            return false;
+            return;
         }
-        let new = || PolledQueue { active_until: now, rate_per_s: None, workers: HashMap::new() };
+        let new = || PolledQueue { active_until: now, workers: HashMap::new() };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
         queue.active_until = queue.active_until.max(now + Duration::from_millis(poll.wait_ms) + GRACE);
         for identity in &poll.identities {
@@ -59,7 +75,6 @@ impl RecentWorkers {
                 queue.workers.insert(identity.clone(), now);
             }
         }
-        std::mem::replace(&mut queue.rate_per_s, poll.rate_per_s) != poll.rate_per_s
     }
 
     /// Counts a new entry, unless the total has reached `max_bytes`.
@@ -86,17 +101,14 @@ impl RecentWorkers {
         workers.map(|(identity, polled_at)| (identity.clone(), polled_at.elapsed())).collect()
     }
 
-    /// Forgets workers that have stopped. Returns the queues whose rate limit ends because they have no workers left.
-    pub fn sweep(&self) -> Vec<String> {
+    /// Forgets workers that have stopped.
+    pub fn sweep(&self) {
         let mut queues = self.queues.lock();
         for queue in queues.values_mut() {
             queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED);
         }
-        let unused =
-            queues.extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
-        let unlimited = unused.filter(|(_, queue)| queue.rate_per_s.is_some()).map(|(key, _)| key).collect();
+queues.retain(|_, queue| !queue.workers.is_empty() || Instant::now() <= queue.active_until);
         let names = queues.iter().flat_map(|(key, queue)| queue.workers.keys().chain([key]));
         self.size_bytes.store(names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(), Ordering::Relaxed);
-        unlimited
     }
 }

@@ -93,7 +93,6 @@ impl TaskMatcher {
     ) -> ApiResult<Option<DispatchedTask>> {
         let shards = router.shards();
         let poll = TaskPoll {
-            rate_per_s: poll.rate_per_s.map(|rate| rate / shards.len() as f64),
             wait_ms: 0,
             ..poll.clone()
         };

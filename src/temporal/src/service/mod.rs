@@ -14,8 +14,10 @@ pub mod listing;
 pub mod nexus;
 
 pub mod namespaces;
+pub mod queues;
 pub mod schedules;
 mod transactions;
+pub mod worker_list;
 pub mod workers;
 pub mod workflows;
 

@@ -19,11 +19,17 @@ use kvorum_workflow::{ApiError, ApiResult, Proto};
 const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
 
 /// The caller must have been authorized.
-async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+pub(super) async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
     check_namespace_name(name)?;
+let affects_engines = matches!(change, NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_));
     let namespace =
         call.router.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await?;
     call.api.namespaces.forget(name);
+    if affects_engines {
+        let refresh = call.router.call_all::<()>(|_| ShardCall::RefreshNamespace(name.to_owned()));
+        // A shard that misses this call sees the change when its cache expires.
+        let _is_refreshed = tokio::time::timeout(crate::namespaces::MAX_AGE, refresh).await;
+    }
     Ok(namespace)
 }
 

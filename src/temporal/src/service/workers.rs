@@ -1,6 +1,5 @@
 //! The calls with which workers poll for tasks and report their results.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,21 +7,18 @@ use tokio::time::Instant;
 use super::call::{Encoded, TemporalCall};
 use super::deployments::join_version;
 use super::nexus::tasks::resolve_endpoints;
-use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
+use super::worker_list::record_attached;
+use crate::calls::{DispatchedTask, QueueKind, QueueName, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
 use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities};
 use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
-use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType};
+use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind};
 use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::queue::{
-    PollerInfo, TaskQueue, TaskQueuePartitionMetadata, TaskQueueStats, TaskQueueStatus, TaskQueueTypeInfo,
-    TaskQueueVersionInfo,
-};
+use kvorum_workflow::api::queue::TaskQueue;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::deployment::WorkerVersion;
 use kvorum_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
-use kvorum_workflow::time::timestamp;
 use kvorum_workflow::token::{self, TokenTask, WorkerToken};
 use kvorum_workflow::{ApiError, ApiResult, Proto};
 
@@ -106,6 +102,8 @@ pub async fn poll_nexus_task(
     call: &TemporalCall,
     request: rpc::PollNexusTaskQueueRequest,
 ) -> ApiResult<rpc::PollNexusTaskQueueResponse> {
+let namespace = call.namespace(&request.namespace).await?;
+record_attached(call, &namespace, request.worker_heartbeat).await;
     let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
     match poll(
         call,
@@ -256,84 +254,9 @@ pub async fn reset_sticky_queue(
 }
 
 pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
-    call.namespace(&request.namespace).await?;
+let namespace = call.namespace(&request.namespace).await?;
+record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
     let queue =
         QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
     call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await.map(drop)
-}
-
-#[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
-pub async fn describe_queue(
-    call: &TemporalCall,
-    request: rpc::DescribeTaskQueueRequest,
-) -> ApiResult<rpc::DescribeTaskQueueResponse> {
-    call.namespace(&request.namespace).await?;
-    let name = checks::queue(&request.task_queue)?;
-    if request.api_mode == 0 {
-        let TaskQueueTypeInfo { pollers, stats } =
-            queue_info(call, &request.namespace, name, request.task_queue_type()).await?;
-        let backlog_count_hint = stats.as_ref().map_or(0, |stats| stats.approximate_backlog_count);
-        let status = TaskQueueStatus {
-            backlog_count_hint,
-            task_id_block: Some(Default::default()),
-            ..Default::default()
-        };
-        return Ok(rpc::DescribeTaskQueueResponse {
-            pollers,
-            task_queue_status: request.include_task_queue_status.then_some(status),
-            stats: stats.filter(|_| request.report_stats),
-            ..Default::default()
-        });
-    }
-    let mut info = TaskQueueVersionInfo::default();
-    for kind in [TaskQueueType::Workflow, TaskQueueType::Activity] {
-        if request.task_queue_types.is_empty() || request.task_queue_types.contains(&kind.into()) {
-            info.types_info.insert(kind.into(), queue_info(call, &request.namespace, name, kind).await?);
-        }
-    }
-    // The empty build id stands for workers without versioning.
-    Ok(rpc::DescribeTaskQueueResponse { versions_info: [(String::new(), info)].into(), ..Default::default() })
-}
-
-/// Every node serves a queue as a whole, so it has one partition, and no owner.
-pub async fn list_partitions(
-    call: &TemporalCall,
-    request: rpc::ListTaskQueuePartitionsRequest,
-) -> ApiResult<rpc::ListTaskQueuePartitionsResponse> {
-    call.namespace(&request.namespace).await?;
-    let key = checks::queue(&request.task_queue)?.to_owned();
-    let partitions = vec![TaskQueuePartitionMetadata { key, owner_host_name: String::new() }];
-    Ok(rpc::ListTaskQueuePartitionsResponse {
-        activity_task_queue_partitions: partitions.clone(),
-        workflow_task_queue_partitions: partitions,
-    })
-}
-
-async fn queue_info(
-    call: &TemporalCall,
-    namespace: &str,
-    name: &str,
-    kind: TaskQueueType,
-) -> ApiResult<TaskQueueTypeInfo> {
-    let kind = match kind {
-        TaskQueueType::Unspecified | TaskQueueType::Workflow => QueueKind::Workflow,
-        TaskQueueType::Activity => QueueKind::Activity,
-        TaskQueueType::Nexus => QueueKind::Nexus,
-    };
-    let queue = QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() };
-    let reports = call.router.call_all::<QueueReport>(|_| ShardCall::DescribeQueue(queue.clone())).await?;
-    let approximate_backlog_count = reports.iter().map(|report| report.backlog as i64).sum();
-    let mut workers = BTreeMap::new();
-    for (identity, polled_ms) in reports.into_iter().flat_map(|report| report.workers) {
-        workers.entry(identity).and_modify(|last_ms| *last_ms = polled_ms.max(*last_ms)).or_insert(polled_ms);
-    }
-    let pollers = workers.into_iter().map(|(identity, ms)| PollerInfo {
-        identity,
-        last_access_time: timestamp(ms),
-        ..Default::default()
-    });
-    Ok(TaskQueueTypeInfo {
-        pollers: pollers.collect(),
-        stats: Some(TaskQueueStats { approximate_backlog_count, ..Default::default() }),
-    })
 }

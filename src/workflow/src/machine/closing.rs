@@ -5,9 +5,10 @@
 
 use super::retry;
 use super::rows::ClosedRun;
-use super::state::{MessageBody, UpdateProgress, WorkflowRun};
+use super::state::{WorkflowTaskId, MessageBody, UpdateProgress, WorkflowRun};
 use super::tasks::SERVER_IDENTITY;
 use super::transition::WorkflowTransition;
+use crate::observation::WorkObservation;
 use crate::api::common::Payloads;
 use crate::api::enums::{
     ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade, ParentClosePolicy,
@@ -72,6 +73,7 @@ impl WorkflowTransition<'_> {
         }
         let metadata = self.workflow.details.get(&()).and_then(|details| unwrapped(&details.metadata));
         self.close_callbacks(successor.is_none().then_some(&event));
+self.observe(WorkflowTaskId::Workflow, WorkObservation::RunClosed(status));
         self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
         // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.

@@ -20,6 +20,7 @@ mod table;
 mod state;
 
 mod describe;
+mod priority;
 mod rows;
 mod tracking;
 
@@ -58,7 +59,8 @@ pub use nexus::{describe_operation, listed_operation};
 pub use rebuild::{ImportProgress, ResetSource, RunImport, reset_run_id};
 pub use requests::run_id_in;
 pub use rows::{ClosedRun, WorkflowChange, head_keys};
-pub use state::{
+pub use priority::TaskFairness;
+pub use state::{DEFAULT_PRIORITY_KEY, 
     MessageKey, OutboxMessage, ReadyWork, UpdateProgress, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId,
 };
 pub use transition::WorkflowTransition;

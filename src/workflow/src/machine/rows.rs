@@ -7,6 +7,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::state::{RunDetails, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId};
+use crate::observation::{WorkLabels, WorkObservation};
 use crate::api::failure::Failure;
 use crate::api::history::HistoryEvent;
 use crate::api::service::DescribeWorkflowExecutionResponse;
@@ -30,6 +31,7 @@ pub struct WorkflowChange {
     /// The updates that the worker has rejected. Rejections are not stored.
     pub rejections: Vec<(String, Failure)>,
     pub has_closed_run: bool,
+    pub observations: Vec<(WorkLabels, WorkObservation)>,
 }
 
 /// A run that another run has replaced.

@@ -23,6 +23,8 @@ use crate::namespace::Namespace;
 use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
 use crate::proto::Proto;
 
+pub const DEFAULT_PRIORITY_KEY: u8 = 3;
+
 /// The state of a workflow id. The default is the state of an id that is not in use.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Workflow {
@@ -58,6 +60,15 @@ pub struct Workflow {
     pub(super) hold: TrackedMap<(), u64>,
     /// By the id of the event that has scheduled the task.
     pub(super) routes: TrackedMap<i64, TaskRoute>,
+    /// By the id of the event that has scheduled the activity, or 0 for the workflow task.
+    pub(super) turns: TrackedMap<i64, StoredTurn>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct StoredTurn {
+    pub number: u64,
+    /// A hash of the task's queue, priority, fairness key and time. If one of them changes, it needs a new turn.
+    pub placement: u64,
 }
 
 /// The part of the state that every transition reads and writes.
@@ -215,6 +226,7 @@ kvorum_types::stored!(
     BufferedEvent,
     RestartAttributes,
     RunDetails,
+    StoredTurn,
     UpdateProgress,
     OutboxMessage,
     PendingChild,
@@ -438,7 +450,7 @@ impl Workflow {
     }
 
     /// The position of a map in this list is part of the keys of its rows.
-    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 15] {
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 16] {
         [
             &mut self.activities,
             &mut self.timers,
@@ -455,6 +467,7 @@ impl Workflow {
             &mut self.callbacks,
             &mut self.request_events,
             &mut self.activity_notes,
+&mut self.turns,
         ]
     }
 
@@ -532,7 +545,7 @@ impl Workflow {
             }
             WorkflowTaskId::Query(_) => return None,
         };
-        let priority_key = own_key.or(key(&run.priority)).unwrap_or(3).min(5) as u8;
+        let priority_key = own_key.or(key(&run.priority)).unwrap_or(DEFAULT_PRIORITY_KEY.into()).min(5) as u8;
         Some(ReadyWork { namespace, queue, sticky_queue, priority_key, ready_ms })
     }
 

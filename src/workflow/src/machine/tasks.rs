@@ -2,8 +2,9 @@
 //!
 //! A run has at most one workflow task at a time.
 
-use super::state::{PendingWorkflowTask, UpdateProgress, WorkflowTaskKind, WorkflowTaskStart};
+use super::state::{WorkflowTaskId, PendingWorkflowTask, UpdateProgress, WorkflowTaskKind, WorkflowTaskStart};
 use super::transition::{WorkflowTransition, started_event};
+use crate::observation::WorkObservation;
 use crate::api::enums::{SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
@@ -62,6 +63,7 @@ impl WorkflowTransition<'_> {
         if !is_sticky {
             self.run_mut().sticky = None;
         }
+        self.observe_start(WorkflowTaskId::Workflow);
         let mut task = self.run_mut().task.take()?;
         let is_recorded = task.kind == WorkflowTaskKind::Recorded;
         let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
@@ -143,6 +145,10 @@ impl WorkflowTransition<'_> {
     pub(super) fn fail_task(&mut self, failed: WorkflowTaskFailedEventAttributes) {
         if failed.identity != SERVER_IDENTITY {
             self.report_problem("WorkflowTaskFailed", failed.cause());
+            // With this cause, new events have only arrived while the workflow was about to close.
+            if failed.cause() != WorkflowTaskFailedCause::UnhandledCommand {
+                self.observe(WorkflowTaskId::Workflow, WorkObservation::TaskFailed);
+            }
         }
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskFailedEventAttributes { scheduled_event_id, started_event_id, ..failed }.into()
@@ -161,6 +167,7 @@ impl WorkflowTransition<'_> {
     /// Replaces the pending workflow task, because no worker has taken or completed it in time.
     pub(super) fn time_out_task(&mut self) {
         let was_started = self.run().is_task_running();
+if was_started { self.observe(WorkflowTaskId::Workflow, WorkObservation::TaskFailed); }
         let kind = if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart };
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskTimedOutEventAttributes {

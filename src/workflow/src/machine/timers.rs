@@ -1,7 +1,8 @@
 //! Everything that happens because time has passed.
 
-use super::state::WorkflowTaskKind;
+use super::state::{WorkflowTaskKind, WorkflowTaskId};
 use super::transition::WorkflowTransition;
+use crate::observation::WorkObservation;
 use crate::api::enums::TimeoutType;
 use crate::api::history::TimerFiredEventAttributes;
 
@@ -23,6 +24,9 @@ impl WorkflowTransition<'_> {
         if !self.run().is_running() {
             return;
         }
+if let Some(delay_ms) = self.workflow.due_ms().and_then(|due_ms| now_ms.checked_sub(due_ms)) {
+self.observe(WorkflowTaskId::Workflow, WorkObservation::TimerFired { delay_ms });
+}
         if is_due(self.run().run_expires_ms()) {
             return self.time_out_run();
         }

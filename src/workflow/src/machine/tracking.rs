@@ -15,7 +15,7 @@ use crate::api::history::{self, HistoryEvent};
 use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::workflow::WorkflowExecutionPauseInfo;
 use crate::attributes::attribute_payload;
-use crate::proto::{Proto, unwrapped};
+use crate::proto::Proto;
 use crate::time::{duration_ms, unix_ms};
 
 impl Workflow {
@@ -253,7 +253,7 @@ impl Workflow {
             versioning_override: child.versioning_override,
             search_attributes: child.search_attributes,
             user_metadata: event.user_metadata.clone(),
-            priority: child.priority.or_else(|| unwrapped(&run.priority)),
+            priority: run.inherited_priority(child.priority),
             ..Default::default()
         };
         let own = || Proto(WorkflowExecution { workflow_id: self.name.id.clone(), run_id: run.id.clone() });

@@ -13,6 +13,7 @@ use super::state::{
     WorkflowTaskStart,
 };
 use super::tracking::start_reference;
+use crate::observation::{WorkLabels, WorkObservation};
 use crate::api::enums::TaskQueueKind;
 use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
@@ -22,7 +23,7 @@ use crate::api::history::{
 use crate::api::normal_queue;
 use crate::api::queue::TaskQueue;
 use crate::error::{ApiError, ApiResult};
-use crate::keys::ObjectName;
+use crate::keys::{ExecutionKind, ObjectName};
 use crate::proto::Proto;
 use crate::time::{duration, timestamp};
 use kvorum_types::{TxnWrite, codec};
@@ -40,6 +41,7 @@ pub struct WorkflowTransition<'w> {
     pub(super) rows: RowChanges,
     pub(super) rejections: Vec<(String, Failure)>,
     pub(super) has_closed_run: bool,
+observations: Vec<(WorkLabels, WorkObservation)>,
 }
 
 impl Workflow {
@@ -56,6 +58,7 @@ impl Workflow {
             rows: RowChanges::new(),
             rejections: Vec::new(),
             has_closed_run: false,
+observations: Vec::new(),
         }
     }
 }
@@ -93,7 +96,7 @@ impl WorkflowTransition<'_> {
     pub(super) fn undo(&mut self) {
         self.workflow.head.clone_from(&self.stored_head);
         self.workflow.maps().into_iter().for_each(|map| map.roll_back());
-        (self.events, self.rows, self.rejections, self.has_closed_run) = Default::default();
+        (self.events, self.rows, self.rejections, self.has_closed_run, self.observations) = Default::default();
     }
 
     pub(super) fn has_changes(&mut self) -> bool {
@@ -224,6 +227,25 @@ impl WorkflowTransition<'_> {
         [WorkflowTaskId::Workflow].into_iter().chain(activities).chain(operations).collect()
     }
 
+    /// Stores the turn that its queue has assigned to one of the [`changed_tasks`](Self::changed_tasks).
+    pub fn set_turn(&mut self, task: WorkflowTaskId, number: u64) {
+        self.workflow.set_turn(task, number);
+    }
+
+    /// Reports something about a task. Observations about the run itself have the labels of its workflow tasks.
+    pub(super) fn observe(&mut self, task: WorkflowTaskId, observation: WorkObservation) {
+        if task != WorkflowTaskId::Workflow || self.workflow.name.kind() == ExecutionKind::Workflow {
+            self.observations.extend(self.workflow.labels(task).map(|labels| (labels, observation)));
+        }
+    }
+
+    /// Reports how long a task has waited, if it is ready. Call this before it starts.
+    pub(super) fn observe_start(&mut self, task: WorkflowTaskId) {
+        if let Some(wait_ms) = self.workflow.ready(task).map(|ready| self.now_ms.saturating_sub(ready.ready_ms)) {
+            self.observe(task, WorkObservation::TaskStarted { wait_ms });
+        }
+    }
+
     /// Ends the transition. If the engine can't commit the change, it must load the workflow again.
     pub fn finish(self) -> WorkflowChange {
         self.finish_and_store(false)
@@ -249,12 +271,14 @@ impl WorkflowTransition<'_> {
                 None => TxnWrite::Delete { key },
             })
             .collect();
+        self.workflow.remove_old_turns(&tasks);
         self.workflow.flush_parts(&mut writes);
         if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
         let rejections = std::mem::take(&mut self.rejections);
-        WorkflowChange { writes, events, tasks, rejections, has_closed_run: self.has_closed_run }
+let observations = std::mem::take(&mut self.observations);
+WorkflowChange { writes, events, tasks, rejections, observations, has_closed_run: self.has_closed_run }
     }
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {

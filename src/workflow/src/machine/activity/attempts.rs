@@ -5,6 +5,7 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::observation::WorkObservation;
 use crate::api::common::{ActivityType, Payloads};
 use crate::api::enums::{RetryState, TimeoutType, WorkflowExecutionStatus as Status};
 use crate::api::execution;
@@ -16,7 +17,7 @@ use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_LAST_FAILURE_BYTES, MAX_PENDING_BYTES};
 use crate::machine::notes::ActivityNotes;
 use crate::machine::retry::{self, server_failure, timeout_failure};
-use crate::machine::state::{ActivityPhase, PendingActivity};
+use crate::machine::state::{WorkflowTaskId, ActivityPhase, PendingActivity};
 use crate::machine::tracking::start_reference;
 use crate::machine::transition::{WorkflowTransition, event_at};
 use crate::proto::{Proto, unwrapped};
@@ -103,6 +104,7 @@ impl WorkflowTransition<'_> {
             .activities
             .get(&scheduled_id)
             .filter(|activity| activity.phase == ActivityPhase::Ready && !self.run().is_paused())?;
+self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
@@ -128,7 +130,7 @@ impl WorkflowTransition<'_> {
             start_to_close_timeout: duration(activity.start_to_close_ms),
             heartbeat_timeout: duration(activity.heartbeat_timeout_ms),
             retry_policy: Some(activity.retry_policy.0.clone()),
-            priority: unwrapped(&activity.priority).or_else(|| unwrapped(&run.priority)),
+            priority: run.inherited_priority(unwrapped(&activity.priority)),
             ..Default::default()
         })
     }
@@ -288,6 +290,7 @@ impl WorkflowTransition<'_> {
 
     /// Schedules the next attempt, or returns the reason why there is none.
     fn retry_activity(&mut self, id: i64, failure: &Failure) -> Result<(), RetryState> {
+self.observe(WorkflowTaskId::Activity(id), WorkObservation::TaskFailed);
         let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
         let activity = self.workflow.activities.get(&id).ok_or(RetryState::InternalServerError)?;
         if activity.cancel_event_id > 0 {
@@ -377,6 +380,9 @@ impl WorkflowTransition<'_> {
             _ if activity.cancel_event_id > 0 => Err(RetryState::CancelRequested),
             _ => Err(RetryState::Timeout),
         };
+        if !matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat) {
+            self.observe(WorkflowTaskId::Activity(id), WorkObservation::TaskFailed);
+        }
         let Err(state) = retried else { return };
         let keeps_kind =
             kind == TimeoutType::ScheduleToStart || (is_standalone && kind == TimeoutType::ScheduleToClose);

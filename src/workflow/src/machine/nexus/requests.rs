@@ -2,6 +2,7 @@
 
 use prost::Message;
 
+use crate::observation::WorkObservation;
 use crate::api::common::Link;
 use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::failure::{Failure, NexusOperationFailureInfo, failure::FailureInfo};
@@ -12,7 +13,7 @@ use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::keys::ExecutionKind;
 use crate::limits::MAX_LAST_FAILURE_BYTES;
 use crate::machine::retry::{cut_causes, shortened, timeout_failure};
-use crate::machine::state::MessageKey;
+use crate::machine::state::{MessageKey, WorkflowTaskId};
 use crate::machine::transition::WorkflowTransition;
 use crate::nexus::answer::{NexusAnswer, NexusOutcome};
 use crate::nexus::callback::{CALLBACK_URL, CallbackAddress};
@@ -63,6 +64,7 @@ impl WorkflowTransition<'_> {
     /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
     pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
         self.workflow.operations.get(&scheduled_id).filter(|it| it.phase == NexusPhase::Ready)?;
+self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
         (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
@@ -193,6 +195,7 @@ impl WorkflowTransition<'_> {
     }
 
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
+self.observe(WorkflowTaskId::Nexus(id), WorkObservation::TaskFailed);
         cut_causes(&mut failure);
         self.end_nexus_attempt(id, Some(&failure));
         if is_retryable(&failure) {

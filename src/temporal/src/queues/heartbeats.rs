@@ -1,0 +1,137 @@
+//! The last heartbeat of each worker. One shard, chosen by the namespace's name, has those of a namespace.
+//!
+//! They are not stored. A new leader lists each worker again after its next heartbeat.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::{Duration, Instant};
+
+use crate::calls::{HeartbeatCall, WorkerScan};
+use kvorum_types::{Error, codec};
+use kvorum_visibility::{ListPage, ListQuery};
+use kvorum_workflow::api::enums::WorkerStatus;
+use kvorum_workflow::api::worker::WorkerHeartbeat;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult};
+
+/// For this time after its last heartbeat, a worker is listed.
+const LISTED: Duration = Duration::from_secs(5 * 60);
+const MAX_NAMESPACE_BYTES: usize = 8 * 1024 * 1024;
+const MAX_TOTAL_BYTES: usize = 4 * MAX_NAMESPACE_BYTES;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
+const SYSTEM_QUEUE_PREFIX: &str = "temporal-sys-";
+
+/// The name of a namespace and the id of its registration, so that a new namespace doesn't inherit workers.
+type RegisteredName = (String, u128);
+
+#[derive(Default)]
+struct NamespaceWorkers {
+    /// The encoded heartbeats and the times of their arrival, by the key of the worker.
+    workers: HashMap<String, (Bytes, Instant)>,
+    size_bytes: usize,
+}
+
+#[derive(Default)]
+pub struct WorkerRegistry(Mutex<HashMap<RegisteredName, NamespaceWorkers>>);
+
+fn entry_bytes(key: &str, heartbeat: &[u8]) -> usize {
+    key.len() + heartbeat.len() + ENTRY_OVERHEAD_BYTES
+}
+
+impl WorkerRegistry {
+    pub async fn serve(&self, namespace: RegisteredName, call: HeartbeatCall) -> ApiResult<Bytes> {
+        let reply = match call {
+            HeartbeatCall::Record(heartbeats) => {
+                self.record(namespace, heartbeats.into_iter().map(|heartbeat| heartbeat.0))?;
+                codec::encode_message(&())
+            }
+            HeartbeatCall::List(scan) => codec::encode_message(&self.list(&namespace, &scan).await?),
+            HeartbeatCall::Describe(key) => {
+                let found = self.0.lock().get(&namespace).and_then(|it| it.workers.get(&key).cloned());
+                codec::encode_message(&found.ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?.0)
+            }
+        };
+        Ok(reply.into())
+    }
+
+    /// Records all heartbeats for which there is room.
+    fn record(&self, namespace: RegisteredName, heartbeats: impl Iterator<Item = WorkerHeartbeat>) -> ApiResult<()> {
+        let (mut all, mut refused) = (self.0.lock(), 0);
+        let total_bytes: usize = all.values().map(|it| it.size_bytes).sum();
+        let own = all.entry(namespace).or_default();
+        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - (total_bytes - own.size_bytes));
+        for heartbeat in heartbeats {
+            let (key, encoded) = (&heartbeat.worker_instance_key, heartbeat.encode_to_vec());
+            own.size_bytes -= own.workers.remove(key).map_or(0, |(old, _)| entry_bytes(key, &old));
+            if heartbeat.status() == WorkerStatus::Shutdown {
+                continue;
+            }
+            if own.size_bytes + entry_bytes(key, &encoded) > max_bytes {
+                refused += 1;
+                continue;
+            }
+            own.size_bytes += entry_bytes(key, &encoded);
+            own.workers.insert(key.clone(), (encoded.into(), Instant::now()));
+        }
+        if refused == 0 {
+            return Ok(());
+        }
+        let message = format!(
+            "the heartbeats of the namespace have reached the limit of {max_bytes} bytes. {refused} workers are not \
+             listed, but still receive tasks"
+        );
+        Err(ApiError::new(ApiCode::ResourceExhausted, message))
+    }
+
+    /// Returns a page, and the number of matching workers on all pages.
+    async fn list(&self, namespace: &RegisteredName, scan: &WorkerScan) -> ApiResult<(ListPage, i64)> {
+        let query = ListQuery::for_workers(&scan.query)?;
+        let all = self.0.lock().get(namespace).map(|it| Vec::from_iter(it.workers.values().cloned()));
+        let (mut page, mut count) = (ListPage::new(scan.max_entries), 0);
+        for (encoded, _) in all.unwrap_or_default() {
+            tokio::task::coop::consume_budget().await;
+            let worker = WorkerHeartbeat::decode(&encoded[..]).map_err(|error| Error::corrupt(error.to_string()))?;
+            if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX)) && query.matches(&worker) {
+                count += 1;
+                // A key may be empty, but a page token must not be.
+                let position = Bytes::from(format!("/{}", worker.worker_instance_key));
+                if position > scan.after {
+                    page.insert(position, encoded);
+                }
+            }
+        }
+        Ok((page, count))
+    }
+
+    /// Forgets the workers that have stopped sending heartbeats.
+    pub fn sweep(&self, now: Instant) {
+        self.0.lock().retain(|_, own| {
+            own.workers.retain(|_, (_, arrived_at)| now < *arrived_at + LISTED);
+            own.size_bytes = own.workers.iter().map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat)).sum();
+            own.size_bytes > 0
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_namespace_refuses_only_its_own_new_workers_until_old_ones_expire() {
+        let registry = WorkerRegistry::default();
+        let record = |namespace: &str, key: usize| {
+            let (worker_instance_key, worker_identity) = (key.to_string(), "x".repeat(MAX_NAMESPACE_BYTES / 8));
+            let heartbeat = WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() };
+            registry.record((namespace.to_owned(), 0), [heartbeat].into_iter()).is_ok()
+        };
+        let fill = |namespace| (0..9).filter(|key| record(namespace, *key)).count();
+        assert_eq!(["a", "a", "b", "c", "d", "e"].map(fill), [7, 7, 7, 7, 7, 3]);
+        registry.sweep(Instant::now());
+        assert!(!record("a", 8));
+        registry.sweep(Instant::now() + LISTED);
+        assert!(record("a", 8));
+    }
+}

@@ -1,0 +1,137 @@
+//! The calls that describe and configure task queues.
+
+use super::call::TemporalCall;
+use super::namespaces::change;
+use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport};
+use kvorum_workflow::api::enums::{RateLimitSource, TaskQueueKind, TaskQueueType};
+use kvorum_workflow::api::queue::{PollerInfo, TaskQueuePartitionMetadata, TaskQueueStatus, TaskQueueTypeInfo};
+use kvorum_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::deployment::{WorkerVersion, versioned_queue};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::queue_settings::check_queue_update;
+use kvorum_workflow::time::timestamp;
+use kvorum_workflow::{ApiResult, Proto, checks};
+
+/// The rate that Temporal reports for a worker without a limit. The value 0 would mean that it takes no tasks.
+const UNLIMITED_PER_S: f64 = 100_000.0;
+
+/// Returns the reports for unversioned workers, and for each version that polls the queue.
+#[expect(deprecated, reason = "older clients read the backlog from the status")]
+async fn reports(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    request: &rpc::DescribeTaskQueueRequest,
+    kind: TaskQueueType,
+) -> ApiResult<Vec<(Option<WorkerVersion>, QueueReport)>> {
+    let name = checks::queue(&request.task_queue)?;
+    let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let (mut versions, mut reports) = (vec![None], Vec::new());
+    versions.extend(namespace.deployments.versions().filter(|(_, it)| it.has_queue(name, kind)).map(|it| Some(it.0)));
+    for version in versions {
+        let queue = QueueName {
+            namespace: namespace.name.clone(),
+            kind: if is_sticky { QueueKind::Sticky } else { kind.into() },
+            name: versioned_queue(name, version.as_ref()),
+        };
+        let has_figures = request.report_stats || request.include_task_queue_status;
+        reports.push((version, call.router.describe_queue(queue, has_figures).await?));
+    }
+    Ok(reports)
+}
+
+fn pollers(version: Option<&WorkerVersion>, report: &QueueReport) -> Vec<PollerInfo> {
+    let pollers = report.workers.iter().map(|(identity, polled_ms)| PollerInfo {
+        identity: identity.clone(),
+        last_access_time: timestamp(*polled_ms),
+        rate_per_second: report.worker_rate_per_s.unwrap_or(UNLIMITED_PER_S),
+        deployment_options: version.map(WorkerVersion::worker_options),
+        ..Default::default()
+    });
+    pollers.collect()
+}
+
+#[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
+pub async fn describe(call: &TemporalCall, request: rpc::DescribeTaskQueueRequest) -> ApiResult<rpc::DescribeTaskQueueResponse> {
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let name = checks::queue(&request.task_queue)?;
+    if request.api_mode != 0 {
+        return describe_by_version(call, &namespace, &request).await;
+    }
+    let kind = request.task_queue_type().max(TaskQueueType::Workflow);
+    let (mut response, mut total) = (rpc::DescribeTaskQueueResponse::default(), QueueReport::default());
+    for (version, report) in reports(call, &namespace, &request, kind).await? {
+        response.pollers.extend(pollers(version.as_ref(), &report));
+        total.merge(report);
+    }
+    let configured = namespace.queues.rate_per_s(name, kind).map(|rate| (rate, RateLimitSource::Api));
+    let limit = configured.or(total.worker_rate_per_s.map(|rate| (rate, RateLimitSource::Worker)));
+    response.effective_rate_limit =
+        limit.map(|(rate, source)| EffectiveRateLimit { requests_per_second: rate as f32, rate_limit_source: source.into() });
+    response.task_queue_status = request.include_task_queue_status.then(|| TaskQueueStatus {
+        backlog_count_hint: total.stats().approximate_backlog_count,
+        rate_per_second: limit.map_or(UNLIMITED_PER_S, |(rate, _)| rate),
+        task_id_block: Some(Default::default()),
+        ..Default::default()
+    });
+    if request.report_stats {
+        (response.stats, response.stats_by_priority_key) = (Some(total.stats()), total.stats_by_priority());
+    }
+    response.config = namespace.queues.get(name, kind).filter(|_| request.report_config).cloned();
+    response.versioning_info = Some(namespace.deployments.routing(name, kind).describe());
+    Ok(response)
+}
+
+#[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
+async fn describe_by_version(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    request: &rpc::DescribeTaskQueueRequest,
+) -> ApiResult<rpc::DescribeTaskQueueResponse> {
+    let mut response = rpc::DescribeTaskQueueResponse::default();
+    for kind in [TaskQueueType::Workflow, TaskQueueType::Activity, TaskQueueType::Nexus] {
+        let is_default = request.task_queue_types.is_empty() && kind != TaskQueueType::Nexus;
+        if !is_default && !request.task_queue_types.contains(&kind.into()) {
+            continue;
+        }
+        for (version, report) in reports(call, namespace, request, kind).await? {
+            // The empty build id stands for workers without versioning.
+            let id = version.as_ref().map(WorkerVersion::dotted).unwrap_or_default();
+            let is_selected = request.versions.as_ref().is_none_or(|it| {
+                it.all_active || it.build_ids.contains(&id) || (id.is_empty() && (it.unversioned || it.build_ids.is_empty()))
+            });
+            if is_selected {
+                let stats = request.report_stats.then(|| report.stats());
+                let info = TaskQueueTypeInfo { pollers: pollers(version.as_ref(), &report), stats };
+                response.versions_info.entry(id).or_default().types_info.insert(kind.into(), info);
+            }
+        }
+    }
+    Ok(response)
+}
+
+pub async fn configure(
+    call: &TemporalCall,
+    request: rpc::UpdateTaskQueueConfigRequest,
+) -> ApiResult<rpc::UpdateTaskQueueConfigResponse> {
+    call.namespace(&request.namespace).await?;
+    check_queue_update(&request)?;
+    let update = NamespaceChange::ConfigureQueue(Box::new(Proto(request.clone())));
+    let namespace = change(call, &request.namespace, update).await?;
+    let config = namespace.queues.get(&request.task_queue, request.task_queue_type()).cloned();
+    Ok(rpc::UpdateTaskQueueConfigResponse { config: Some(config.unwrap_or_default()) })
+}
+
+/// Every node serves a queue as a whole, so it has one partition, and no owner.
+pub async fn list_partitions(
+    call: &TemporalCall,
+    request: rpc::ListTaskQueuePartitionsRequest,
+) -> ApiResult<rpc::ListTaskQueuePartitionsResponse> {
+    call.namespace(&request.namespace).await?;
+    let key = checks::queue(&request.task_queue)?.to_owned();
+    let partitions = vec![TaskQueuePartitionMetadata { key, owner_host_name: String::new() }];
+    Ok(rpc::ListTaskQueuePartitionsResponse {
+        activity_task_queue_partitions: partitions.clone(),
+        workflow_task_queue_partitions: partitions,
+    })
+}

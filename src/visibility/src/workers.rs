@@ -1,0 +1,46 @@
+//! Queries for workers, which refer to the fields of their heartbeats.
+
+use crate::entries::Searchable;
+use crate::query::ListQuery;
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::api::Timestamp;
+use kvorum_workflow::api::enums::IndexedValueType;
+use kvorum_workflow::api::worker::WorkerHeartbeat;
+use kvorum_workflow::attributes::AttributeValue;
+use kvorum_workflow::checks::require;
+
+/// A query is evaluated for every worker of the namespace.
+const MAX_QUERY_BYTES: usize = 4 * 1024;
+
+impl ListQuery {
+    /// Parses a query for workers. As in Temporal, an unknown field is not an error: no worker has it.
+    pub fn for_workers(text: &str) -> ApiResult<Self> {
+        let message = format!("the query has {} bytes, over the limit of {MAX_QUERY_BYTES}", text.len());
+        require(text.len() <= MAX_QUERY_BYTES, &message)?;
+        Self::new(text, &|name| match name {
+            "StartTime" | "HeartbeatTime" => Some(IndexedValueType::Datetime),
+            _ => Some(IndexedValueType::Keyword),
+        })
+    }
+}
+
+impl Searchable for WorkerHeartbeat {
+    fn values(&self, name: &str, _: IndexedValueType) -> Vec<AttributeValue> {
+        let text = |text: &str| (!text.is_empty()).then(|| AttributeValue::String(text.to_owned()));
+        let time = |time: Timestamp| AttributeValue::nanoseconds(time.seconds, time.nanos);
+        Vec::from_iter(match name {
+            "WorkerInstanceKey" => text(&self.worker_instance_key),
+            "WorkerIdentity" => text(&self.worker_identity),
+            "HostName" => self.host_info.as_ref().and_then(|host| text(&host.host_name)),
+            "TaskQueue" => text(&self.task_queue),
+            "DeploymentName" => self.deployment_version.as_ref().and_then(|it| text(&it.deployment_name)),
+            "BuildId" => self.deployment_version.as_ref().and_then(|it| text(&it.build_id)),
+            "SdkName" => text(&self.sdk_name),
+            "SdkVersion" => text(&self.sdk_version),
+            "Status" | "WorkerStatus" => text(&format!("{:?}", self.status())),
+            "StartTime" => self.start_time.map(time),
+            "HeartbeatTime" => self.heartbeat_time.map(time),
+            _ => None,
+        })
+    }
+}
