@@ -58,7 +58,6 @@ impl ScheduleRecord {
             paused: self.definition.state.paused,
             recent_actions: self.latest_actions(LISTED_ACTIONS),
             future_action_times: self.future_times(now_ms, LISTED_ACTIONS),
-            ..Default::default()
         };
         ScheduleListEntry {
             schedule_id: self.name.id.clone(),
