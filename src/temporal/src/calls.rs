@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_durable::QueueFigures;
-use kvorum_workflow::api::worker::WorkerHeartbeat;
+use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
 use kvorum_workflow::api::enums::TaskQueueType;
 use kvorum_workflow::api::history::ActivityTaskScheduledEventAttributes;
 use kvorum_workflow::api::nexus::{self, EndpointSpec};
 use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::api::worker::WorkerHeartbeat;
 use kvorum_workflow::deployment::DeploymentRequest;
 use kvorum_workflow::machine::{ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport};
 use kvorum_workflow::namespace::Namespace;

@@ -8,8 +8,8 @@ use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::engine::{WorkflowEngine, queue_labels};
-use crate::queues::WorkflowMeters;
 use crate::namespaces::NamespaceCache;
+use crate::queues::WorkflowMeters;
 use crate::service::add_to_commit;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_core::txn::TxnCommit;
@@ -45,8 +45,9 @@ impl Feature for WorkflowFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         let namespaces = Arc::<NamespaceCache>::default();
         let meters = Arc::<WorkflowMeters>::default();
-let shared = (namespaces.clone(), meters.clone());
-        let create = move |driver, client| WorkflowEngine::new(driver, client, shared.0.clone(), shared.1.clone());
+        let shared = (namespaces.clone(), meters.clone());
+        let create =
+            move |driver, client| WorkflowEngine::new(driver, client, shared.0.clone(), shared.1.clone());
         Self { namespaces, meters, host: EngineHost::new(node, Box::new(create)) }
     }
 

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
-    Encoded, TemporalApi, TemporalCall, queues, worker_list, activities, batches, cluster, deployments, listing, namespaces,
-    schedules, workers, workflows,
+    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing, namespaces,
+    queues, schedules, worker_list, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_types::Error;

@@ -14,8 +14,8 @@ mod error;
 pub mod keys;
 
 pub mod limits;
-pub mod observation;
 pub mod nexus;
+pub mod observation;
 
 pub mod attributes;
 pub mod calendar;

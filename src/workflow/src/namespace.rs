@@ -220,7 +220,7 @@ impl Namespace {
                 workflow_update_callbacks: true,
                 sync_update: true,
                 async_update: true,
-worker_heartbeats: true,
+                worker_heartbeats: true,
                 reported_problems_search_attribute: true,
                 workflow_pause: true,
                 standalone_activities: true,

@@ -14,10 +14,14 @@ pub struct WorkLabels {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WorkObservation {
-    TaskStarted { wait_ms: u64 },
+    TaskStarted {
+        wait_ms: u64,
+    },
     /// An attempt has failed or timed out.
     TaskFailed,
     /// A timer, a timeout or a retry was due.
-    TimerFired { delay_ms: u64 },
+    TimerFired {
+        delay_ms: u64,
+    },
     RunClosed(WorkflowExecutionStatus),
 }

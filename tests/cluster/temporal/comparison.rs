@@ -11,6 +11,12 @@ use crate::support::Cluster;
 /// On a busy machine, Temporal's server sometimes loses a task until it times out, which changes the history. So
 /// scenarios with differences are repeated this many times against Temporal. They are never repeated against kvorum.
 const REFERENCE_RETRIES: usize = 2;
+/// Temporal orders tasks and limits their rate separately in each partition of a queue.
+const FAIR_QUEUES: &[&str] = &[
+    "matching.enableFairness=true",
+    "matching.numTaskqueueReadPartitions=1",
+    "matching.numTaskqueueWritePartitions=1",
+];
 
 /// The values that Temporal and kvorum have produced, by `scenario: label`.
 type Differences = BTreeMap<String, [Option<String>; 2]>;
@@ -64,7 +70,7 @@ fn scenario_of(line: &str) -> &str {
 }
 
 async fn run_against_temporal(program: &str, scenarios: &[&str]) -> ScenarioOutput {
-    let real = RealTemporal::start().await;
+    let real = RealTemporal::start_with(if program == "queues.py" { FAIR_QUEUES } else { &[] }).await;
     ScenarioOutput::of(program, &real.address, scenarios).await
 }
 

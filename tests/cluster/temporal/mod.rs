@@ -53,6 +53,11 @@ struct RealTemporal {
 
 impl RealTemporal {
     async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    /// `settings` are further values of the dynamic configuration.
+    async fn start_with(settings: &[&str]) -> Self {
         let (address, reservation) = reserve_address();
         let (host, port) = address.split_once(':').expect("a port");
         let mut command = temporal();
@@ -73,6 +78,7 @@ impl RealTemporal {
         }
         command.arg("--dynamic-config-value=frontend.WorkflowPauseEnabled=true");
         command.arg("--dynamic-config-value=nexusoperation.enableStandalone=true");
+        command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
         let process = command.stdout(Stdio::null()).spawn().expect("Temporal starts");
         wait_until_ready(&address).await;
         Self { address, _resources: (process, reservation) }
@@ -155,6 +161,12 @@ async fn worker_deployments_work_as_with_temporal() {
 #[ignore = "waits for three minutes: run scripts/test --full"]
 async fn versions_are_drained_as_with_temporal() {
     assert_same_as_temporal("drainage.py", &start().await, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn task_queues_and_lists_of_workers_work_as_with_temporal() {
+    assert_same_as_temporal("queues.py", &start().await, &[]).await;
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,

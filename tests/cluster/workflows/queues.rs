@@ -15,11 +15,19 @@ const LABELS: &str = r#"namespace="default",queue="queue""#;
 async fn schedule(temporal: &TemporalConnection, keys: &str) -> Result<(), Status> {
     let commands = keys.char_indices().map(|(number, key)| {
         let priority = Some(Priority { fairness_key: key.to_string(), ..Priority::default() });
-        let activity = command::ScheduleActivityTaskCommandAttributes { activity_id: number.to_string(), priority, ..activity() };
+        let activity = command::ScheduleActivityTaskCommandAttributes {
+            activity_id: number.to_string(),
+            priority,
+            ..activity()
+        };
         Command { attributes: Some(activity.into()), ..Command::default() }
     });
     let task_token = temporal.workflow_task().await.task_token;
-    let request = rpc::RespondWorkflowTaskCompletedRequest { task_token, commands: commands.collect(), ..Default::default() };
+    let request = rpc::RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands: commands.collect(),
+        ..Default::default()
+    };
     temporal.call("RespondWorkflowTaskCompleted", request).await
 }
 
@@ -40,10 +48,12 @@ async fn only_reporter(nodes: &[&Process], series: &str, is_expected: impl Fn(f6
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gauges_and_the_order_of_a_backlog_move_to_a_new_leader() {
     let cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
-    let (temporal, all) = (TemporalConnection::new(&cluster.nodes[0].temporal), Vec::from_iter(&cluster.nodes));
+    let (temporal, all) =
+        (TemporalConnection::new(&cluster.nodes[0].temporal), Vec::from_iter(&cluster.nodes));
     temporal.start("w").await;
     schedule(&temporal, "aaaabb").await.expect("scheduled");
-    let [tasks, age] = ["tasks", "age_seconds"].map(|name| format!(r#"kvorum_workflow_backlog_{name}{{{LABELS},kind="activity"}}"#));
+    let [tasks, age] = ["tasks", "age_seconds"]
+        .map(|name| format!(r#"kvorum_workflow_backlog_{name}{{{LABELS},kind="activity"}}"#));
     let mut others = all.clone();
     let first = others.remove(only_reporter(&all, &tasks, |count| count as u64 == 6).await);
     first.signal(Signal::STOP);
@@ -77,7 +87,10 @@ async fn waits_failures_timers_and_outcomes_are_counted() {
         (format!(r#"runs_closed_total{{{LABELS},type="type",status="Completed"}}"#), 1),
         (r#"timer_delay_seconds_count{namespace="default"}"#.to_owned(), 1),
     ] {
-        only_reporter(&[&cluster.nodes[0]], &format!("kvorum_workflow_{series}"), |count| count as u64 == expected).await;
+        only_reporter(&[&cluster.nodes[0]], &format!("kvorum_workflow_{series}"), |count| {
+            count as u64 == expected
+        })
+        .await;
     }
 }
 
@@ -88,7 +101,11 @@ async fn the_limits_of_a_namespace_apply_to_its_running_workflows() {
     let set = async |key: &str, value: &str| {
         let data = [(format!("kvorum.limit.{key}"), value.to_owned())].into();
         let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-        let request = rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
+        let request = rpc::UpdateNamespaceRequest {
+            namespace: "default".to_owned(),
+            update_info,
+            ..Default::default()
+        };
         temporal.call::<()>("UpdateNamespace", request).await.map_err(|status| status.code())
     };
     temporal.start("w").await;

@@ -87,7 +87,9 @@ async fn bind(address: &str, option: &str) -> Result<(TcpListener, std::net::Soc
 fn install_metrics() -> Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &DURATION_BUCKETS_S)
-.and_then(|builder| builder.set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S));
+        .and_then(|builder| {
+            builder.set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S)
+        });
     let handle = builder
         .and_then(PrometheusBuilder::install_recorder)
         .map_err(|error| Error::unavailable(format!("can't install the metrics recorder: {error}")))?;

@@ -15,7 +15,7 @@ use crate::agenda::{TaskLane, parse_task_key, row_key};
 use crate::background::spawn;
 use kvorum_types::{KeyRange, Result};
 
-const PAGE_ROWS: usize = 1_000;
+const PAGE_ROWS: usize = 256;
 /// A request doesn't count a queue again that had more tasks in the last census.
 const MAX_RECOUNTED_TASKS: u64 = 100_000;
 /// Further queues are counted together, under the empty name.

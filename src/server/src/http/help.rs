@@ -23,8 +23,14 @@ pub fn register() {
     }
     drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
     metrics::gauge!("kvorum_etcd_watchers").increment(0);
-    metrics::describe_histogram!("kvorum_workflow_task_wait_seconds", "Time for which the tasks of workflows were ready before a worker got them.");
-    metrics::describe_histogram!("kvorum_workflow_timer_delay_seconds", "Time by which the timers, timeouts and retries of workflows were late.");
+    metrics::describe_histogram!(
+        "kvorum_workflow_task_wait_seconds",
+        "Time for which the tasks of workflows were ready before a worker got them."
+    );
+    metrics::describe_histogram!(
+        "kvorum_workflow_timer_delay_seconds",
+        "Time by which the timers, timeouts and retries of workflows were late."
+    );
     metrics::describe_histogram!(
         "kvorum_request_duration_seconds",
         "Time that the node needed for requests, by kind."
@@ -72,8 +78,11 @@ const GAUGES: &[(&str, &str)] = &[
         "kvorum_workflow_list_rows_read_total",
         "Number of rows that lists and counts of workflows, and their indexer, have read. A read that finds nothing counts as one row.",
     ),
-("kvorum_workflow_backlog_tasks", "Number of tasks that wait for a worker, in the shards that this node leads."),
-("kvorum_workflow_backlog_age_seconds", "Time for which the oldest task of the backlog has waited."),
+    (
+        "kvorum_workflow_backlog_tasks",
+        "Number of tasks that wait for a worker, in the shards that this node leads.",
+    ),
+    ("kvorum_workflow_backlog_age_seconds", "Time for which the oldest task of the backlog has waited."),
     ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
     ("kvorum_workflow_timers", "Number of timers of workflows and schedules in memory. More may be on disk."),
     (
@@ -181,6 +190,9 @@ const COUNTERS: &[(&str, &str)] = &[
 
 /// The labels of these counters are names that users choose, so their series can't exist from the start.
 const NAMED_COUNTERS: &[(&str, &str)] = &[
-("kvorum_workflow_runs_closed_total", "Number of workflow runs that have closed."),
-("kvorum_workflow_task_failures_total", "Number of attempts of workflow tasks, activities and Nexus requests that failed or timed out."),
+    ("kvorum_workflow_runs_closed_total", "Number of workflow runs that have closed."),
+    (
+        "kvorum_workflow_task_failures_total",
+        "Number of attempts of workflow tasks, activities and Nexus requests that failed or timed out.",
+    ),
 ];

@@ -86,9 +86,10 @@ impl WorkflowEngine {
                 old
             }
             (NamespaceChange::Update(request), Some(old)) => old.updated(&request)?,
-(NamespaceChange::ConfigureQueue(request), Some(mut old)) => {
-old.queues.update(&request, self.clock.now_ms())?;
-old }
+            (NamespaceChange::ConfigureQueue(request), Some(mut old)) => {
+                old.queues.update(&request, self.clock.now_ms())?;
+                old
+            }
             (NamespaceChange::AddAttributes(attributes), Some(old)) => {
                 old.with_search_attributes(&attributes)?
             }

@@ -44,11 +44,20 @@ impl WorkflowEngine {
     /// The limit that an operator has set takes precedence over that of the workers.
     async fn rate_per_s(&self, queue: &QueueName) -> ApiResult<Option<f64>> {
         let namespace = self.namespaces.get(&self.router, &queue.namespace).await?;
-        Ok(namespace.queues.rate_per_s(&queue.name, queue.kind.into()).or_else(|| self.rate_limits.worker_rate(queue)))
+        Ok(namespace
+            .queues
+            .rate_per_s(&queue.name, queue.kind.into())
+            .or_else(|| self.rate_limits.worker_rate(queue)))
     }
 
     /// Waits until a queue has a task, and its rate limit permits one. Returns false at the time limit.
-    async fn wait_for_permit(&self, key: &str, name: &QueueName, limit: &WaitLimit, takes: bool) -> ApiResult<bool> {
+    async fn wait_for_permit(
+        &self,
+        key: &str,
+        name: &QueueName,
+        limit: &WaitLimit,
+        takes: bool,
+    ) -> ApiResult<bool> {
         while self.driver.peek(key, limit).await? {
             let Some(rate_per_s) = self.rate_per_s(name).await? else { return Ok(true) };
             let delay = self.rate_limits.delay(&self.router, name, rate_per_s, takes).await?;
@@ -63,7 +72,13 @@ impl WorkflowEngine {
     }
 
     /// Such a poll never waits in the queue itself, where it would get tasks without a permit.
-    async fn poll_limited(&self, key: &str, name: &QueueName, worker: &str, limit: &WaitLimit) -> ApiResult<Vec<DispatchedTask>> {
+    async fn poll_limited(
+        &self,
+        key: &str,
+        name: &QueueName,
+        worker: &str,
+        limit: &WaitLimit,
+    ) -> ApiResult<Vec<DispatchedTask>> {
         while self.wait_for_permit(key, name, limit, true).await? {
             let at_once = WaitLimit { until: Instant::now(), cancelled: limit.cancelled.clone() };
             let tasks = self.driver.poll(key, worker, 1, &at_once).await?;
@@ -80,15 +95,16 @@ impl WorkflowEngine {
 
     pub(super) async fn poll(&self, poll: &TaskPoll, mut limit: WaitLimit) -> ApiResult<PollReply> {
         let (key, limited) = self.note_poll(poll).await?;
-let worker = poll.identities.first().map_or("", String::as_str);
+        let worker = poll.identities.first().map_or("", String::as_str);
         // A poll waits here only if there are no other shards. The sender learns of them from the reply.
         if self.partitions.len() < SAGA_PARTITIONS {
             limit.until = Instant::now();
         }
         self.polls.lock().insert(poll.id, limit.cancelled.clone());
         let tasks = match &limited {
-Some(name) => Box::pin(self.poll_limited(&key, name, worker, &limit)).await,
-None => self.driver.poll(&key, worker, 1, &limit).await.map_err(Into::into), };
+            Some(name) => Box::pin(self.poll_limited(&key, name, worker, &limit)).await,
+            None => self.driver.poll(&key, worker, 1, &limit).await.map_err(Into::into),
+        };
         self.polls.lock().remove(&poll.id);
         let mut task = tasks?.pop();
         if let Some(unwanted) =
@@ -119,7 +135,7 @@ None => self.driver.poll(&key, worker, 1, &limit).await.map_err(Into::into), };
             })
             .await?;
         if let Some((ready, task)) = started {
-self.driver.queues.note_flow(&ready, TaskFlow::Dispatched, self.clock.now_ms());
+            self.driver.queues.note_flow(&ready, TaskFlow::Dispatched, self.clock.now_ms());
             self.send_task(&run, task, offer).await;
         }
         Ok(())
@@ -128,27 +144,38 @@ self.driver.queues.note_flow(&ready, TaskFlow::Dispatched, self.clock.now_ms());
     /// Waits until a task can be taken from a queue. Returns the number of tasks in memory, or 0 at the time limit.
     pub(super) async fn peek(&self, poll: &TaskPoll, limit: &WaitLimit) -> ApiResult<usize> {
         let (key, limited) = self.note_poll(poll).await?;
-let has_task = match &limited {
-Some(name) => Box::pin(self.wait_for_permit(&key, name, limit, false)).await?,
-None => self.driver.peek(&key, limit).await?, };
-if has_task {
+        let has_task = match &limited {
+            Some(name) => Box::pin(self.wait_for_permit(&key, name, limit, false)).await?,
+            None => self.driver.peek(&key, limit).await?,
+        };
+        if has_task {
             return Ok(self.driver.queues.known_backlog(&key));
         }
         if limit.cancelled.is_cancelled() { Err(stopped().into()) } else { Ok(0) }
     }
 
-    pub(super) async fn describe_queue(&self, queue: &QueueName, has_figures: bool) -> ApiResult<QueueReport> {
-let (key, now_ms, mut figures) = (key_of(queue), self.clock.now_ms(), QueueFigures::default());
-if has_figures { figures = self.driver.queues.backlog(&key).await?;
-figures.merge(self.driver.queues.rates(&key, now_ms)); }
+    pub(super) async fn describe_queue(
+        &self,
+        queue: &QueueName,
+        has_figures: bool,
+    ) -> ApiResult<QueueReport> {
+        let (key, now_ms, mut figures) = (key_of(queue), self.clock.now_ms(), QueueFigures::default());
+        if has_figures {
+            figures = self.driver.queues.backlog(&key).await?;
+            figures.merge(self.driver.queues.rates(&key, now_ms));
+        }
         let workers = self
             .workers
             .list(&key)
             .into_iter()
             .map(|(identity, age)| (identity, now_ms.saturating_sub(age.as_millis() as u64)));
         let limited = limited_name(queue);
-Ok(QueueReport { figures, now_ms, workers: workers.collect(),
-worker_rate_per_s: limited.as_ref().and_then(|name| self.rate_limits.worker_rate(name)),
-is_throttled: limited.is_some_and(|name| self.rate_limits.is_active(&name)), })
+        Ok(QueueReport {
+            figures,
+            now_ms,
+            workers: workers.collect(),
+            worker_rate_per_s: limited.as_ref().and_then(|name| self.rate_limits.worker_rate(name)),
+            is_throttled: limited.is_some_and(|name| self.rate_limits.is_active(&name)),
+        })
     }
 }

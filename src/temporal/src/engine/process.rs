@@ -178,9 +178,9 @@ impl ProcessEngine for WorkflowEngine {
         if let Ok(engine) = self.driver.engine() {
             kvorum_durable::spawn(engine.index_lists());
         }
-self.workers.sweep();
-self.rate_limits.sweep();
-self.heartbeats.sweep(tokio::time::Instant::now());
+        self.workers.sweep();
+        self.rate_limits.sweep();
+        self.heartbeats.sweep(tokio::time::Instant::now());
     }
 
     /// Time is only skipped while a client waits for a workflow.

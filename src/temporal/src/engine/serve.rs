@@ -86,12 +86,19 @@ impl WorkflowEngine {
                 self.workers.forget(&key_of(&queue));
                 encode(Ok(()))
             }
-ShardCall::RefreshNamespace(name) => encode(self.namespaces.read(&self.router, &name).await.map(drop)),
-ShardCall::ReservePermits(queue, rate_per_s) => encode(self.rate_limits.reserve(&queue, rate_per_s)),
-ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
-            ShardCall::DescribeQueue(queue, has_figures) => {
-                encode(cancelled.run_until_cancelled(self.describe_queue(&queue, has_figures)).await.ok_or_else(stopped)?)
+            ShardCall::RefreshNamespace(name) => {
+                encode(self.namespaces.read(&self.router, &name).await.map(drop))
             }
+            ShardCall::ReservePermits(queue, rate_per_s) => {
+                encode(self.rate_limits.reserve(&queue, rate_per_s))
+            }
+            ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
+            ShardCall::DescribeQueue(queue, has_figures) => encode(
+                cancelled
+                    .run_until_cancelled(self.describe_queue(&queue, has_figures))
+                    .await
+                    .ok_or_else(stopped)?,
+            ),
             ShardCall::Reroute(name, revision) => encode(Box::pin(self.reroute(&name, revision)).await),
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),

@@ -127,16 +127,21 @@ pub struct WorkflowEngine {
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
     pub(super) waiters: ChangeWaiters<ChangeNotice>,
     pub(super) workers: RecentWorkers,
-pub(super) heartbeats: WorkerRegistry,
-pub(super) rate_limits: RateLimits,
-pub(super) meters: Arc<WorkflowMeters>,
+    pub(super) heartbeats: WorkerRegistry,
+    pub(super) rate_limits: RateLimits,
+    pub(super) meters: Arc<WorkflowMeters>,
     pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
     /// The waiting polls, by id.
     pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,
 }
 
 impl WorkflowEngine {
-    pub(crate) fn new(driver: Arc<Driver<Self>>, client: Client, namespaces: Arc<NamespaceCache>, meters: Arc<WorkflowMeters>) -> Self {
+    pub(crate) fn new(
+        driver: Arc<Driver<Self>>,
+        client: Client,
+        namespaces: Arc<NamespaceCache>,
+        meters: Arc<WorkflowMeters>,
+    ) -> Self {
         Self {
             store: driver.shard.store.clone(),
             clock: driver.clock.clone(),
@@ -149,7 +154,9 @@ impl WorkflowEngine {
             routings: Mutex::default(),
             waiters: ChangeWaiters::default(),
             workers: RecentWorkers::default(),
-heartbeats: WorkerRegistry::default(), rate_limits: RateLimits::default(), meters,
+            heartbeats: WorkerRegistry::default(),
+            rate_limits: RateLimits::default(),
+            meters,
             queries: Mutex::default(),
             polls: Mutex::default(),
         }

@@ -48,7 +48,9 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
-        turn: workflow.fairness(task).and_then(|it| Some(TaskTurn { key_hash: it.key_hash, number: it.turn? })),
+        turn: workflow
+            .fairness(task)
+            .and_then(|it| Some(TaskTurn { key_hash: it.key_hash, number: it.turn? })),
     })
 }
 
@@ -59,8 +61,8 @@ pub fn start(
     offer: &TaskOffer<DispatchedTask>,
 ) -> Option<(ReadyTask, DispatchedTask)> {
     // The task may have moved to another queue since it was matched with this worker.
-let ready = ready_task(transition.workflow(), task)?;
-ready.queues().find(|queue| *queue == offer.queue())?;
+    let ready = ready_task(transition.workflow(), task)?;
+    ready.queues().find(|queue| *queue == offer.queue())?;
     let started = match task {
         WorkflowTaskId::Workflow => {
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
@@ -73,8 +75,8 @@ ready.queues().find(|queue| *queue == offer.queue())?;
             Some(DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))))
         }
         WorkflowTaskId::Query(_) => None,
-};
-Some((ready, started?))
+    };
+    Some((ready, started?))
 }
 
 impl WorkflowEngine {
@@ -108,7 +110,7 @@ impl WorkflowEngine {
                 None => snapshot(&process),
             };
             for (ready, task, offer) in effects.handovers {
-self.driver.queues.note_flow(&ready, TaskFlow::HandedOver, self.clock.now_ms());
+                self.driver.queues.note_flow(&ready, TaskFlow::HandedOver, self.clock.now_ms());
                 self.send_task(&run, task, offer).await;
             }
             effects.error.map_or(Ok(run), Err)
@@ -128,7 +130,9 @@ self.driver.queues.note_flow(&ready, TaskFlow::HandedOver, self.clock.now_ms());
         }
         effects.error = transition.enforce_limits();
         transition.route_tasks();
-for task in transition.changed_tasks() { effects.handovers.extend(self.place(&mut transition, task)); }
+        for task in transition.changed_tasks() {
+            effects.handovers.extend(self.place(&mut transition, task));
+        }
         let mut change = transition.finish();
         let (writes, parts) = (std::mem::take(&mut change.writes), cached.workflow.parts_range());
         for write in
@@ -150,7 +154,8 @@ for task in transition.changed_tasks() { effects.handovers.extend(self.place(&mu
         if let Some(offer) = self.driver.queues.waiting_offer(queue, 0) {
             return start(transition, task, &offer).map(|(ready, task)| (ready, task, offer));
         }
-        if let Some(fairness) = transition.workflow().fairness(task).filter(|it| it.turn.is_none() && !is_sticky(queue))
+        if let Some(fairness) =
+            transition.workflow().fairness(task).filter(|it| it.turn.is_none() && !is_sticky(queue))
             && let Some(turn) = self.driver.queues.assign_turn(&ready, fairness.key_hash, fairness.weight)
         {
             transition.set_turn(task, turn.number);

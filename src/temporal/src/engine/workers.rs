@@ -107,7 +107,7 @@ impl RecentWorkers {
         for queue in queues.values_mut() {
             queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED);
         }
-queues.retain(|_, queue| !queue.workers.is_empty() || Instant::now() <= queue.active_until);
+        queues.retain(|_, queue| !queue.workers.is_empty() || Instant::now() <= queue.active_until);
         let names = queues.iter().flat_map(|(key, queue)| queue.workers.keys().chain([key]));
         self.size_bytes.store(names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(), Ordering::Relaxed);
     }

@@ -50,14 +50,20 @@ impl WorkerRegistry {
             HeartbeatCall::List(scan) => codec::encode_message(&self.list(&namespace, &scan).await?),
             HeartbeatCall::Describe(key) => {
                 let found = self.0.lock().get(&namespace).and_then(|it| it.workers.get(&key).cloned());
-                codec::encode_message(&found.ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?.0)
+                codec::encode_message(
+                    &found.ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?.0,
+                )
             }
         };
         Ok(reply.into())
     }
 
     /// Records all heartbeats for which there is room.
-    fn record(&self, namespace: RegisteredName, heartbeats: impl Iterator<Item = WorkerHeartbeat>) -> ApiResult<()> {
+    fn record(
+        &self,
+        namespace: RegisteredName,
+        heartbeats: impl Iterator<Item = WorkerHeartbeat>,
+    ) -> ApiResult<()> {
         let (mut all, mut refused) = (self.0.lock(), 0);
         let total_bytes: usize = all.values().map(|it| it.size_bytes).sum();
         let own = all.entry(namespace).or_default();
@@ -92,8 +98,11 @@ impl WorkerRegistry {
         let (mut page, mut count) = (ListPage::new(scan.max_entries), 0);
         for (encoded, _) in all.unwrap_or_default() {
             tokio::task::coop::consume_budget().await;
-            let worker = WorkerHeartbeat::decode(&encoded[..]).map_err(|error| Error::corrupt(error.to_string()))?;
-            if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX)) && query.matches(&worker) {
+            let worker =
+                WorkerHeartbeat::decode(&encoded[..]).map_err(|error| Error::corrupt(error.to_string()))?;
+            if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX))
+                && query.matches(&worker)
+            {
                 count += 1;
                 // A key may be empty, but a page token must not be.
                 let position = Bytes::from(format!("/{}", worker.worker_instance_key));
@@ -109,7 +118,8 @@ impl WorkerRegistry {
     pub fn sweep(&self, now: Instant) {
         self.0.lock().retain(|_, own| {
             own.workers.retain(|_, (_, arrived_at)| now < *arrived_at + LISTED);
-            own.size_bytes = own.workers.iter().map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat)).sum();
+            own.size_bytes =
+                own.workers.iter().map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat)).sum();
             own.size_bytes > 0
         });
     }
@@ -123,7 +133,8 @@ mod tests {
     fn a_full_namespace_refuses_only_its_own_new_workers_until_old_ones_expire() {
         let registry = WorkerRegistry::default();
         let record = |namespace: &str, key: usize| {
-            let (worker_instance_key, worker_identity) = (key.to_string(), "x".repeat(MAX_NAMESPACE_BYTES / 8));
+            let (worker_instance_key, worker_identity) =
+                (key.to_string(), "x".repeat(MAX_NAMESPACE_BYTES / 8));
             let heartbeat = WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() };
             registry.record((namespace.to_owned(), 0), [heartbeat].into_iter()).is_ok()
         };

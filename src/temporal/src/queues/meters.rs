@@ -17,11 +17,21 @@ const MAX_EXACT_SERIES: usize = 500;
 const MAX_NAMESPACE_SERIES: usize = 100;
 const MAX_LABEL_BYTES: usize = 255;
 pub const OTHER_LABEL: &str = "(other)";
-const CLOSE_STATUSES: [Status; 6] =
-    [Status::Completed, Status::Failed, Status::Canceled, Status::Terminated, Status::ContinuedAsNew, Status::TimedOut];
+const CLOSE_STATUSES: [Status; 6] = [
+    Status::Completed,
+    Status::Failed,
+    Status::Canceled,
+    Status::Terminated,
+    Status::ContinuedAsNew,
+    Status::TimedOut,
+];
 
 /// Returns the series that counts for `labels`, and registers it if necessary.
-fn series_of<S>(all: &mut HashMap<WorkLabels, S>, mut labels: WorkLabels, register: fn(&WorkLabels) -> S) -> &mut S {
+fn series_of<S>(
+    all: &mut HashMap<WorkLabels, S>,
+    mut labels: WorkLabels,
+    register: fn(&WorkLabels) -> S,
+) -> &mut S {
     let is_long = labels.queue.len().max(labels.type_name.len()) > MAX_LABEL_BYTES;
     if is_long || (all.len() >= MAX_EXACT_SERIES && !all.contains_key(&labels)) {
         (labels.queue, labels.type_name) = (OTHER_LABEL.to_owned(), OTHER_LABEL.to_owned());
@@ -99,10 +109,16 @@ impl WorkflowMeters {
             let series = series_of(&mut work, labels, WorkSeries::register);
             match observation {
                 WorkObservation::TaskStarted { wait_ms } => series.wait.record(wait_ms as f64 / 1000.0),
-                WorkObservation::TimerFired { delay_ms } => series.timer_delay.record(delay_ms as f64 / 1000.0),
+                WorkObservation::TimerFired { delay_ms } => {
+                    series.timer_delay.record(delay_ms as f64 / 1000.0)
+                }
                 WorkObservation::TaskFailed => series.failures.increment(1),
                 WorkObservation::RunClosed(status) => {
-                    series.closed.iter().filter(|(own, _)| *own == status).for_each(|(_, runs)| runs.increment(1));
+                    series
+                        .closed
+                        .iter()
+                        .filter(|(own, _)| *own == status)
+                        .for_each(|(_, runs)| runs.increment(1));
                 }
             }
         }
@@ -142,7 +158,8 @@ mod tests {
         for number in (0..1_000).chain(0..1_000) {
             *series_of(&mut all, labels(&number.to_string(), "q"), |_| 0) += 1;
         }
-        let counts = [("0", "q"), ("500", OTHER_LABEL), (OTHER_LABEL, OTHER_LABEL)].map(|it| all[&labels(it.0, it.1)]);
+        let counts =
+            [("0", "q"), ("500", OTHER_LABEL), (OTHER_LABEL, OTHER_LABEL)].map(|it| all[&labels(it.0, it.1)]);
         assert_eq!((all.len(), counts), (601, [2, 2, 800]));
     }
 }

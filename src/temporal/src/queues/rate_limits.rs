@@ -54,10 +54,18 @@ impl RateLimits {
     fn change<T>(&self, name: &QueueName, change: impl FnOnce(&mut LimitedQueue) -> T) -> ApiResult<T> {
         let (used_at, mut queues) = (Instant::now(), self.0.lock());
         if queues.len() >= MAX_LIMITED_QUEUES && !queues.contains_key(name) {
-            let message = format!("{MAX_LIMITED_QUEUES} task queues have a rate limit, which is the maximum; try again later");
+            let message = format!(
+                "{MAX_LIMITED_QUEUES} task queues have a rate limit, which is the maximum; try again later"
+            );
             return Err(ApiError::new(ApiCode::ResourceExhausted, message));
         }
-        let new = || LimitedQueue { used_at, delayed_at: None, worker_rate: None, permits: Arc::default(), bucket: None };
+        let new = || LimitedQueue {
+            used_at,
+            delayed_at: None,
+            worker_rate: None,
+            permits: Arc::default(),
+            bucket: None,
+        };
         let queue = queues.entry(name.clone()).or_insert_with(new);
         queue.used_at = used_at;
         Ok(change(queue))
@@ -74,11 +82,21 @@ impl RateLimits {
 
     /// Whether the limit has recently delayed a task.
     pub fn is_active(&self, name: &QueueName) -> bool {
-        self.0.lock().get(name).and_then(|queue| queue.delayed_at).is_some_and(|at| at.elapsed() < ACTIVE_TIME)
+        self.0
+            .lock()
+            .get(name)
+            .and_then(|queue| queue.delayed_at)
+            .is_some_and(|at| at.elapsed() < ACTIVE_TIME)
     }
 
     /// Returns the time until this shard may dispatch a task. If it is zero and `takes` is true, uses up a permit.
-    pub async fn delay(&self, router: &EngineRouter, name: &QueueName, rate_per_s: f64, takes: bool) -> ApiResult<Duration> {
+    pub async fn delay(
+        &self,
+        router: &EngineRouter,
+        name: &QueueName,
+        rate_per_s: f64,
+        takes: bool,
+    ) -> ApiResult<Duration> {
         let mut delay = Duration::MAX;
         if rate_per_s > 0.0 {
             let mut permits = self.change(name, |queue| queue.permits.clone())?.lock_owned().await;
@@ -87,7 +105,8 @@ impl RateLimits {
             if permits.count == 0 || rate_per_s > permits.rate_per_s {
                 let call = ShardCall::ReservePermits(name.clone(), rate_per_s);
                 let wait: Duration = router.call(saga_partition(&name.name), &call).await?;
-                *permits = ReservedPermits { count, rate_per_s, valid_from: Instant::now().checked_add(wait) };
+                *permits =
+                    ReservedPermits { count, rate_per_s, valid_from: Instant::now().checked_add(wait) };
             }
             delay = permits.valid_from.map_or(delay, |at| at.saturating_duration_since(Instant::now()));
             permits.count = permits.count.min(count) - u32::from(takes && delay.is_zero());

@@ -43,7 +43,9 @@ async fn report(
     name: String,
     kind: TaskQueueType,
 ) -> ApiResult<QueueReport> {
-    call.router.describe_queue(QueueName { namespace: namespace.to_owned(), kind: kind.into(), name }, true).await
+    call.router
+        .describe_queue(QueueName { namespace: namespace.to_owned(), kind: kind.into(), name }, true)
+        .await
 }
 
 async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &WorkerVersion) -> ApiResult<bool> {

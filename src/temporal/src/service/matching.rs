@@ -92,10 +92,7 @@ impl TaskMatcher {
         caller: &mut oneshot::Sender<T>,
     ) -> ApiResult<Option<DispatchedTask>> {
         let shards = router.shards();
-        let poll = TaskPoll {
-            wait_ms: 0,
-            ..poll.clone()
-        };
+        let poll = TaskPoll { wait_ms: 0, ..poll.clone() };
         let (turn, changed) = self.change(&poll.queue, |queue| {
             queue.workers.entry(poll.id).or_insert_with(|| poll.identities.concat());
             self.start_peeks(router, queue, &shards, &poll);

@@ -21,7 +21,7 @@ const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
 /// The caller must have been authorized.
 pub(super) async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
     check_namespace_name(name)?;
-let affects_engines = matches!(change, NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_));
+    let affects_engines = matches!(change, NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_));
     let namespace =
         call.router.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await?;
     call.api.namespaces.forget(name);

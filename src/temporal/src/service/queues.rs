@@ -4,9 +4,11 @@ use super::call::TemporalCall;
 use super::namespaces::change;
 use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport};
 use kvorum_workflow::api::enums::{RateLimitSource, TaskQueueKind, TaskQueueType};
-use kvorum_workflow::api::queue::{PollerInfo, TaskQueuePartitionMetadata, TaskQueueStatus, TaskQueueTypeInfo};
-use kvorum_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
+use kvorum_workflow::api::queue::{
+    PollerInfo, TaskQueuePartitionMetadata, TaskQueueStatus, TaskQueueTypeInfo,
+};
 use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
 use kvorum_workflow::deployment::{WorkerVersion, versioned_queue};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::queue_settings::check_queue_update;
@@ -27,7 +29,9 @@ async fn reports(
     let name = checks::queue(&request.task_queue)?;
     let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let (mut versions, mut reports) = (vec![None], Vec::new());
-    versions.extend(namespace.deployments.versions().filter(|(_, it)| it.has_queue(name, kind)).map(|it| Some(it.0)));
+    versions.extend(
+        namespace.deployments.versions().filter(|(_, it)| it.has_queue(name, kind)).map(|it| Some(it.0)),
+    );
     for version in versions {
         let queue = QueueName {
             namespace: namespace.name.clone(),
@@ -52,7 +56,10 @@ fn pollers(version: Option<&WorkerVersion>, report: &QueueReport) -> Vec<PollerI
 }
 
 #[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
-pub async fn describe(call: &TemporalCall, request: rpc::DescribeTaskQueueRequest) -> ApiResult<rpc::DescribeTaskQueueResponse> {
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeTaskQueueRequest,
+) -> ApiResult<rpc::DescribeTaskQueueResponse> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let name = checks::queue(&request.task_queue)?;
     if request.api_mode != 0 {
@@ -66,8 +73,10 @@ pub async fn describe(call: &TemporalCall, request: rpc::DescribeTaskQueueReques
     }
     let configured = namespace.queues.rate_per_s(name, kind).map(|rate| (rate, RateLimitSource::Api));
     let limit = configured.or(total.worker_rate_per_s.map(|rate| (rate, RateLimitSource::Worker)));
-    response.effective_rate_limit =
-        limit.map(|(rate, source)| EffectiveRateLimit { requests_per_second: rate as f32, rate_limit_source: source.into() });
+    response.effective_rate_limit = limit.map(|(rate, source)| EffectiveRateLimit {
+        requests_per_second: rate as f32,
+        rate_limit_source: source.into(),
+    });
     response.task_queue_status = request.include_task_queue_status.then(|| TaskQueueStatus {
         backlog_count_hint: total.stats().approximate_backlog_count,
         rate_per_second: limit.map_or(UNLIMITED_PER_S, |(rate, _)| rate),
@@ -98,7 +107,9 @@ async fn describe_by_version(
             // The empty build id stands for workers without versioning.
             let id = version.as_ref().map(WorkerVersion::dotted).unwrap_or_default();
             let is_selected = request.versions.as_ref().is_none_or(|it| {
-                it.all_active || it.build_ids.contains(&id) || (id.is_empty() && (it.unversioned || it.build_ids.is_empty()))
+                it.all_active
+                    || it.build_ids.contains(&id)
+                    || (id.is_empty() && (it.unversioned || it.build_ids.is_empty()))
             });
             if is_selected {
                 let stats = request.report_stats.then(|| report.stats());

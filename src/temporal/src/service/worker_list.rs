@@ -16,12 +16,20 @@ use kvorum_workflow::{ApiError, ApiResult, Proto, checks};
 
 const MAX_HEARTBEAT_BYTES: usize = 16 * 1024;
 
-async fn send<R: DeserializeOwned>(call: &TemporalCall, namespace: &Namespace, request: HeartbeatCall) -> ApiResult<R> {
+async fn send<R: DeserializeOwned>(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    request: HeartbeatCall,
+) -> ApiResult<R> {
     let request = ShardCall::Heartbeats((namespace.name.clone(), namespace.registration_id), request);
     call.router.call(saga_partition(&namespace.name), &request).await
 }
 
-async fn record_all(call: &TemporalCall, namespace: &Namespace, heartbeats: Vec<WorkerHeartbeat>) -> ApiResult<()> {
+async fn record_all(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    heartbeats: Vec<WorkerHeartbeat>,
+) -> ApiResult<()> {
     for heartbeat in &heartbeats {
         checks::length("WorkerInstanceKey", &heartbeat.worker_instance_key)?;
         let bytes = heartbeat.encoded_len();
@@ -61,11 +69,15 @@ async fn scan(call: &TemporalCall, request: rpc::ListWorkersRequest) -> ApiResul
 }
 
 #[expect(deprecated, reason = "the CLI still reads `workers_info`")]
-pub async fn list(call: &TemporalCall, request: rpc::ListWorkersRequest) -> ApiResult<rpc::ListWorkersResponse> {
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListWorkersRequest,
+) -> ApiResult<rpc::ListWorkersResponse> {
     let (page, _) = scan(call, request).await?;
     let mut response = rpc::ListWorkersResponse { next_page_token: page.next_token(), ..Default::default() };
     for entry in page.entries() {
-        let heartbeat = WorkerHeartbeat::decode(&entry[..]).map_err(|error| Error::corrupt(error.to_string()))?;
+        let heartbeat =
+            WorkerHeartbeat::decode(&entry[..]).map_err(|error| Error::corrupt(error.to_string()))?;
         response.workers.push(summary(heartbeat.clone()));
         response.workers_info.push(WorkerInfo { worker_heartbeat: Some(heartbeat) });
     }
@@ -91,15 +103,28 @@ fn summary(worker: WorkerHeartbeat) -> WorkerListInfo {
     }
 }
 
-pub async fn count(call: &TemporalCall, request: rpc::CountWorkersRequest) -> ApiResult<rpc::CountWorkersResponse> {
+pub async fn count(
+    call: &TemporalCall,
+    request: rpc::CountWorkersRequest,
+) -> ApiResult<rpc::CountWorkersResponse> {
     let rpc::CountWorkersRequest { namespace, query, include_system_workers } = request;
-    let request = rpc::ListWorkersRequest { namespace, query, include_system_workers, page_size: 1, ..Default::default() };
+    let request = rpc::ListWorkersRequest {
+        namespace,
+        query,
+        include_system_workers,
+        page_size: 1,
+        ..Default::default()
+    };
     Ok(rpc::CountWorkersResponse { count: scan(call, request).await?.1 })
 }
 
-pub async fn describe(call: &TemporalCall, request: rpc::DescribeWorkerRequest) -> ApiResult<rpc::DescribeWorkerResponse> {
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeWorkerRequest,
+) -> ApiResult<rpc::DescribeWorkerResponse> {
     let namespace = call.namespace(&request.namespace).await?;
     checks::length("WorkerInstanceKey", &request.worker_instance_key)?;
-    let Proto::<WorkerHeartbeat>(heartbeat) = send(call, &namespace, HeartbeatCall::Describe(request.worker_instance_key)).await?;
+    let Proto::<WorkerHeartbeat>(heartbeat) =
+        send(call, &namespace, HeartbeatCall::Describe(request.worker_instance_key)).await?;
     Ok(rpc::DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(heartbeat) }) })
 }

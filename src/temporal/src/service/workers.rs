@@ -102,8 +102,8 @@ pub async fn poll_nexus_task(
     call: &TemporalCall,
     request: rpc::PollNexusTaskQueueRequest,
 ) -> ApiResult<rpc::PollNexusTaskQueueResponse> {
-let namespace = call.namespace(&request.namespace).await?;
-record_attached(call, &namespace, request.worker_heartbeat).await;
+    let namespace = call.namespace(&request.namespace).await?;
+    record_attached(call, &namespace, request.worker_heartbeat).await;
     let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
     match poll(
         call,
@@ -254,8 +254,8 @@ pub async fn reset_sticky_queue(
 }
 
 pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
-let namespace = call.namespace(&request.namespace).await?;
-record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
+    let namespace = call.namespace(&request.namespace).await?;
+    record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
     let queue =
         QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
     call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await.map(drop)

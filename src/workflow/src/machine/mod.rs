@@ -56,12 +56,13 @@ pub use activity::{
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
 pub use nexus::{describe_operation, listed_operation};
+pub use priority::TaskFairness;
 pub use rebuild::{ImportProgress, ResetSource, RunImport, reset_run_id};
 pub use requests::run_id_in;
 pub use rows::{ClosedRun, WorkflowChange, head_keys};
-pub use priority::TaskFairness;
-pub use state::{DEFAULT_PRIORITY_KEY, 
-    MessageKey, OutboxMessage, ReadyWork, UpdateProgress, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId,
+pub use state::{
+    DEFAULT_PRIORITY_KEY, MessageKey, OutboxMessage, ReadyWork, UpdateProgress, Workflow, WorkflowHead,
+    WorkflowRun, WorkflowTaskId,
 };
 pub use transition::WorkflowTransition;
 pub use updates::{abandoned_update, update_id};

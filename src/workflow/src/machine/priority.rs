@@ -31,7 +31,11 @@ impl WorkflowRun {
         Some(Priority {
             priority_key: if own.priority_key > 0 { own.priority_key } else { base.priority_key },
             fairness_key: if own.fairness_key.is_empty() { base.fairness_key } else { own.fairness_key },
-            fairness_weight: if own.fairness_weight > 0.0 { own.fairness_weight } else { base.fairness_weight },
+            fairness_weight: if own.fairness_weight > 0.0 {
+                own.fairness_weight
+            } else {
+                base.fairness_weight
+            },
         })
     }
 }
@@ -52,9 +56,11 @@ impl Workflow {
         let own = self.activities.get(&key).and_then(|activity| unwrapped(&activity.priority));
         let priority = self.run().inherited_priority(own).filter(|it| !it.fairness_key.is_empty())?;
         let (ready, key_hash) = (self.ready(task)?, xxh3_64(priority.fairness_key.as_bytes()));
-        let placement = format!("{} {} {}", ready.priority_key, ready.ready_ms, self.routed_queue(task, ready.queue)?);
+        let placement =
+            format!("{} {} {}", ready.priority_key, ready.ready_ms, self.routed_queue(task, ready.queue)?);
         let placement = xxh3_64_with_seed(placement.as_bytes(), key_hash);
-        let kind = if task == WorkflowTaskId::Workflow { TaskQueueType::Workflow } else { TaskQueueType::Activity };
+        let kind =
+            if task == WorkflowTaskId::Workflow { TaskQueueType::Workflow } else { TaskQueueType::Activity };
         let weight = self.settings.queues.weight(ready.queue, kind, &priority.fairness_key);
         let weight = weight.or(Some(priority.fairness_weight)).filter(|weight| *weight > 0.0).unwrap_or(1.0);
         let turn = self.turns.get(&key).filter(|turn| turn.placement == placement).map(|turn| turn.number);
@@ -81,7 +87,9 @@ impl Workflow {
     pub(super) fn labels(&self, task: WorkflowTaskId) -> Option<WorkLabels> {
         let (own, run) = (&self.name.namespace, self.run());
         let (namespace, queue, kind, type_name) = match task {
-            WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => (own, &run.queue, TaskQueueType::Workflow, &run.type_name),
+            WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => {
+                (own, &run.queue, TaskQueueType::Workflow, &run.type_name)
+            }
             WorkflowTaskId::Activity(id) => {
                 let it = self.activities.get(&id)?;
                 (own, &it.queue, TaskQueueType::Activity, &it.type_name)

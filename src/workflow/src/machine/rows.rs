@@ -7,11 +7,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::state::{RunDetails, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId};
-use crate::observation::{WorkLabels, WorkObservation};
 use crate::api::failure::Failure;
 use crate::api::history::HistoryEvent;
 use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::keys::ObjectName;
+use crate::observation::{WorkLabels, WorkObservation};
 use kvorum_types::codec::keyspace::{WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_PART};
 use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
 

@@ -467,7 +467,7 @@ impl Workflow {
             &mut self.callbacks,
             &mut self.request_events,
             &mut self.activity_notes,
-&mut self.turns,
+            &mut self.turns,
         ]
     }
 

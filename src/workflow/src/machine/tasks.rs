@@ -2,9 +2,10 @@
 //!
 //! A run has at most one workflow task at a time.
 
-use super::state::{WorkflowTaskId, PendingWorkflowTask, UpdateProgress, WorkflowTaskKind, WorkflowTaskStart};
+use super::state::{
+    PendingWorkflowTask, UpdateProgress, WorkflowTaskId, WorkflowTaskKind, WorkflowTaskStart,
+};
 use super::transition::{WorkflowTransition, started_event};
-use crate::observation::WorkObservation;
 use crate::api::enums::{SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
@@ -15,6 +16,7 @@ use crate::api::service::PollWorkflowTaskQueueResponse;
 use crate::api::{execution, normal_queue, pack};
 use crate::error::{ApiError, ApiResult};
 use crate::keys::ExecutionKind;
+use crate::observation::WorkObservation;
 use crate::time::timestamp;
 use crate::token::{self, TokenTask, WorkerToken};
 
@@ -167,7 +169,9 @@ impl WorkflowTransition<'_> {
     /// Replaces the pending workflow task, because no worker has taken or completed it in time.
     pub(super) fn time_out_task(&mut self) {
         let was_started = self.run().is_task_running();
-if was_started { self.observe(WorkflowTaskId::Workflow, WorkObservation::TaskFailed); }
+        if was_started {
+            self.observe(WorkflowTaskId::Workflow, WorkObservation::TaskFailed);
+        }
         let kind = if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart };
         self.abort_task(|scheduled_event_id, started_event_id| {
             WorkflowTaskTimedOutEventAttributes {

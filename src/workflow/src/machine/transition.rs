@@ -13,7 +13,6 @@ use super::state::{
     WorkflowTaskStart,
 };
 use super::tracking::start_reference;
-use crate::observation::{WorkLabels, WorkObservation};
 use crate::api::enums::TaskQueueKind;
 use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
@@ -24,6 +23,7 @@ use crate::api::normal_queue;
 use crate::api::queue::TaskQueue;
 use crate::error::{ApiError, ApiResult};
 use crate::keys::{ExecutionKind, ObjectName};
+use crate::observation::{WorkLabels, WorkObservation};
 use crate::proto::Proto;
 use crate::time::{duration, timestamp};
 use kvorum_types::{TxnWrite, codec};
@@ -41,7 +41,7 @@ pub struct WorkflowTransition<'w> {
     pub(super) rows: RowChanges,
     pub(super) rejections: Vec<(String, Failure)>,
     pub(super) has_closed_run: bool,
-observations: Vec<(WorkLabels, WorkObservation)>,
+    observations: Vec<(WorkLabels, WorkObservation)>,
 }
 
 impl Workflow {
@@ -58,7 +58,7 @@ impl Workflow {
             rows: RowChanges::new(),
             rejections: Vec::new(),
             has_closed_run: false,
-observations: Vec::new(),
+            observations: Vec::new(),
         }
     }
 }
@@ -96,7 +96,8 @@ impl WorkflowTransition<'_> {
     pub(super) fn undo(&mut self) {
         self.workflow.head.clone_from(&self.stored_head);
         self.workflow.maps().into_iter().for_each(|map| map.roll_back());
-        (self.events, self.rows, self.rejections, self.has_closed_run, self.observations) = Default::default();
+        (self.events, self.rows, self.rejections, self.has_closed_run, self.observations) =
+            Default::default();
     }
 
     pub(super) fn has_changes(&mut self) -> bool {
@@ -241,7 +242,9 @@ impl WorkflowTransition<'_> {
 
     /// Reports how long a task has waited, if it is ready. Call this before it starts.
     pub(super) fn observe_start(&mut self, task: WorkflowTaskId) {
-        if let Some(wait_ms) = self.workflow.ready(task).map(|ready| self.now_ms.saturating_sub(ready.ready_ms)) {
+        if let Some(wait_ms) =
+            self.workflow.ready(task).map(|ready| self.now_ms.saturating_sub(ready.ready_ms))
+        {
             self.observe(task, WorkObservation::TaskStarted { wait_ms });
         }
     }
@@ -277,8 +280,15 @@ impl WorkflowTransition<'_> {
             self.store_head(&mut writes);
         }
         let rejections = std::mem::take(&mut self.rejections);
-let observations = std::mem::take(&mut self.observations);
-WorkflowChange { writes, events, tasks, rejections, observations, has_closed_run: self.has_closed_run }
+        let observations = std::mem::take(&mut self.observations);
+        WorkflowChange {
+            writes,
+            events,
+            tasks,
+            rejections,
+            observations,
+            has_closed_run: self.has_closed_run,
+        }
     }
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {

@@ -5,7 +5,6 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::observation::WorkObservation;
 use crate::api::common::{ActivityType, Payloads};
 use crate::api::enums::{RetryState, TimeoutType, WorkflowExecutionStatus as Status};
 use crate::api::execution;
@@ -17,9 +16,10 @@ use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_LAST_FAILURE_BYTES, MAX_PENDING_BYTES};
 use crate::machine::notes::ActivityNotes;
 use crate::machine::retry::{self, server_failure, timeout_failure};
-use crate::machine::state::{WorkflowTaskId, ActivityPhase, PendingActivity};
+use crate::machine::state::{ActivityPhase, PendingActivity, WorkflowTaskId};
 use crate::machine::tracking::start_reference;
 use crate::machine::transition::{WorkflowTransition, event_at};
+use crate::observation::WorkObservation;
 use crate::proto::{Proto, unwrapped};
 use crate::time::{duration, timestamp};
 use crate::token::{self, TokenTask, WorkerToken};
@@ -104,7 +104,7 @@ impl WorkflowTransition<'_> {
             .activities
             .get(&scheduled_id)
             .filter(|activity| activity.phase == ActivityPhase::Ready && !self.run().is_paused())?;
-self.observe_start(WorkflowTaskId::Activity(scheduled_id));
+        self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
@@ -290,7 +290,7 @@ self.observe_start(WorkflowTaskId::Activity(scheduled_id));
 
     /// Schedules the next attempt, or returns the reason why there is none.
     fn retry_activity(&mut self, id: i64, failure: &Failure) -> Result<(), RetryState> {
-self.observe(WorkflowTaskId::Activity(id), WorkObservation::TaskFailed);
+        self.observe(WorkflowTaskId::Activity(id), WorkObservation::TaskFailed);
         let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
         let activity = self.workflow.activities.get(&id).ok_or(RetryState::InternalServerError)?;
         if activity.cancel_event_id > 0 {

@@ -2,7 +2,6 @@
 
 use prost::Message;
 
-use crate::observation::WorkObservation;
 use crate::api::common::Link;
 use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::failure::{Failure, NexusOperationFailureInfo, failure::FailureInfo};
@@ -22,6 +21,7 @@ use crate::nexus::links::caller_url;
 use crate::nexus::operation::{
     CallbackReceiver, NexusPhase, NexusTarget, PendingOperation, REQUEST_TIMEOUT_MS,
 };
+use crate::observation::WorkObservation;
 use crate::proto::Proto;
 use crate::time::{duration_ms, timestamp};
 use crate::token::{TokenTask, WorkerToken};
@@ -64,7 +64,7 @@ impl WorkflowTransition<'_> {
     /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
     pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
         self.workflow.operations.get(&scheduled_id).filter(|it| it.phase == NexusPhase::Ready)?;
-self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
+        self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
         (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
@@ -195,7 +195,7 @@ self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
     }
 
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
-self.observe(WorkflowTaskId::Nexus(id), WorkObservation::TaskFailed);
+        self.observe(WorkflowTaskId::Nexus(id), WorkObservation::TaskFailed);
         cut_causes(&mut failure);
         self.end_nexus_attempt(id, Some(&failure));
         if is_retryable(&failure) {

@@ -58,9 +58,12 @@ impl Workflow {
                 }
                 if let Some(priority) = &options.priority {
                     run.priority = Some(Proto(priority.clone()));
-                    // This moves the waiting activities in their queues, because they inherit the priority.
+                    // This moves the waiting tasks in their queues, because they inherit the priority.
                     for id in Vec::from_iter(self.activities.keys().copied()) {
                         self.activities.get_mut(&id);
+                    }
+                    for id in Vec::from_iter(self.operations.keys().copied()) {
+                        self.operations.get_mut(&id);
                     }
                 }
             }

@@ -73,8 +73,10 @@ impl Workflow {
     pub(crate) fn may_run_eagerly(&self, activity_id: i64) -> bool {
         let own = self.run().versions.route.clone().map(TaskRoute::To);
         self.activities.get(&activity_id).is_some_and(|activity| {
-let is_limited = self.settings.queues.rate_per_s(&activity.queue, TaskQueueType::Activity).is_some();
-!is_limited && self.activity_route(&activity.queue) == own })
+            let is_limited =
+                self.settings.queues.rate_per_s(&activity.queue, TaskQueueType::Activity).is_some();
+            !is_limited && self.activity_route(&activity.queue) == own
+        })
     }
 
     /// Whether that worker may also run the next workflow task. `is_continuation` is true if it needs the task for its
