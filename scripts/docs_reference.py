@@ -188,7 +188,7 @@ def quantity(name, value):
 def limits_of_file(path):
     known, rows = constants(path), []
     for name, (_, comment) in known.items():
-        if name.startswith(("MAX_", "MIN_", "DEFAULT_", "SUGGESTED_")):
+        if name.startswith(("MAX_", "MIN_", "DEFAULT_")):
             if not comment:
                 sys.exit(f"error: {name} in {path} needs a doc comment")
             # The first sentence says what is limited. The table shows the unit with the value.

@@ -254,3 +254,41 @@ groups:
           summary: "Index {{ $labels.index }} is more than five minutes behind"
           description: "The index may have halted. Run kvorum index status."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/index-lags.md
+      - alert: KvorumTaskQueueStalls
+        expr: max by (namespace, queue, kind) (kvorum_workflow_backlog_age_seconds) > 300
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Tasks of the queue {{ $labels.queue }} in {{ $labels.namespace }} wait for more than five minutes"
+          description: "The queue has no workers, too few workers, or a rate limit."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+      - alert: KvorumWorkflowTasksFail
+        expr: sum by (namespace, queue, type) (increase(kvorum_workflow_task_failures_total{kind="workflow"}[15m])) > 0
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Workflows of the type {{ $labels.type }} in {{ $labels.namespace }} keep failing their tasks"
+          description: "The workflows are stuck until their code is corrected."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+      - alert: KvorumActivitiesFail
+        expr: >-
+          sum by (namespace, queue) (rate(kvorum_workflow_task_failures_total{kind="activity"}[10m]))
+          > 0.5 * sum by (namespace, queue) (rate(kvorum_workflow_task_wait_seconds_count{kind="activity"}[10m]))
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Most activities of the queue {{ $labels.queue }} in {{ $labels.namespace }} fail"
+          description: "More than half of the attempts fail or time out."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+      - alert: KvorumWorkflowTimersLate
+        expr: histogram_quantile(0.99, sum by (namespace, le) (rate(kvorum_workflow_timer_delay_seconds_bucket[5m]))) > 5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 1 % of the timers in {{ $labels.namespace }} are over five seconds late"
+          description: "More timers are due than the cluster can process."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md

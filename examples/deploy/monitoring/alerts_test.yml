@@ -429,3 +429,69 @@ tests:
     alert_rule_test:
       - eval_time: 30m
         alertname: KvorumSlowRequests
+  - interval: 1m
+    input_series:
+      - series: kvorum_workflow_backlog_age_seconds{instance="db1", namespace="shop", queue="orders", kind="activity"}
+        values: 0+60x8 stale
+      - series: kvorum_workflow_backlog_age_seconds{instance="db2", namespace="shop", queue="orders", kind="activity"}
+        values: _x9 540+60x10 0x10
+    alert_rule_test:
+      - {alertname: KvorumTaskQueueStalls, eval_time: 10m}
+      - {alertname: KvorumTaskQueueStalls, eval_time: 25m}
+      - alertname: KvorumTaskQueueStalls
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, queue: orders, kind: activity}
+            exp_annotations:
+              summary: Tasks of the queue orders in shop wait for more than five minutes
+              description: The queue has no workers, too few workers, or a rate limit.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_workflow_task_failures_total{instance="db1", namespace="shop", queue="orders", kind="workflow", type="Ship"}
+        values: 0 1x28 1+1x30
+    alert_rule_test:
+      - {alertname: KvorumWorkflowTasksFail, eval_time: 14m}
+      - {alertname: KvorumWorkflowTasksFail, eval_time: 25m}
+      - alertname: KvorumWorkflowTasksFail
+        eval_time: 55m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, queue: orders, type: Ship}
+            exp_annotations:
+              summary: Workflows of the type Ship in shop keep failing their tasks
+              description: The workflows are stuck until their code is corrected.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_workflow_task_failures_total{instance="db1", namespace="shop", queue="orders", kind="activity", type="Pay"}
+        values: 0+1x29 30+9x30
+      - series: kvorum_workflow_task_wait_seconds_count{instance="db1", namespace="shop", queue="orders", kind="activity"}
+        values: 0+10x60
+    alert_rule_test:
+      - {alertname: KvorumActivitiesFail, eval_time: 30m}
+      - alertname: KvorumActivitiesFail
+        eval_time: 55m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, queue: orders}
+            exp_annotations:
+              summary: Most activities of the queue orders in shop fail
+              description: More than half of the attempts fail or time out.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_workflow_timer_delay_seconds_bucket{instance="db1", namespace="shop", le="5"}
+        values: 0+100x19 2000+50x20
+      - series: kvorum_workflow_timer_delay_seconds_bucket{instance="db1", namespace="shop", le="15"}
+        values: 0+100x40
+      - series: kvorum_workflow_timer_delay_seconds_bucket{instance="db1", namespace="shop", le="+Inf"}
+        values: 0+100x40
+    alert_rule_test:
+      - {alertname: KvorumWorkflowTimersLate, eval_time: 20m}
+      - alertname: KvorumWorkflowTimersLate
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop}
+            exp_annotations:
+              summary: More than 1 % of the timers in shop are over five seconds late
+              description: More timers are due than the cluster can process.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md

@@ -246,7 +246,9 @@ impl<M> TaskQueues<M> {
             let mut leads: Vec<_> = ledgers.iter().flat_map(|turns| turns.leads()).collect();
             leads.sort_unstable();
             let max_lead = leads.iter().nth_back(MAX_FAIRNESS_KEYS / 2).copied().unwrap_or(0);
-            ledgers.iter_mut().for_each(|turns| turns.forget(max_lead));
+            for turns in &mut ledgers {
+                turns.forget(max_lead);
+            }
             inner.fairness_keys = ledgers.iter().map(|turns| turns.key_count()).sum();
         }
         if inner.queues.len() >= inner.sweep_count {
