@@ -361,7 +361,7 @@ pub enum ScheduleCall {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum BatchOperationCall {
     /// The random number distinguishes a retry of this call from a new request with the same job id.
-    Start(Box<Proto<rpc::StartBatchOperationRequest>>, Namespace, u128),
+    Start(Box<Proto<rpc::StartBatchOperationRequest>>, Box<Namespace>, u128),
     Stop,
     Describe,
     Delete,

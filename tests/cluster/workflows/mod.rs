@@ -8,6 +8,7 @@ mod schedules;
 mod security;
 mod shop;
 mod transactions;
+mod versions;
 
 use std::time::Duration;
 

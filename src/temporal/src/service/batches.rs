@@ -26,7 +26,8 @@ async fn send<R: DeserializeOwned>(
 pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    send(call, name, BatchOperationCall::Start(Box::new(Proto(request)), namespace, rand::random())).await
+    send(call, name, BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), rand::random()))
+        .await
 }
 
 pub async fn stop(call: &TemporalCall, request: rpc::StopBatchOperationRequest) -> ApiResult<()> {

@@ -1,0 +1,73 @@
+//! Waiting tasks follow the current version, also in a cluster that was restored from a backup.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use kvorum_temporal::api::deployment::WorkerDeploymentOptions;
+use kvorum_temporal::api::enums::{VersioningBehavior, WorkerVersioningMode};
+use kvorum_temporal::api::{normal_queue, service as rpc};
+
+use super::{QUEUE, TemporalConnection};
+use crate::backups::{Backups, on, test_each_storage};
+use crate::support::{Cluster, WITH_TEMPORAL};
+
+async fn make_current(temporal: &TemporalConnection, build_id: &str) {
+    let request = rpc::SetWorkerDeploymentCurrentVersionRequest {
+        namespace: "default".to_owned(),
+        deployment_name: "shop".to_owned(),
+        build_id: build_id.to_owned(),
+        allow_no_pollers: true,
+        ignore_missing_task_queues: true,
+        ..Default::default()
+    };
+    temporal.call::<()>("SetWorkerDeploymentCurrentVersion", request).await.expect("changed");
+}
+
+/// Pins the workflow of the version's next task, and returns its id. If `continues` is true, another task follows.
+async fn pin_next(temporal: &TemporalConnection, build_id: &str, continues: bool) -> String {
+    let deployment_options = Some(WorkerDeploymentOptions {
+        deployment_name: "shop".to_owned(),
+        build_id: build_id.to_owned(),
+        worker_versioning_mode: WorkerVersioningMode::Versioned.into(),
+    });
+    let poll = rpc::PollWorkflowTaskQueueRequest {
+        namespace: "default".to_owned(),
+        task_queue: normal_queue(QUEUE),
+        deployment_options: deployment_options.clone(),
+        ..Default::default()
+    };
+    let task: rpc::PollWorkflowTaskQueueResponse =
+        temporal.call("PollWorkflowTaskQueue", poll).await.expect("polled");
+    let id = task.workflow_execution.expect("a task has arrived").workflow_id;
+    let result = rpc::RespondWorkflowTaskCompletedRequest {
+        task_token: task.task_token,
+        versioning_behavior: VersioningBehavior::Pinned.into(),
+        force_create_new_workflow_task: continues,
+        deployment_options,
+        ..Default::default()
+    };
+    temporal.call::<()>("RespondWorkflowTaskCompleted", result).await.expect("completed");
+    id
+}
+
+test_each_storage!(waiting_tasks_follow_the_current_version_unless_they_are_pinned);
+
+async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned(backups: Backups) {
+    let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
+    let temporal = TemporalConnection::new(&old.nodes[0].temporal);
+    temporal.start("pinned").await;
+    make_current(&temporal, "A").await;
+    assert_eq!(pin_next(&temporal, "A", true).await, "pinned");
+    let ids: BTreeSet<_> = (0..20).map(|number| format!("w{number}")).collect();
+    join_all(ids.iter().map(|id| temporal.start(id))).await;
+    backups.run(on(&old), "create");
+    drop(old);
+
+    let new = Cluster::start_with(3, 2, &[WITH_TEMPORAL]).await;
+    backups.run(on(&new), "restore");
+    let temporal = TemporalConnection::new(&new.nodes[0].temporal);
+    make_current(&temporal, "B").await;
+    let moved = join_all(ids.iter().map(|_| pin_next(&temporal, "B", false))).await;
+    assert_eq!(BTreeSet::from_iter(moved), ids);
+    assert_eq!(pin_next(&temporal, "A", false).await, "pinned");
+}
