@@ -137,7 +137,7 @@ def metric_labels():
     labels = collections.defaultdict(set)
     for path in (ROOT / "src").glob("*/src/**/*.rs"):
         text = path.read_text(encoding="utf-8")
-        for name, rest in re.findall(r'\b(?:counter|gauge|histogram)!\(\s*"(kvorum_\w+)"([^;]*)', text):
+        for name, rest in re.findall(r'\b(?:counter|gauge|histogram)!\(\s*"(kvorum_\w+)"(?=([^;]*))', text):
             if rest.startswith(", &labels"):
                 labels[name] |= set(re.findall(r'\("(\w+)",', re.search(r"let labels = ([^;]*)", text)[1]))
             labels[name] |= set(re.findall(r'"(\w+)" =>', rest.split("metrics::")[0]))

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use crate::agenda::{ProcessRows, ProcessTimer, ReadyTask};
 use crate::clock::EngineClock;
-use crate::queues::TaskOffer;
+use crate::queues::{QueueRate, TaskOffer};
 use crate::store::StoredRows;
 use crate::work_memory::WorkMemory;
 use kvorum_types::{Result, Timestamp, TxnWrite};
@@ -131,6 +131,9 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
 
     /// Makes a dispatched task ready again, because it didn't reach its worker.
     async fn take_back(&self, task: Self::Task) -> Result<()>;
+
+    /// Calls [`RateBuckets::reserve`](crate::RateBuckets::reserve) at the shard that the limit's name selects.
+    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration>;
 
     /// Whether the preferred queue of a task should be used.
     fn has_worker(&self, _queue: &str) -> bool {

@@ -55,7 +55,7 @@ pub use clock::EngineClock;
 pub use driver::{CachedProcess, Driver, LoadedRecord, LockedProcess};
 pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::EngineHost;
-pub use queues::{QueueFigures, TaskFigures, TaskFlow, TaskOffer};
+pub use queues::{QueueFigures, QueueRate, RateBuckets, TaskFigures, TaskFlow, TaskOffer};
 pub use store::{EngineShard, ShardStore, StoredRows};
 pub use timers::Timers;
 pub use waiters::{ChangeSubscription, ChangeWaiters, WaitLimit, stopped};

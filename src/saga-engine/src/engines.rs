@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::definition_cache::DefinitionCache;
 use crate::engine::SagaEngine;
 use crate::reader::SagaReader;
-use kvorum_durable::{Driver, EngineHost};
+use kvorum_durable::{Driver, EngineHost, QueueRate};
 use kvorum_node::FeatureContext;
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_raft::AlignedTimer;
@@ -20,9 +20,7 @@ use kvorum_types::Result;
 
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The rate limit of each queue in a single shard, in tasks per second: the queue's limit divided by the
-/// number of shards.
-type QueueRates = HashMap<String, f64>;
+type QueueRates = HashMap<String, QueueRate>;
 
 pub struct SagaEngines {
     pub host: EngineHost<SagaEngine>,
@@ -37,8 +35,8 @@ impl SagaEngines {
         let shared = (node.rows.clone(), definitions.clone(), limits.clone());
         let create = move |driver: Arc<Driver<SagaEngine>>, client| {
             let (rows, definitions, limits) = shared.clone();
-            for (queue, rate_per_s) in &*limits.lock() {
-                driver.queues.set_limit(queue, Some(*rate_per_s));
+            for (queue, rate) in &*limits.lock() {
+                driver.queues.set_limit(queue, Some(rate.clone()));
             }
             SagaEngine::new(driver, rows, client, definitions)
         };
@@ -80,15 +78,16 @@ impl SagaEngines {
         }
         let client = self.host.client()?;
         let read = async {
-            let shards = client.connection().saga_shard_starts().await?.len().max(1);
             let queues = client.connection().saga_catalogue_request(What::Queues(true)).await?.queues;
-            Ok(queues.into_iter().map(|queue| (queue.name, queue.rate_per_s / shards as f64)).collect())
+            let rates =
+                queues.into_iter().map(|queue| QueueRate { name: queue.name, tasks_per_s: queue.rate_per_s });
+            Ok(rates.map(|rate| (rate.name.clone(), rate)).collect())
         };
         let new = self.stored_limits.get(self.rows().replicas(), read).await?;
         let known = std::mem::replace(&mut *self.limits.lock(), new.clone());
         for driver in self.host.drivers() {
             for queue in known.keys().chain(new.keys()).filter(|queue| known.get(*queue) != new.get(*queue)) {
-                driver.queues.set_limit(queue, new.get(queue).copied());
+                driver.queues.set_limit(queue, new.get(queue).cloned());
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,7 @@ use kvorum_rpc::v1::saga_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{self, saga_catalogue_request, saga_request};
-use kvorum_types::codec::keyspace;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyRange, RequestId, Result, limits};
 
 pub struct SagaFeature {
@@ -69,6 +70,13 @@ impl Feature for SagaFeature {
             Request::Saga(request) => saga_action(request.what.as_ref()?)?,
             _ => return None,
         })
+    }
+
+    /// Reserves permits for the rate limit of a queue, on behalf of another shard.
+    async fn call(&self, key: Bytes, body: Bytes, _deadline: Instant) -> Result<Bytes> {
+        let rate = codec::decode_message(&body, "a rate limit").map_err(|_| unknown_request(self.name()))?;
+        let wait = self.engines.host.engine_for(&key)?.driver.buckets.reserve(&rate)?;
+        Ok(codec::encode_message(&wait).into())
     }
 
     async fn handle(&self, request: Request, _id: Option<RequestId>, deadline: Instant) -> Result<Reply> {

@@ -13,8 +13,8 @@ use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
 use crate::wire::Payloads;
 use kvorum_durable::{
-    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, ReadyTask, StoredRows, TaskOffer,
-    WorkMemory,
+    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask, StoredRows,
+    TaskOffer, WorkMemory,
 };
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
@@ -22,9 +22,9 @@ use kvorum_saga_core::{
     open_key, transition_reads,
 };
 use kvorum_types::codec::keyspace::{
-    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row_range,
+    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row, saga_row_range,
 };
-use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite};
+use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite, codec};
 
 /// A saga without running or ready tasks stays in memory only if its next timer fires within this time.
 const CACHE_WINDOW_MS: u64 = 10_000;
@@ -147,6 +147,12 @@ impl ProcessEngine for SagaEngine {
         let (id, token) = TaskToken::from_text(&task.token)?;
         drop(task);
         self.apply_event(&id, SagaEvent::Return { token }).await.map(drop)
+    }
+
+    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
+        let (key, body) = (saga_row(&rate.name, SAGA_ROWS.open, &[]), codec::encode_message(&rate).into());
+        let reply = self.client.connection().call_feature(kvorum_rpc::feature::SAGA, key, body).await?;
+        codec::decode_message(&reply, "a reservation of permits")
     }
 
     fn delivery(self: Arc<Self>, saga: &Self::State) -> Option<BoxFuture<'static, Result<()>>> {

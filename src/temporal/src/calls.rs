@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use kvorum_durable::QueueFigures;
+use kvorum_durable::{QueueFigures, QueueRate};
 use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_visibility::RunCounts;
@@ -54,8 +54,8 @@ pub enum ShardCall {
     Reroute(String, u64),
     /// Makes the shard read the settings of a namespace again.
     RefreshNamespace(String),
-    /// Contains the queue's limit in tasks per second. Returns the `Duration` until the permits may be used.
-    ReservePermits(QueueName, f64),
+    /// Returns the `Duration` until the permits may be used.
+    ReservePermits(QueueRate),
     /// Contains the name and the registration id of a namespace.
     Heartbeats((String, u128), HeartbeatCall),
 }

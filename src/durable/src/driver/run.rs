@@ -184,6 +184,7 @@ impl<E: ProcessEngine> Driver<E> {
                     || E::cache_policy(&process.state, now_ms) == CachePolicy::Pin
             });
             self.records.locks.retain(|()| false);
+            self.buckets.sweep();
             engine.sweep();
         }
     }

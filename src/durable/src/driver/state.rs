@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +17,7 @@ use crate::engine::ProcessEngine;
 use crate::group_commit::GroupCommit;
 use crate::locks::ObjectLocks;
 use crate::own_writes::OwnWrites;
-use crate::queues::{QueueFigures, TaskQueues};
+use crate::queues::{QueueFigures, QueueRate, RateBuckets, TaskQueues};
 use crate::store::{EngineShard, ShardStore};
 use crate::timers::Timers;
 use crate::waiters::stopped;
@@ -44,6 +45,7 @@ pub struct Driver<E: ProcessEngine> {
     pub clock: EngineClock,
     pub caches: CacheBudget,
     pub queues: Arc<TaskQueues<E::Task>>,
+    pub buckets: RateBuckets,
     pub stopping: CancellationToken,
     pub(super) timers: Timers,
     pub(super) processes: ObjectLocks<CachedProcess<E::State>>,
@@ -78,6 +80,7 @@ impl<E: ProcessEngine> Driver<E> {
             shard,
             clock,
             caches,
+            buckets: RateBuckets::default(),
             stopping: CancellationToken::new(),
             processes: ObjectLocks::default(),
             records: RecordWork::default(),
@@ -94,7 +97,12 @@ impl<E: ProcessEngine> Driver<E> {
     /// Connects a new driver to the engine that owns it.
     pub fn attach(&self, engine: E) -> Arc<E> {
         let engine = Arc::new(engine);
-        self.engine.get_or_init(|| Arc::downgrade(&engine));
+        let weak = self.engine.get_or_init(|| Arc::downgrade(&engine)).clone();
+        let reserve = move |rate: QueueRate| {
+            let engine = weak.upgrade();
+            async move { engine.ok_or_else(stopped)?.reserve_permits(rate).await }.boxed()
+        };
+        self.queues.permit_source.get_or_init(|| Box::new(reserve));
         engine
     }
 

@@ -14,30 +14,34 @@
 
 mod fairness;
 mod figures;
+mod rate_limits;
 mod ready;
 mod scans;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, timeout};
 
 use crate::agenda::{ProcessRows, ReadyTask, TaskLane, TaskTurn, partition};
 use crate::background::spawn;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
 use crate::store::EngineShard;
+use crate::waiters::stopped;
 use crate::window::{ListWindow, MAX_WINDOW_BYTES, WindowEntry, read_pages};
 use fairness::TurnLedger;
 use figures::FlowMeter;
 use kvorum_memory::CallMemory;
-use kvorum_pacing::{Backoff, RateLimiter};
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, Result};
+use rate_limits::{PermitSource, QueuePermits};
 use ready::ReadyLanes;
 use scans::QueueCensus;
 
 pub use figures::{QueueFigures, TaskFigures, TaskFlow};
+pub use rate_limits::{QueueRate, RateBuckets};
 pub use ready::QueuedTask;
 
 pub const MAX_POLLERS: usize = 4_096;
@@ -84,7 +88,7 @@ impl<M> Drop for TaskOffer<M> {
     fn drop(&mut self) {
         if !self.is_used {
             self.queues.change(&self.poller.queue, |queue| {
-                queue.refund();
+                queue.permits.refund();
                 queue.pollers.give_back(&self.poller);
             });
         }
@@ -95,34 +99,28 @@ struct TaskQueue<M> {
     ready: ReadyLanes,
     /// By priority.
     flows: BTreeMap<u8, Box<FlowMeter>>,
-    /// Locked while stored tasks are being read.
+    /// Locked while stored tasks are being read, or permits reserved.
     reading: Arc<AsyncMutex<()>>,
     pollers: Pollers<M>,
     /// The callers of [`TaskQueues::watch`] that wait until they can take a task.
     watchers: VecDeque<oneshot::Sender<()>>,
-    limit: Option<RateLimiter>,
+    permits: QueuePermits,
 }
 
 impl<M> TaskQueue<M> {
-    /// Returns the time until the rate limit permits another task, or `None` if it does now.
-    fn delay(&self) -> Option<Duration> {
-        self.limit.as_ref()?.check(1, Instant::now().into_std()).err()
+    /// Returns the rate limit if a task waits, and permits must be reserved for it.
+    fn missing_permits(&self) -> Option<&QueueRate> {
+        self.permits.missing().filter(|_| self.ready.first().is_some())
     }
 
-    /// Counts one task. Returns false if the rate limit permits no further task now.
-    fn admit(&mut self) -> bool {
-        self.limit.as_mut().is_none_or(|limit| limit.take(1, Instant::now().into_std()).is_ok())
-    }
-
-    fn refund(&mut self) {
-        if let Some(limit) = &mut self.limit {
-            limit.refund(1);
-        }
+    /// Whether [`TaskQueues::read_next`] has work to do.
+    fn must_read(&self) -> bool {
+        self.ready.unread_lane().is_some() || self.missing_permits().is_some()
     }
 
     fn take_poller(&mut self, name: &str, size_bytes: u64) -> Option<Poller<M>> {
         let poller = self.pollers.take(name, size_bytes)?;
-        if self.admit() {
+        if self.permits.take() {
             return Some(poller);
         }
         self.pollers.give_back(&poller);
@@ -142,7 +140,7 @@ impl<M> TaskQueue<M> {
         self.watchers.retain(|watcher| !watcher.is_closed());
         self.ready.is_used()
             || self.has_waiters()
-            || self.limit.is_some()
+            || self.permits.rate().is_some()
             || Arc::strong_count(&self.reading) > 1
     }
 }
@@ -154,6 +152,7 @@ pub struct TaskQueues<M> {
     inner: Mutex<QueuesState<M>>,
     /// Notified when a waiting worker may be able to get a task.
     match_possible: Notify,
+    pub(crate) permit_source: OnceLock<PermitSource>,
 }
 
 struct QueuesState<M> {
@@ -195,7 +194,13 @@ impl<M> TaskQueues<M> {
             sweep_count: SWEEP_QUEUES,
             is_closed: false,
         };
-        Arc::new(Self { shard, rows, inner: Mutex::new(state), match_possible: Notify::new() })
+        Arc::new(Self {
+            shard,
+            rows,
+            inner: Mutex::new(state),
+            match_possible: Notify::new(),
+            permit_source: OnceLock::new(),
+        })
     }
 
     /// Changes a queue, which is created if necessary.
@@ -209,7 +214,7 @@ impl<M> TaskQueues<M> {
                 reading: Arc::default(),
                 pollers: Pollers::default(),
                 watchers: VecDeque::new(),
-                limit: None,
+                permits: QueuePermits::default(),
             }),
         };
         inner.size_bytes -= queue.ready.size_bytes();
@@ -315,10 +320,9 @@ impl<M> TaskQueues<M> {
             .then(|| self.change_turns(&task.queue, task.priority, |turns| turns.assign(key_hash, weight)))
     }
 
-    /// Reads stored tasks until the first task of a queue is known.
+    /// Reads stored tasks until the first task of a queue is known, and reserves the permits of its rate limit.
     pub(crate) async fn read_next(&self, name: &str) -> Result<()> {
-        let Some(reading) =
-            self.change(name, |queue| queue.ready.unread_lane().map(|_| queue.reading.clone()))
+        let Some(reading) = self.change(name, |queue| queue.must_read().then(|| queue.reading.clone()))
         else {
             return Ok(());
         };
@@ -329,6 +333,11 @@ impl<M> TaskQueues<M> {
             let pages =
                 read_pages(&*self.shard.store, &self.rows.queue_list(name, lane), cursors, None).await?;
             self.change(name, |queue| queue.ready.lane(lane).finish_read(pages));
+        }
+        if let Some(rate) = self.change(name, |queue| queue.missing_permits().cloned()) {
+            let reserve = self.permit_source.get().ok_or_else(stopped)?;
+            let wait = reserve(rate.clone()).await?;
+            self.change(name, |queue| queue.permits.grant(&rate, wait));
         }
         Ok(())
     }
@@ -341,10 +350,11 @@ impl<M> TaskQueues<M> {
             while let Some((_, WindowEntry { size_bytes, .. })) = queue.ready.first() {
                 total_bytes += size_bytes;
                 let is_too_much = !taken.is_empty() && total_bytes > MAX_BATCH_BYTES;
-                if taken.len() >= max || is_too_much || !queue.admit() {
+                if taken.len() >= max || is_too_much || !queue.permits.take() {
                     break;
                 }
-                match charge_tasks(&CallMemory::current(), size_bytes).inspect_err(|_| queue.refund()) {
+                match charge_tasks(&CallMemory::current(), size_bytes).inspect_err(|_| queue.permits.refund())
+                {
                     Ok(()) => taken.extend(queue.ready.pop(self.rows)),
                     Err(error) if taken.is_empty() => return Err(error),
                     Err(_) => break,
@@ -376,7 +386,7 @@ impl<M> TaskQueues<M> {
     pub(crate) fn watch(&self, queue: &str) -> oneshot::Receiver<()> {
         let (send, receive) = oneshot::channel();
         self.change(queue, |queue| {
-            if queue.ready.first().is_some() && queue.delay().is_none() {
+            if queue.ready.first().is_some() && queue.permits.delay().is_none() {
                 // Can't fail: the receiver exists.
                 let _ = send.send(());
                 return;
@@ -412,7 +422,7 @@ impl<M> TaskQueues<M> {
         worker: &str,
         send: &mpsc::UnboundedSender<M>,
     ) -> Option<TaskOffer<M>> {
-        let is_admitted = self.change(name, |queue| !queue.may_have_tasks() && queue.admit());
+        let is_admitted = self.change(name, |queue| !queue.may_have_tasks() && queue.permits.take());
         is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
     }
 
@@ -421,19 +431,19 @@ impl<M> TaskQueues<M> {
         let mut matches = TaskMatches { pairs: Vec::new(), unread: Vec::new(), delay: None };
         for (name, queue) in inner.queues.iter_mut().filter(|(_, queue)| queue.has_waiters()) {
             inner.size_bytes -= queue.ready.size_bytes();
-            let mut delay = queue.delay();
+            let mut delay = queue.permits.delay();
             while delay.is_none()
                 && let Some((_, first)) = queue.ready.first()
                 && let Some(poller) = queue.take_poller(name, first.size_bytes)
             {
                 matches.pairs.extend(queue.ready.pop(self.rows).map(|task| (task, poller)));
-                delay = queue.delay();
+                delay = queue.permits.delay();
             }
             inner.size_bytes += queue.ready.size_bytes();
             if !queue.may_have_tasks() {
                 continue;
             }
-            if queue.ready.unread_lane().is_some() {
+            if queue.must_read() {
                 if Arc::strong_count(&queue.reading) == 1 {
                     matches.unread.push((name.clone(), queue.reading.clone()));
                 }
@@ -495,16 +505,18 @@ impl<M> TaskQueues<M> {
         QueueFigures(flows.map(|(priority, meter)| (*priority, meter.rates(now_ms))).collect())
     }
 
-    /// Sets the maximum number of tasks that are dispatched per second. `None` removes the limit.
-    pub fn set_limit(&self, queue: &str, rate_per_s: Option<f64>) {
-        self.change(queue, |queue| {
-            // A new limit begins with one token.
-            let mut limit = queue.limit.take().unwrap_or_else(|| RateLimiter::per_second(1.0));
-            if let Some(rate_per_s) = rate_per_s {
-                limit.set_rate(rate_per_s, Instant::now().into_std());
-                queue.limit = Some(limit);
-            }
-        });
+    /// Sets or removes the rate limit of a queue.
+    pub fn set_limit(&self, name: &str, rate: Option<QueueRate>) {
+        let is_same =
+            self.inner.lock().queues.get(name).and_then(|queue| queue.permits.rate()) == rate.as_ref();
+        if !is_same {
+            self.change(name, |queue| queue.permits.set_rate(rate));
+        }
+    }
+
+    /// Whether the rate limit stops the queue, or has recently delayed a task.
+    pub fn is_throttled(&self, name: &str) -> bool {
+        self.inner.lock().queues.get(name).is_some_and(|queue| queue.permits.is_throttled())
     }
 
     pub fn remove_poller(&self, queue: &str, worker: &str) {

@@ -3,18 +3,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+
 use super::support::{Job, Jobs, TestStore, key};
 use crate::agenda::TaskLane;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller};
 use crate::queues::{MAX_POLLERS, PollResult, SWEEP_QUEUES, TaskQueues};
-use crate::{EngineShard, ProcessEngine, ReadyTask};
+use crate::{EngineShard, ProcessEngine, QueueRate, RateBuckets, ReadyTask};
 use kvorum_types::codec::keyspace::saga_range;
 
 fn queues() -> Arc<TaskQueues<()>> {
     let queues =
         TaskQueues::new(EngineShard { store: Arc::<TestStore>::default(), keys: saga_range() }, Jobs::ROWS);
-    TaskLane::ALL.into_iter().for_each(|lane| queues.skip_initial_read(lane));
+    for lane in TaskLane::ALL {
+        queues.skip_initial_read(lane);
+    }
     queues
+}
+
+fn set_limit(queues: &TaskQueues<()>, buckets: Arc<RateBuckets>, tasks_per_s: f64) {
+    let reserve = move |rate: QueueRate| std::future::ready(buckets.reserve(&rate)).boxed();
+    queues.permit_source.get_or_init(|| Box::new(reserve));
+    queues.set_limit("q", Some(QueueRate { name: "q".to_owned(), tasks_per_s }));
 }
 
 fn ready() -> ReadyTask {
@@ -27,6 +37,7 @@ fn push(queues: &TaskQueues<()>, name: &str, task: ReadyTask) {
 
 /// Returns the names of the processes, which have one letter each.
 fn take(queues: &TaskQueues<()>, max: usize) -> String {
+    queues.read_next("q").now_or_never().expect("nothing to read").expect("reserved");
     let Ok(PollResult::Ready(tasks)) = queues.poll("q", "w", max, false) else {
         panic!("the poll should not wait")
     };
@@ -104,7 +115,7 @@ async fn closing_ends_all_waits() {
 #[test]
 fn a_rate_limit_delays_tasks() {
     let queues = queues();
-    queues.set_limit("q", Some(0.001));
+    set_limit(&queues, Arc::default(), 0.001);
     push(&queues, "a", ready());
     push(&queues, "b", ready());
     assert_eq!(take(&queues, 2), "a");
@@ -123,9 +134,31 @@ fn a_rate_limit_delays_tasks() {
 }
 
 #[test]
+fn shards_share_a_rate_limit_and_follow_its_changes() {
+    let (shards, buckets) = ([queues(), queues(), queues()], Arc::<RateBuckets>::default());
+    for shard in &shards {
+        set_limit(shard, buckets.clone(), 0.001);
+    }
+    for name in ["a", "b"] {
+        push(&shards[1], name, ready());
+        push(&shards[2], name, ready());
+    }
+    assert_eq!(shards.each_ref().map(|shard| take(shard, 9)), ["", "a", ""], "an idle shard uses no permit");
+    assert!(shards[2].is_throttled("q"));
+    set_limit(&shards[2], buckets.clone(), 0.0);
+    assert_eq!(take(&shards[2], 9), "");
+    // The reservation at the low rate must not delay the tasks any longer.
+    set_limit(&shards[2], buckets, 1_000.0);
+    let mut taken = take(&shards[2], 9);
+    std::thread::sleep(Duration::from_millis(60));
+    taken += &take(&shards[2], 9);
+    assert_eq!(taken, "ab");
+}
+
+#[test]
 fn watchers_are_notified_once_the_rate_limit_permits_a_task() {
     let queues = queues();
-    queues.set_limit("q", Some(0.001));
+    set_limit(&queues, Arc::default(), 0.001);
     push(&queues, "a", ready());
     push(&queues, "b", ready());
     assert_eq!(take(&queues, 1), "a");

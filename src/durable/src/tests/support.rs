@@ -275,6 +275,10 @@ impl ProcessEngine for Jobs {
         self.change(&key, |job| job.ready_ms = NOW_MS).await.map(drop)
     }
 
+    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
+        self.driver.buckets.reserve(&rate)
+    }
+
     fn delivery(self: Arc<Self>, _: &Job) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }

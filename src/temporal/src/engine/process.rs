@@ -12,13 +12,13 @@ use super::state::{
     task_with_number,
 };
 use super::transition::ready_task;
-use crate::calls::DispatchedTask;
+use crate::calls::{DispatchedTask, ShardCall};
 use kvorum_durable::{
-    CachePolicy, EngineClock, Freshness, ProcessEngine, ProcessRows, ProcessTimer, ReadyTask, TaskOffer,
-    WorkMemory,
+    CachePolicy, EngineClock, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
+    TaskOffer, WorkMemory,
 };
 use kvorum_memory::REQUEST_COPIES;
-use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE};
+use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition};
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
 use kvorum_workflow::machine::{Workflow, WorkflowHead};
 use kvorum_workflow::token::WorkerToken;
@@ -149,6 +149,13 @@ impl ProcessEngine for WorkflowEngine {
         self.workers.is_active(queue)
     }
 
+    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
+        self.router
+            .call(saga_partition(&rate.name), &ShardCall::ReservePermits(rate))
+            .await
+            .map_err(for_driver)
+    }
+
     fn delivery(self: Arc<Self>, cached: &CachedWorkflow) -> Option<BoxFuture<'static, Result<()>>> {
         let batch = Some(next_batch(&cached.workflow)).filter(|batch| !batch.is_empty())?;
         let name = cached.workflow.name.clone();
@@ -178,8 +185,9 @@ impl ProcessEngine for WorkflowEngine {
         if let Ok(engine) = self.driver.engine() {
             kvorum_durable::spawn(engine.index_lists());
         }
-        self.workers.sweep();
-        self.rate_limits.sweep();
+        for queue in self.workers.sweep() {
+            self.driver.queues.set_limit(&queue, None);
+        }
         self.heartbeats.sweep(tokio::time::Instant::now());
     }
 

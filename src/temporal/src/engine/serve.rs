@@ -86,12 +86,8 @@ impl WorkflowEngine {
                 self.workers.forget(&key_of(&queue));
                 encode(Ok(()))
             }
-            ShardCall::RefreshNamespace(name) => {
-                encode(self.namespaces.read(&self.router, &name).await.map(drop))
-            }
-            ShardCall::ReservePermits(queue, rate_per_s) => {
-                encode(self.rate_limits.reserve(&queue, rate_per_s))
-            }
+            ShardCall::RefreshNamespace(name) => encode(Box::pin(self.refresh_namespace(&name)).await),
+            ShardCall::ReservePermits(rate) => encode(Ok(self.driver.buckets.reserve(&rate)?)),
             ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
             ShardCall::DescribeQueue(queue, has_figures) => encode(
                 cancelled

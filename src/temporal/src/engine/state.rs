@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::workers::RecentWorkers;
 use crate::namespaces::NamespaceCache;
-use crate::queues::{RateLimits, WorkerRegistry, WorkflowMeters};
+use crate::queues::{WorkerRegistry, WorkflowMeters};
 use crate::router::{EngineRouter, Partitions};
 use kvorum_client::Client;
 use kvorum_durable::{ChangeWaiters, Driver, EngineClock, ProcessRows, ReadyTask, ShardStore};
@@ -128,7 +128,6 @@ pub struct WorkflowEngine {
     pub(super) waiters: ChangeWaiters<ChangeNotice>,
     pub(super) workers: RecentWorkers,
     pub(super) heartbeats: WorkerRegistry,
-    pub(super) rate_limits: RateLimits,
     pub(super) meters: Arc<WorkflowMeters>,
     pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
     /// The waiting polls, by id.
@@ -155,7 +154,6 @@ impl WorkflowEngine {
             waiters: ChangeWaiters::default(),
             workers: RecentWorkers::default(),
             heartbeats: WorkerRegistry::default(),
-            rate_limits: RateLimits::default(),
             meters,
             queries: Mutex::default(),
             polls: Mutex::default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::calls::{QueueKind, TaskPoll};
+use crate::calls::{QueueKind, QueueName, TaskPoll};
 use crate::queues::OTHER_LABEL;
 use kvorum_workflow::api::enums::TaskQueueType;
 use kvorum_workflow::deployment::base_queue;
@@ -17,9 +17,11 @@ use kvorum_workflow::observation::WorkLabels;
 const GRACE: Duration = Duration::from_secs(5);
 /// For this time, a worker is listed in the description of its queue.
 const LISTED: Duration = Duration::from_secs(5 * 60);
+/// For this time after a worker's last poll, its rate limit applies to all workers of the queue.
+const RATE_TIME: Duration = Duration::from_secs(60);
 const MAX_WORKERS_PER_QUEUE: usize = 1_000;
 /// The memory for the recent queues and workers of a shard. Beyond half of it, new workers are not listed. Beyond all
-/// of it, new queues are not remembered: they still work, but are not sticky.
+/// of it, new queues are not remembered: they still work, but are not sticky, and ignore the rates of workers.
 const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
@@ -48,6 +50,7 @@ pub fn queue_labels(queue_key: &str) -> WorkLabels {
 
 struct PolledQueue {
     active_until: Instant,
+    rate_per_s: Option<(f64, Instant)>,
     workers: HashMap<String, Instant>,
 }
 
@@ -64,9 +67,10 @@ impl RecentWorkers {
         if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
             return;
         }
-        let new = || PolledQueue { active_until: now, workers: HashMap::new() };
+        let new = || PolledQueue { active_until: now, rate_per_s: None, workers: HashMap::new() };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
         queue.active_until = queue.active_until.max(now + Duration::from_millis(poll.wait_ms) + GRACE);
+        queue.rate_per_s = poll.rate_per_s.map(|rate| (rate, now)).or(queue.rate_per_s);
         for identity in &poll.identities {
             if queue.workers.contains_key(identity)
                 || (queue.workers.len() < MAX_WORKERS_PER_QUEUE
@@ -90,6 +94,19 @@ impl RecentWorkers {
         self.queues.lock().get(key).is_some_and(|queue| Instant::now() < queue.active_until)
     }
 
+    /// Returns the latest rate limit that a worker has asked for.
+    pub fn rate_per_s(&self, key: &str) -> Option<f64> {
+        let (rate_per_s, set_at) = self.queues.lock().get(key)?.rate_per_s?;
+        (set_at.elapsed() < RATE_TIME).then_some(rate_per_s)
+    }
+
+    /// Returns the queues of one kind in a namespace.
+    pub fn queues(&self, namespace: &str, kind: QueueKind) -> Vec<QueueName> {
+        let (prefix, queues) = (queue_key(namespace, kind, ""), self.queues.lock());
+        let names = queues.keys().filter_map(|key| key.strip_prefix(&prefix));
+        names.map(|name| QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() }).collect()
+    }
+
     pub fn forget(&self, key: &str) {
         self.queues.lock().remove(key);
     }
@@ -101,14 +118,17 @@ impl RecentWorkers {
         workers.map(|(identity, polled_at)| (identity.clone(), polled_at.elapsed())).collect()
     }
 
-    /// Forgets workers that have stopped.
-    pub fn sweep(&self) {
+    /// Forgets workers that have stopped. Returns the queues that have no workers left.
+    pub fn sweep(&self) -> Vec<String> {
         let mut queues = self.queues.lock();
         for queue in queues.values_mut() {
             queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED);
         }
-        queues.retain(|_, queue| !queue.workers.is_empty() || Instant::now() <= queue.active_until);
+        let unused =
+            queues.extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
+        let unused = unused.map(|(key, _)| key).collect();
         let names = queues.iter().flat_map(|(key, queue)| queue.workers.keys().chain([key]));
         self.size_bytes.store(names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(), Ordering::Relaxed);
+        unused
     }
 }

@@ -1,10 +1,8 @@
-//! The rate limits, metrics and reports of task queues, and the heartbeats of their workers.
+//! The metrics and reports of task queues, and the heartbeats of their workers.
 
 mod heartbeats;
 mod meters;
-mod rate_limits;
 mod report;
 
 pub use heartbeats::WorkerRegistry;
 pub use meters::{OTHER_LABEL, WorkflowMeters};
-pub use rate_limits::RateLimits;
