@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use kvorum_platform::fs::{OpenMode, file_system};
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
-pub const DATA_FORMAT: u32 = 10;
+pub const DATA_FORMAT: u32 = 11;
 pub const FILE_NAME: &str = "node.json";
 
 /// The cluster of a node, and the node's ID in it.
