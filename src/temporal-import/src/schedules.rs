@@ -22,7 +22,7 @@ use kvorum_workflow::{ApiResult, ignore_not_found};
 const START_MARGIN_MS: u64 = 600_000;
 
 pub fn wall_time_ms() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+    kvorum_platform::unix_time().as_millis() as u64
 }
 
 pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
