@@ -1,7 +1,7 @@
 //! A token bucket, on governor's generic cell rate algorithm.
 //!
 //! The only state is the time at which the bucket is full again. It is stored here, not in governor, whose own
-//! limiters can't change their rate, refund tokens, or check without taking.
+//! limiters can't change their rate, reserve tokens, or check without taking.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;
@@ -75,11 +75,6 @@ impl RateLimiter {
         fill_time.saturating_sub(self.quota.burst_size_replenished_in())
     }
 
-    /// Puts back tokens that were taken but not used.
-    pub fn refund(&mut self, tokens: u32) {
-        self.full_at = self.full_at.and_then(|at| at.checked_sub(self.quota.replenish_interval() * tokens));
-    }
-
     /// Returns the time until the bucket is full.
     pub fn fill_time(&self, now: Instant) -> Duration {
         self.full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
@@ -142,10 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn checks_refunds_and_new_rates_keep_the_tokens() {
+    fn checks_and_new_rates_keep_the_tokens() {
         let (mut limiter, now) = (RateLimiter::per_second(10.0), Instant::now());
-        assert_eq!((limiter.check(10, now), limiter.take(8, now)), (Ok(()), Ok(())));
-        limiter.refund(3);
+        assert_eq!((limiter.check(10, now), limiter.take(5, now)), (Ok(()), Ok(())));
         limiter.set_rate(100.0, now);
         assert_eq!(drain(&mut limiter, now), 5);
         assert_eq!(drain(&mut limiter, now + Duration::from_millis(500)), 50);

@@ -40,6 +40,27 @@ async fn after_a_restart_timers_fire_without_the_backlog_which_is_served_oldest_
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_shards_share_the_rate_limit_of_a_queue() {
+    let cluster = Cluster::start(1, 3).await;
+    let (client, mut ids) = (cluster.client().await, 0..u32::MAX);
+    let job = Saga::define("job", 1).step(Step::activity("do"));
+    client.sagas().define(&job.check().expect("a definition")).await.expect("defined");
+    client.sagas().set_queue_rate("job", 5.0).await.expect("set");
+    eventually("the limit takes effect", async || {
+        for id in ids.by_ref().take(15) {
+            client.sagas().start(SagaStart::new("job", format!("job-{id}"))).await.expect("started");
+        }
+        let (began, mut count) = (std::time::Instant::now(), 0);
+        while count < 15 {
+            count += client.sagas().poll_tasks("job", "worker", 15).await.expect("polled").len();
+        }
+        // A slow machine can only lengthen this time.
+        if began.elapsed().as_millis() >= 1_800 { Ok(()) } else { Err(format!("{:?}", began.elapsed())) }
+    })
+    .await;
+}
+
 /// The backup contains a saga that sleeps for a minute, and a saga and a workflow that wait for workers.
 #[tokio::test(flavor = "multi_thread")]
 async fn sagas_and_workflows_from_a_backup_without_agendas_continue() {
