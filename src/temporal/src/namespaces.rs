@@ -16,14 +16,22 @@ use kvorum_workflow::{ApiResult, checks};
 /// Changes of a namespace take effect after at most this time. New namespaces and search attributes work at once.
 pub const MAX_AGE: Duration = Duration::from_secs(2);
 
+struct CachedNamespace {
+    namespace: Arc<Namespace>,
+    /// When the read began that has returned these settings.
+    requested_at: Instant,
+    /// When the last read ended, or the next one began.
+    read_at: Instant,
+}
+
 #[derive(Default)]
-pub struct NamespaceCache(Mutex<HashMap<String, (Instant, Arc<Namespace>)>>);
+pub struct NamespaceCache(Mutex<HashMap<String, CachedNamespace>>);
 
 impl NamespaceCache {
     /// Returns a namespace. While one caller reads it again, the others get the previous settings. They also get these
     /// while the first partition is unavailable, so that the workflows of other shards continue.
     pub(crate) async fn get(&self, router: &EngineRouter, name: &str) -> ApiResult<Arc<Namespace>> {
-        let cached = self.0.lock().get_mut(name).map(|(read_at, namespace)| {
+        let cached = self.0.lock().get_mut(name).map(|CachedNamespace { read_at, namespace, .. }| {
             let is_old = read_at.elapsed() > MAX_AGE;
             if is_old {
                 *read_at = Instant::now();
@@ -45,6 +53,7 @@ impl NamespaceCache {
     pub(crate) async fn read(&self, router: &EngineRouter, name: &str) -> ApiResult<Arc<Namespace>> {
         checks::require(!name.is_empty(), "Namespace is empty.")?;
         check_namespace_name(name).map_err(|_| namespace_not_found(name))?;
+        let requested_at = Instant::now();
         let Some(namespace) =
             router.call::<Option<Namespace>>(0, &ShardCall::ReadNamespace(name.to_owned())).await?
         else {
@@ -52,7 +61,14 @@ impl NamespaceCache {
             return Err(namespace_not_found(name));
         };
         let namespace = Arc::new(namespace);
-        self.0.lock().insert(name.to_owned(), (Instant::now(), namespace.clone()));
+        let mut all = self.0.lock();
+        // The reply to an earlier read may arrive late.
+        if all.get(name).is_none_or(|cached| cached.requested_at <= requested_at) {
+            all.insert(
+                name.to_owned(),
+                CachedNamespace { namespace: namespace.clone(), requested_at, read_at: Instant::now() },
+            );
+        }
         Ok(namespace)
     }
 
