@@ -46,7 +46,9 @@ impl ListQuery {
         };
         let alias = |name: &str| aliases.iter().any(|it| it.0 == name).then_some(IndexedValueType::Keyword);
         let mut query = Self::new(text, &|name| alias(name).or_else(|| namespace.attribute_type(name)))?;
-        aliases.iter().for_each(|(alias, name)| query.filter.rename(alias, name));
+        for (alias, name) in aliases {
+            query.filter.rename(alias, name);
+        }
         let ids = query.filter.required_values("WorkflowId");
         let partitions =
             ids.map(|ids| ids.into_iter().map(|id| saga_partition(&kind.stored_id(id))).collect());

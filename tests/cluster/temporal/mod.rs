@@ -48,7 +48,8 @@ async fn wait_until_ready(address: &str) {
 /// Temporal's development server, with its data in memory. Dropping it kills the process.
 struct RealTemporal {
     address: String,
-    _resources: (Child, UdpSocket),
+    http_address: String,
+    _resources: (Child, [UdpSocket; 2]),
 }
 
 impl RealTemporal {
@@ -79,9 +80,11 @@ impl RealTemporal {
         command.arg("--dynamic-config-value=frontend.WorkflowPauseEnabled=true");
         command.arg("--dynamic-config-value=nexusoperation.enableStandalone=true");
         command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
+        let (http_address, http_reservation) = reserve_address();
+        command.args(["--http-port", http_address.split_once(':').expect("a port").1]);
         let process = command.stdout(Stdio::null()).spawn().expect("Temporal starts");
         wait_until_ready(&address).await;
-        Self { address, _resources: (process, reservation) }
+        Self { address, http_address, _resources: (process, [reservation, http_reservation]) }
     }
 }
 
@@ -167,6 +170,16 @@ async fn versions_are_drained_as_with_temporal() {
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn task_queues_and_lists_of_workers_work_as_with_temporal() {
     assert_same_as_temporal("queues.py", &start().await, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn the_http_api_works_as_with_temporal() {
+    let (cluster, real) = tokio::join!(start(), RealTemporal::start());
+    let reference = ScenarioOutput::of("http_api.py", &real.http_address, &[]).await;
+    let own = ScenarioOutput::of("http_api.py", &addresses(&cluster), &[]).await;
+    let differences = comparison::differences(reference.assert_success(), own.assert_success());
+    assert!(differences.is_empty(), "{}", comparison::describe(&differences));
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,

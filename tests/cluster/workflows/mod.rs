@@ -3,6 +3,7 @@
 
 mod coverage;
 mod elasticity;
+mod lists;
 mod queues;
 mod schedules;
 mod security;

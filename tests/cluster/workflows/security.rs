@@ -160,3 +160,30 @@ async fn an_import_needs_only_read_access_to_its_source() {
     let output = crate::security::success(import(&source.token("reader", "1h")));
     assert!(output.contains("default: 1 open runs") && output.contains("has finished"), "{output}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_http_api_checks_permissions() {
+    use rustls::pki_types::{CertificateDer, pem::PemObject};
+    let (cluster, mut roots) = (start().await, rustls::RootCertStore::empty());
+    roots
+        .add(CertificateDer::from_pem_file(cluster.certificates.path("ca.crt")).expect("read"))
+        .expect("valid");
+    let client = crate::security::http_client(roots);
+    let url = format!("https://{}/api/v1/namespaces/default/workflows/w", cluster.nodes[0].temporal);
+    let post = || client.post(&url).body(r#"{"workflowType": {"name": "t"}, "taskQueue": {"name": "q"}}"#);
+    let [reader, writer] = ["read", "write"].map(|level| {
+        cluster.create_user(level, &format!("{level} namespace default"));
+        cluster.token(level, "1h")
+    });
+    for (request, expected) in [
+        (post(), 401),
+        (post().bearer_auth(&reader), 403),
+        (post().bearer_auth(&writer).header("origin", "https://example.com"), 403),
+        (client.get(&url).bearer_auth(&reader), 404),
+        (post().bearer_auth(&writer), 200),
+        (client.get(&url).bearer_auth(&reader), 200),
+    ] {
+        let response = request.header("connection", "close").send().await.expect("a response");
+        assert_eq!(response.status().as_u16(), expected, "{:?}", response.text().await);
+    }
+}

@@ -54,14 +54,24 @@ fn value_of(message: &[u8], tag: u32) -> WireValue<'_> {
     values_of(message, tag).last().unwrap_or_default()
 }
 
-/// Returns the JSON that stands for a payload, if it has a shorthand.
-fn shorthand(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
+/// Returns the first entries of a payload's metadata, sorted by name.
+fn metadata(payload: &[u8]) -> Vec<[&[u8]; 2]> {
     let entries =
         values_of(payload, 1).take(3).map(|entry| [1, 2].map(|tag| value_of(entry.bytes, tag).bytes));
     let mut metadata: Vec<[&[u8]; 2]> = entries.collect();
     metadata.sort_unstable();
+    metadata
+}
+
+/// Temporal writes a null payload in the long form, but allows it in the shorthand for `Payloads`.
+fn is_null(payload: &[u8]) -> bool {
+    matches!(metadata(payload)[..], [[b"encoding", b"binary/null"]])
+}
+
+/// Returns the JSON that stands for a payload, if it has a shorthand.
+fn shorthand(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
     let data = || serde_json::from_slice::<&RawValue>(value_of(payload, 2).bytes).ok();
-    match metadata[..] {
+    match metadata(payload)[..] {
         // The payload refers to external data.
         _ if values_of(payload, 3).next().is_some() => None,
         [[b"encoding", b"json/plain"]] => data().map(Cow::Borrowed),
@@ -104,9 +114,10 @@ impl<'m> WireJson<'m> {
         }
         if self.has_shorthand
             && name == PAYLOADS
-            && values_of(bytes, 1).all(|payload| shorthand(payload.bytes).is_some())
+            && values_of(bytes, 1).all(|payload| is_null(payload.bytes) || shorthand(payload.bytes).is_some())
+            && let Some(field) = message.get_field(1)
         {
-            return json.collect_seq(values_of(bytes, 1).map(|payload| shorthand(payload.bytes)));
+            return json.collect_seq(values_of(bytes, 1).map(|payload| self.nested(field.kind(), payload)));
         }
         let is_any = name == "google.protobuf.Any";
         if is_well_known(message) && !is_any {

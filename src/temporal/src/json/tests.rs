@@ -34,7 +34,9 @@ fn example(kind: &Kind, depth: usize) -> Option<Value> {
             kind if field.is_list() => example(&kind, depth - 1).map(|value| Value::List(vec![value; 2])),
             kind => example(&kind, depth - 1),
         };
-        value.into_iter().for_each(|value| message.set_field(&field, value));
+        if let Some(value) = value {
+            message.set_field(&field, value);
+        }
     }
     Some(Value::Message(message))
 }
