@@ -4,6 +4,7 @@
 mod coverage;
 mod elasticity;
 mod lists;
+mod nexus;
 mod queues;
 mod schedules;
 mod security;

@@ -1,0 +1,73 @@
+//! Endpoints, Nexus operations and their callbacks continue in a cluster that was restored from a backup.
+
+use kvorum_temporal::api::command::ScheduleNexusOperationCommandAttributes;
+use kvorum_temporal::api::common::{Callback, WorkflowType, callback};
+use kvorum_temporal::api::enums::EventType;
+use kvorum_temporal::api::nexus::{
+    EndpointSpec, EndpointTarget, StartOperationRequest, endpoint_target, request,
+};
+use kvorum_temporal::api::{normal_queue, operator, service as rpc};
+use prost::Message;
+
+use super::{QUEUE, TemporalConnection, finish, seconds};
+use crate::backups::{Backups, on, test_each_storage};
+use crate::support::{Cluster, PATIENCE, WITH_TEMPORAL};
+
+async fn create_endpoint(temporal: &TemporalConnection) {
+    let worker = endpoint_target::Worker { namespace: "default".to_owned(), task_queue: QUEUE.to_owned() };
+    let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) });
+    let spec = Some(EndpointSpec { name: "shop".to_owned(), target, description: None });
+    let path = "/temporal.api.operatorservice.v1.OperatorService/CreateNexusEndpoint";
+    temporal
+        .send(path, operator::CreateNexusEndpointRequest { spec }.encode_to_vec(), PATIENCE)
+        .await
+        .expect("created");
+}
+
+/// Schedules an operation with the next workflow task, and returns the request that its handler receives.
+async fn call_operation(temporal: &TemporalConnection) -> StartOperationRequest {
+    let endpoint = "shop".to_owned();
+    temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
+    let (namespace, task_queue) = ("default".to_owned(), normal_queue(QUEUE));
+    let poll = rpc::PollNexusTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    let task: rpc::PollNexusTaskQueueResponse =
+        temporal.call("PollNexusTaskQueue", poll).await.expect("polled");
+    match task.request.and_then(|it| it.variant) {
+        Some(request::Variant::StartOperation(start)) => start,
+        other => panic!("not a start: {other:?}"),
+    }
+}
+
+test_each_storage!(a_restored_callback_completes_its_operation);
+
+async fn a_restored_callback_completes_its_operation(backups: Backups) {
+    let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
+    let temporal = TemporalConnection::new(&old.nodes[0].temporal);
+    temporal.start("caller").await;
+    create_endpoint(&temporal).await;
+    let first = call_operation(&temporal).await;
+    let variant = Some(callback::Variant::Nexus(callback::Nexus {
+        url: first.callback,
+        header: first.callback_header,
+    }));
+    let start = rpc::StartWorkflowExecutionRequest {
+        namespace: "default".to_owned(),
+        workflow_id: "handler".to_owned(),
+        request_id: first.request_id.clone(),
+        workflow_type: Some(WorkflowType { name: "type".to_owned() }),
+        task_queue: normal_queue(QUEUE),
+        workflow_task_timeout: seconds(120),
+        completion_callbacks: vec![Callback { variant, links: Vec::new() }],
+        ..Default::default()
+    };
+    temporal.call::<()>("StartWorkflowExecution", start).await.expect("started");
+    backups.run(on(&old), "create");
+    drop(old);
+
+    let new = Cluster::start_with(1, 2, &[WITH_TEMPORAL]).await;
+    backups.run(on(&new), "restore");
+    let temporal = TemporalConnection::new(&new.nodes[0].temporal);
+    temporal.run_task(finish()).await;
+    assert_ne!(call_operation(&temporal).await.request_id, first.request_id);
+    assert_eq!(temporal.count_events("caller", EventType::NexusOperationCompleted).await, Ok(1));
+}
