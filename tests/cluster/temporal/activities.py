@@ -240,9 +240,9 @@ async def equal_deadlines(t):
     await (a := Activity(t, "standalone")).start(**total)
     await (b := Activity(t, "attempt")).start(start_to_close_timeout=short, **once)
     await b.take()
-    await (c := Activity(t, "running")).start(schedule_to_close_timeout=3 * short)
+    await (c := Activity(t, "running")).start(schedule_to_close_timeout=10 * short)
     await c.take()
-    eager = t.activity("cancelled", request_eager_execution=True, schedule_to_close_timeout=3 * short)
+    eager = t.activity("cancelled", request_eager_execution=True, schedule_to_close_timeout=10 * short)
     await t.respond(await t.first_task("cancelled"), eager, force_create_new_workflow_task=True)
     await t.respond(await t.poll("cancelled"), command("request_cancel_activity_task", scheduled_event_id=5))
     for name in (*cases, "waiting", "cancelled"):

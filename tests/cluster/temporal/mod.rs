@@ -139,6 +139,9 @@ async fn activities_timeouts_and_pauses_work_as_with_temporal() {
     let intended = [
         // kvorum's description of a closed run lists no pending activities.
         "paused_workflows: closed, activities",
+        // Only kvorum's `expiration_time` follows a new schedule-to-close timeout.
+        "controls_in_workflows: b 4 update, changes",
+        "controls_in_workflows: b 11 update, changes",
     ];
     assert_same_as_temporal("activities.py", &start().await, &intended).await;
 }
