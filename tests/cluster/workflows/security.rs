@@ -162,7 +162,7 @@ async fn an_import_needs_only_read_access_to_its_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_http_api_checks_permissions() {
+async fn the_http_api_checks_permissions_and_limits() {
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     let (cluster, mut roots) = (start().await, rustls::RootCertStore::empty());
     roots
@@ -179,6 +179,7 @@ async fn the_http_api_checks_permissions() {
         (post(), 401),
         (post().bearer_auth(&reader), 403),
         (post().bearer_auth(&writer).header("origin", "https://example.com"), 403),
+        (post().bearer_auth(&reader).body(format!(r#"{{"input": [{}1]}}"#, "1,".repeat(600_000))), 400),
         (client.get(&url).bearer_auth(&reader), 404),
         (post().bearer_auth(&writer), 200),
         (client.get(&url).bearer_auth(&reader), 200),

@@ -28,6 +28,8 @@ use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 
 /// The data of a payload exists as a value, as text, in Base64, decoded, and in the frame.
 const PARSING_COPIES: usize = 6;
+/// Many tiny values need far more memory and time than their size suggests.
+const MAX_PARSING_BYTES: usize = 128 * 1024 * 1024;
 /// Each byte of a URL can begin a parameter.
 const URL_EXPANSION: usize = 64;
 /// JSON is up to this many times larger than protobuf, except for unusual messages.
@@ -137,10 +139,18 @@ async fn read_request(route: &'static JsonRoute, url: Uri, mut body: Body) -> Re
     let structure_bytes = scan.find_end(&json).unwrap_or(scan).structure_bytes;
     let url_bytes = url.path_and_query().map_or(0, |url| url.as_str().len());
     let size_bytes = 2 * structure_bytes + PARSING_COPIES * json.len() + URL_EXPANSION * url_bytes;
-    memory.grow(size_bytes).map_err(exhausted)?;
+    let mut reserve = move |more_bytes: usize| {
+        if memory.size_bytes() + more_bytes > MAX_PARSING_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "the JSON has so many values that parsing it needs more than {MAX_PARSING_BYTES} bytes. Nothing was \
+                 done: send fewer payloads, and large ones in Base64"
+            )));
+        }
+        memory.grow(more_bytes).map_err(exhausted)
+    };
+    reserve(size_bytes)?;
     let convert = move || {
         let parameters = route.parameters(url.path(), url.query().unwrap_or_default())?;
-        let mut reserve = |size_bytes| memory.grow(size_bytes).map_err(exhausted);
         to_protobuf(&route.method()?.input(), &json, parameters, &mut reserve).map(|request| frame(&request))
     };
     run_work(&call, size_bytes, convert).await.map_err(|error| Status::unavailable(error.message))?
