@@ -25,7 +25,8 @@ use kvorum_types::bugs::{self, Bug};
 
 /// Longer than all time limits of a run together.
 const TIME_LIMIT: Duration = Duration::from_secs(1800);
-const TICK: Duration = Duration::from_millis(2);
+/// The tick is also the latency of the network. Longer ticks need less CPU time.
+const TICKS_MS: [u64; 8] = [1, 2, 5, 5, 5, 10, 10, 10];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let request: SeedRequest =
@@ -36,7 +37,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         bugs::set_for_process(bug);
     }
     let log = std::env::var("KVORUM_LOG").ok();
-    let options = WorldOptions { seed: request.seed, tick: TICK, time_limit: TIME_LIMIT, log };
+    let tick = Duration::from_millis(TICKS_MS[request.seed as usize % TICKS_MS.len()]);
+    let options = WorldOptions { seed: request.seed, tick, time_limit: TIME_LIMIT, log };
     let world = simulate(options, move || execute(plan, writes_history));
     let mut summary = SeedSummary {
         reached: world.reached,
