@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::steps;
-use crate::summary::SeedRequest;
+use crate::summary::{SeedOverrides, SeedRequest};
 
 pub struct SeedPlan {
     pub run: TestRun,
@@ -102,13 +102,14 @@ pub fn bug_hunt(name: &str) -> Result<BugHunt, String> {
 impl SeedPlan {
     /// Returns an error if the request names an unknown bug or fault, or a workload that can't be simulated.
     pub fn new(request: &SeedRequest) -> Result<Self, String> {
-        if request.workload == Some(WorkloadKind::Python) {
+        if request.overrides.workload == Some(WorkloadKind::Python) {
             return Err("the workload python can't be simulated; append runs the same transactions".into());
         }
         let mut plan = Self::random(request, &mut SmallRng::seed_from_u64(request.seed));
         if let Some(bug) = &request.bug {
             plan.focus_on(&bug_hunt(bug)?)?;
         }
+        plan.apply(&request.overrides)?;
         let all: Vec<_> = plan
             .run
             .schedule()
@@ -129,24 +130,24 @@ impl SeedPlan {
     }
 
     fn random(request: &SeedRequest, rng: &mut SmallRng) -> Self {
-        let workload = request.workload.unwrap_or(pick(rng, &workloads()));
+        let workload = request.overrides.workload.unwrap_or(pick(rng, &workloads()));
         let mut levels = WorkloadReadLevel::ALL.to_vec();
         levels.retain(|level| level.is_linearizable() || workload.reads_outside_txns());
         let delay = ("KVORUM_DELAY".to_owned(), pick(rng, &["primary:4500:5", "primary:300:20"]).to_owned());
         let parameters = Parameters {
             workload,
-            nemeses: random_faults(workload, rng),
+            nemeses: random_faults(rng),
             named: Vec::new(),
             seconds: rng.random_range(25..=45),
-            nodes: request.nodes.unwrap_or(pick(rng, &[3, 4, 5, 5])),
+            nodes: pick(rng, &[3, 4, 4, 5]),
             rate: match workload {
                 // Each of these requests causes many commits.
-                WorkloadKind::Saga | WorkloadKind::Temporal => pick(rng, &[3, 5]),
-                _ => pick(rng, &[5, 10, 20]),
+                WorkloadKind::Saga | WorkloadKind::Temporal => pick(rng, &[2, 3]),
+                _ => pick(rng, &[5, 5, 8, 15]),
             },
-            clients: rng.random_range(3..=6),
+            clients: rng.random_range(2..=4),
             seed: request.seed,
-            shards: rng.random_range(1..=4),
+            shards: pick(rng, &[1, 1, 2, 2, 3]),
             deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),
             read_level: pick(rng, &levels),
             server: "simulated".into(),
@@ -163,19 +164,38 @@ impl SeedPlan {
             },
             schedule: Vec::new(),
             settings: ExtremeSettings::random(workload, rng),
-            monitor_interval: Duration::from_secs(1),
-            probe_pause: rng.random_ratio(1, 4).then_some(Duration::from_secs(2)),
+            monitor_interval: Duration::from_secs(2),
+            probe_pause: rng.random_ratio(1, 4).then_some(Duration::from_secs(3)),
         }
     }
 
-    /// Uses the workload and the faults with which a real cluster is searched for a bug, in a shorter and lighter run.
+    fn apply(&mut self, overrides: &SeedOverrides) -> Result<(), String> {
+        let parameters = &mut self.run.parameters;
+        parameters.nodes = overrides.nodes.map_or(parameters.nodes, usize::from);
+        parameters.seconds = overrides.seconds.unwrap_or(parameters.seconds);
+        parameters.rate = overrides.rate.unwrap_or(parameters.rate);
+        if let Some(names) = &overrides.nemesis {
+            parameters.nemeses = parse_faults(names)?;
+        }
+        // A leap expires leases early, and deletes changes that some workloads need.
+        parameters
+            .nemeses
+            .retain(|kind| *kind != Nemesis::TimeLeap || parameters.workload.survives_restore());
+        Ok(())
+    }
+
+    /// Uses the workload with which a real cluster is searched for a bug, in a shorter and lighter run.
     fn focus_on(&mut self, hunt: &BugHunt) -> Result<(), String> {
+        let (nemeses, seconds, rate) = match hunt.bug {
+            "RetryAppliedTwice" => ("lost-replies", 8, 20),
+            _ => (hunt.nemeses, 9, hunt.rate / 8),
+        };
         self.run.parameters = Parameters {
             workload: hunt.workload,
-            nemeses: nemesis::parse(hunt.nemeses)?,
-            seconds: 9,
+            nemeses: parse_faults(nemeses)?,
+            seconds,
             nodes: hunt.nodes as usize,
-            rate: hunt.rate / 8,
+            rate,
             clients: hunt.clients as usize,
             shards: hunt.shards,
             deadline_ms: hunt.deadline_ms,
@@ -184,14 +204,28 @@ impl SeedPlan {
             ..self.run.parameters.clone()
         };
         self.settings = ExtremeSettings::default();
+        self.probe_pause = (hunt.bug == "AlwaysReady").then_some(Duration::from_secs(1));
+        match hunt.bug {
+            "SplitForgetsClosedTimestamp" => self.monitor_interval = Duration::from_millis(50),
+            "LearnerPromotedEarly" => {
+                self.monitor_interval = Duration::from_millis(200);
+                self.settings.snapshot_bytes_per_s = Some(1024);
+            }
+            _ => {}
+        }
         Ok(())
     }
 }
 
-fn random_faults(workload: WorkloadKind, rng: &mut SmallRng) -> Vec<Nemesis> {
+/// Like [`nemesis::parse`], but also accepts the faults of the simulation.
+fn parse_faults(names: &str) -> Result<Vec<Nemesis>, String> {
+    let simulated = |name: &str| Nemesis::SIMULATED.into_iter().find(|kind| kind.name() == name);
+    let others: Vec<_> = names.split(',').filter(|name| simulated(name).is_none()).collect();
+    Ok(nemesis::parse(&others.join(","))?.into_iter().chain(names.split(',').filter_map(simulated)).collect())
+}
+
+fn random_faults(rng: &mut SmallRng) -> Vec<Nemesis> {
     let mut kinds = fault_kinds();
-    // A leap expires leases early, and deletes changes that these workloads need.
-    kinds.retain(|kind| *kind != Nemesis::TimeLeap || workload.survives_restore());
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
     // This fault has dozens of targets, so it is chosen more often.

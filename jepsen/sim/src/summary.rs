@@ -9,12 +9,32 @@ use kvorum_jepsen::nemesis::InjectedFault;
 use kvorum_jepsen::workload::WorkloadKind;
 use serde::{Deserialize, Serialize};
 
+// Options that replace the choices of a seed.
+#[derive(clap::Args, Clone, Default, Debug, Serialize, Deserialize)]
+pub struct SeedOverrides {
+    /// Use this workload instead of the seed's
+    #[arg(long, value_name = "NAME")]
+    pub workload: Option<WorkloadKind>,
+    /// Use these kinds of faults instead of the seed's
+    #[arg(long, value_name = "NAME,...")]
+    pub nemesis: Option<String>,
+    /// Use this number of nodes instead of the seed's
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=9))]
+    pub nodes: Option<u8>,
+    /// Use this duration of the workload instead of the seed's
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=600))]
+    pub seconds: Option<u64>,
+    /// Use this number of requests per second instead of the seed's
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=500))]
+    pub rate: Option<u32>,
+}
+
 /// Everything that determines a run. `{}` prints the command that repeats it.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct SeedRequest {
     pub seed: u64,
-    pub workload: Option<WorkloadKind>,
-    pub nodes: Option<usize>,
+    #[serde(default)]
+    pub overrides: SeedOverrides,
     pub bug: Option<String>,
     /// The positions of the faults to keep in the schedule. `None` keeps all.
     pub faults: Option<Vec<usize>>,
@@ -26,8 +46,11 @@ impl fmt::Display for SeedRequest {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |faults: &Vec<usize>| faults.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
         let options = [
-            self.workload.map(|workload| format!(" --workload {workload}")),
-            self.nodes.map(|nodes| format!(" --nodes {nodes}")),
+            self.overrides.workload.map(|workload| format!(" --workload {workload}")),
+            self.overrides.nemesis.as_ref().map(|names| format!(" --nemesis {names}")),
+            self.overrides.seconds.map(|seconds| format!(" --seconds {seconds}")),
+            self.overrides.rate.map(|rate| format!(" --rate {rate}")),
+            self.overrides.nodes.map(|nodes| format!(" --nodes {nodes}")),
             self.bug.as_ref().map(|bug| format!(" --bug {bug}")),
             self.faults.as_ref().map(|faults| format!(" --faults {}", list(faults))),
         ];

@@ -16,11 +16,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use kvorum_jepsen::check::Validity;
 use kvorum_jepsen::run::bugs::BUG_HUNTS;
 use kvorum_jepsen::run::exit_code;
-use kvorum_jepsen::workload::WorkloadKind;
 use kvorum_sim::plan::{SeedPlan, bug_hunt};
 use kvorum_sim::reduce::reduce;
 use kvorum_sim::report::CampaignReport;
-use kvorum_sim::summary::{SeedRequest, SeedSummary};
+use kvorum_sim::summary::{SeedOverrides, SeedRequest, SeedSummary};
 use serde_json::json;
 
 /// Test kvorum in a deterministic simulation
@@ -48,21 +47,17 @@ struct Args {
     /// Run each seed in two processes, and compare their traces
     #[arg(long)]
     twice: bool,
-    /// Use this workload instead of the seed's
-    #[arg(long, value_name = "NAME")]
-    workload: Option<WorkloadKind>,
-    /// Use this number of nodes instead of the seed's
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=9))]
-    nodes: Option<u8>,
+    #[command(flatten)]
+    overrides: SeedOverrides,
     /// Inject only the faults at these positions of the schedule, or none without a list
     #[arg(long, value_name = "N,...", num_args = 0..=1, value_delimiter = ',', requires = "seed")]
     faults: Option<Vec<usize>>,
     /// Inject a bug, and use the workload and the faults that reveal it
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["workload", "nodes"])]
+    #[arg(long, value_name = "NAME", conflicts_with = "workload")]
     bug: Option<String>,
     /// Measure how long it takes to find each injected bug, or only the named ones
     #[arg(long, value_name = "NAME,...", num_args = 0..=1, value_delimiter = ',', group = "amount",
-        conflicts_with_all = ["workload", "nodes", "bug", "twice", "regressions"])]
+        conflicts_with_all = ["workload", "nemesis", "nodes", "seconds", "rate", "bug", "twice", "regressions"])]
     bugs: Option<Vec<String>>,
     /// Write the history and report.html of the seed to this directory
     #[arg(long, value_name = "DIR", requires = "seed")]
@@ -91,8 +86,7 @@ impl Args {
     fn request(&self, seed: u64) -> SeedRequest {
         SeedRequest {
             seed,
-            workload: self.workload,
-            nodes: self.nodes.map(usize::from),
+            overrides: self.overrides.clone(),
             bug: self.bug.clone(),
             faults: self.faults.clone(),
             out: self.out.clone(),
