@@ -116,7 +116,6 @@ impl WorkflowEngine {
         let metadata = [
             ("encoding".to_owned(), b"binary/protobuf".to_vec()),
             ("messageType".to_owned(), SignalWithStartWorkflowExecutionResponse::full_name().into_bytes()),
-            ("__temporal_system_payload".to_owned(), b"true".to_vec()),
         ];
         let result =
             Payload { metadata: metadata.into(), data: response.encode_to_vec(), ..Payload::default() };
