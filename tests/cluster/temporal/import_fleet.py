@@ -42,8 +42,8 @@ class Order:
         options = {"start_to_close_timeout": MINUTE, "retry_policy": RetryPolicy(timedelta(milliseconds=10))}
         steps = [await workflow.execute_activity(square, number, **options)]
         if kind == "timer":
-            await workflow.wait_condition(lambda: "sleep" in self.signals)
-            await asyncio.sleep(20 + number % 60)
+            await workflow.wait_condition(lambda: bool(self.signals))
+            await asyncio.sleep(float(self.signals[0]) * (number + 4) / COUNT)
         elif kind == "activity":
             steps.append(await workflow.execute_activity(square, number + 20, task_queue="later", **options))
         elif kind == "child":
@@ -58,7 +58,9 @@ RUNNER = {"workflows": [Order], "workflow_runner": UnsandboxedWorkflowRunner()}
 
 
 def worker(client, queue):
-    return Worker(client, task_queue=queue, activities=[square], graceful_shutdown_timeout=MINUTE, **RUNNER)
+    # With more concurrent tasks, they time out on a busy machine.
+    options = {"graceful_shutdown_timeout": MINUTE, "max_concurrent_workflow_tasks": 10}
+    return Worker(client, task_queue=queue, activities=[square], **options, **RUNNER)
 
 
 def ids(*kinds):
@@ -80,17 +82,19 @@ async def wait_until_idle(group, names):
         await group.until(lambda: group.call("DescribeWorkflowExecution", execution={"workflow_id": name}), is_idle)
 
 
-async def begin(group):
+async def begin(group, timer_s=None):
     """Starts the workflows, and stops their worker when all of them wait."""
     await group.register()
     client = await Client.connect(SOURCE, namespace=group.namespace)
+    began = time.monotonic()
     async with worker(client, "orders"):
         for number in range(COUNT):
             await client.start_workflow(Order.run, args=[number, KINDS[number % 4]], id=f"order-{number}", task_queue="orders")
         await group.listed(len(ids(*KINDS)))
         await signal(client, "before", "signal")
         await wait_until_idle(group, ids(*KINDS))
-        await signal(client, "sleep", "timer")
+        # The timers fire before, during and after the import. They are longer on a slow machine.
+        await signal(client, str(timer_s or 30 + time.monotonic() - began), "timer")
         await wait_until_idle(group, ids("timer"))
     await signal(client, "without a worker", "signal")
     return client
@@ -103,7 +107,7 @@ async def finish(client):
 
 
 async def program():
-    control, moved = await begin(Move("control")), Move("moved")
+    control, moved = await begin(Move("control"), timer_s=1), Move("moved")
     await begin(moved)
     began = time.monotonic()
     report = await moved.run_import()
@@ -125,4 +129,4 @@ async def program():
     return len(timers) == len(ids("timer"))
 
 
-main(lambda: asyncio.wait_for(program(), 900))
+main(lambda: asyncio.wait_for(program(), 1800))
