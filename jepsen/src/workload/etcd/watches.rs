@@ -21,6 +21,8 @@ type WatchCall = (UnboundedSender<WatchRequest>, Streaming<WatchResponse>);
 pub struct ResumingWatcher {
     /// The revision up to which the watcher has received all events.
     after: i64,
+    /// The oldest revision that a node has offered for the first watch.
+    oldest: i64,
     call: Option<WatchCall>,
 }
 
@@ -58,12 +60,17 @@ impl ResumingWatcher {
     pub async fn consume(&mut self, nodes: &EtcdNodes, bounds: [Bytes; 2]) -> Result<RequestOutcome, Error> {
         let (requests, mut responses) = match self.call.take().filter(|_| !rand::random_bool(RESUME_CHANCE)) {
             Some(call) => call,
-            None => self.open(nodes, bounds).await?,
+            None => self.open(nodes, bounds.clone()).await?,
         };
         send(&requests, RequestUnion::ProgressRequest(WatchProgressRequest {}));
         let mut events = vec![RecordedEvent::Progress { at: self.after.cast_unsigned() }];
         let until = tokio::time::Instant::now() + nodes.deadline;
         while let Ok(Ok(Some(response))) = tokio::time::timeout_at(until, responses.message()).await {
+            // Revisions are times, so even a new cluster has compacted revision 1. The checker still requires all events.
+            if self.after == 0 && response.compact_revision > self.oldest {
+                self.oldest = response.compact_revision;
+                return Box::pin(self.consume(nodes, bounds)).await;
+            }
             if response.canceled {
                 return Err(Error::corrupt(format!("the watch was cancelled: {response:?}")));
             }
@@ -92,7 +99,7 @@ impl ResumingWatcher {
             key,
             range_end,
             progress_notify: true,
-            start_revision: self.after + 1,
+            start_revision: self.oldest.max(self.after + 1),
             ..Default::default()
         };
         send(&requests, RequestUnion::CreateRequest(create));
