@@ -132,7 +132,9 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     used.remove("kvorum_rebuild_timestamp_seconds");
     // These series exist only while workflows run. The tests of task queues check them.
     let help = include_str!("../../src/server/src/http/help.rs");
-    let has_help = |name: &str| help.contains(&format!("{:?}", name.trim_end_matches("_bucket")));
+    let has_help = |name: &str| {
+        help.contains(&format!("{:?}", name.trim_end_matches("_bucket").trim_end_matches("_count")))
+    };
     used.retain(|name| !(name.starts_with("kvorum_workflow_") && has_help(name)));
     assert!(used.len() > 15, "{used:?}");
     let text = eventually("the node has all metrics", async || {
