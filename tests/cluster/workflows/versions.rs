@@ -8,7 +8,7 @@ use kvorum_temporal::api::enums::{VersioningBehavior, WorkerVersioningMode};
 use kvorum_temporal::api::{normal_queue, service as rpc};
 
 use super::{QUEUE, TemporalConnection};
-use crate::backups::{Backups, on, test_each_storage};
+use crate::backups::{Backups, on};
 use crate::support::{Cluster, WITH_TEMPORAL};
 
 async fn make_current(temporal: &TemporalConnection, build_id: &str) {
@@ -50,9 +50,9 @@ async fn pin_next(temporal: &TemporalConnection, build_id: &str, continues: bool
     id
 }
 
-test_each_storage!(waiting_tasks_follow_the_current_version_unless_they_are_pinned);
-
-async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned(backups: Backups) {
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned() {
+    let backups = Backups::new();
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&old.nodes[0].temporal);
     temporal.start("pinned").await;

@@ -69,6 +69,7 @@ impl Checker for TemporalChecker {
     fn needs_more_work(&self, history: &History) -> bool {
         super::successful_keys(history, Function::Start) < self.options.min_ok.div_ceil(4)
             || super::successful_keys(history, Function::Signal) == 0
+            || version_changes(history) == Some(0)
     }
 
     fn check(&self, history: &History) -> CheckResult {
@@ -94,12 +95,20 @@ impl Checker for TemporalChecker {
         findings.require("a closed workflow", completed, self.options.min_ok.div_ceil(4));
         findings.require("a received signal", signals, 1);
         findings.require("a killed worker", kills, 1);
-        if history.calls().any(|call| field(&call, "versions") > 0) {
-            let epoch = history.calls().map(|call| field(&call, "settled-epoch").unsigned_abs()).max();
-            findings.require("a change of the current version", epoch.unwrap_or(0), 1);
+        if let Some(changes) = version_changes(history) {
+            findings.require("a change of the current version", changes, 1);
         }
         findings.finish()
     }
+}
+
+/// Returns `None` if the workers have no versions.
+fn version_changes(history: &History) -> Option<u64> {
+    let epochs = history.calls().filter_map(|call| match call.response() {
+        Some(OpValue::Map(fields)) => fields.get("settled-epoch").map(|epoch| epoch.unsigned_abs()),
+        _ => None,
+    });
+    epochs.max()
 }
 
 fn successful<'a, 'b>(calls: &'b [ClientCall<'a>], f: Function) -> impl Iterator<Item = &'b ClientCall<'a>> {

@@ -97,9 +97,17 @@ def run_worker(address):
         multiprocessing.parent_process().join()
         os._exit(0)
 
+    async def connect():
+        # A new process for each attempt would take CPU time from the nodes.
+        while True:
+            try:
+                return await Client.connect(address)
+            except RuntimeError:
+                await asyncio.sleep(0.5)
+
     async def work():
         options = {"activities": [double], "sticky_queue_schedule_to_start_timeout": 2 * SECOND, **RUNNER_OPTIONS}
-        client, workers = await Client.connect(address), []
+        client, workers = await connect(), []
         for build in map(str, range(ABANDONED_VERSION)):
             config = WorkerDeploymentConfig(WorkerDeploymentVersion(DEPLOYMENT, build), use_worker_versioning=True)
             workers.append(Worker(client, task_queue=QUEUE, identity=build, deployment_config=config, **options).run())

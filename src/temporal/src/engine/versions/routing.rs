@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
+
 use crate::calls::QueueKind;
 use crate::engine::state::{ShardRouting, WorkflowEngine, workflow_key};
 use crate::engine::workers::queue_key;
@@ -14,6 +16,8 @@ use kvorum_workflow::{ApiError, ApiResult};
 
 /// After this time, a namespace without deployments continues with its cached settings.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Even an empty queue needs one read per partition.
+const CONCURRENT_QUEUES: usize = 4;
 
 impl WorkflowEngine {
     /// Returns the cached settings of a namespace. Their routing is never older than in an earlier result.
@@ -86,14 +90,16 @@ impl WorkflowEngine {
 
     async fn move_tasks(self: Arc<Self>, mut namespace: Arc<Namespace>, mut applied_revision: u64) {
         while applied_revision < namespace.deployments.revision {
-            for (queue, kind) in namespace.deployments.changed_queues(applied_revision) {
-                let key = queue_key(&namespace.name, QueueKind::from(kind), &queue);
-                while let Err(error) = self.driver.tick_queue(&key).await {
-                    if self.driver.stopping.is_cancelled() {
-                        return;
-                    }
-                    tracing::debug!(%error, "can't move tasks to another version; retrying");
-                    tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
+            let queues = namespace.deployments.changed_queues(applied_revision).into_iter();
+            let keys: Vec<String> = queues
+                .map(|(queue, kind)| queue_key(&namespace.name, QueueKind::from(kind), &queue))
+                .collect();
+            for keys in keys.chunks(CONCURRENT_QUEUES) {
+                if join_all(Vec::from_iter(keys.iter().map(|key| self.wake_queue(key))))
+                    .await
+                    .contains(&false)
+                {
+                    return;
                 }
             }
             let mut routings = self.routings.lock();
@@ -105,6 +111,16 @@ impl WorkflowEngine {
             (routing.applied_revision, routing.is_moving) =
                 (applied_revision, applied_revision < namespace.deployments.revision);
         }
+    }
+
+    /// Returns false if the engine has stopped.
+    async fn wake_queue(&self, key: &str) -> bool {
+        while !self.driver.stopping.is_cancelled() {
+            let Err(error) = self.driver.tick_queue(key).await else { return true };
+            tracing::debug!(%error, "can't move tasks to another version; retrying");
+            tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
+        }
+        false
     }
 
     /// Call this after a commit. If the routing has changed meanwhile, `move_tasks` may have missed the new tasks.
