@@ -31,7 +31,8 @@ pub enum ShardCall {
     /// Returns a [`PollReply`].
     Poll(TaskPoll),
     /// Waits until the queue has tasks, and returns their number as `usize`.
-    Peek(TaskPoll),
+    /// Also contains the partition at which the sender expects the next shard.
+    Peek(TaskPoll, u16),
     /// Ends the poll with this id, because its worker has disconnected.
     CancelPoll(u128),
     /// Notes that the worker of a sticky queue has stopped.

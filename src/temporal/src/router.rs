@@ -125,7 +125,7 @@ fn decode_reply<R: DeserializeOwned>(reply: &[u8]) -> ApiResult<R> {
 
 fn wait_ms(call: &ShardCall) -> u64 {
     match call {
-        ShardCall::Poll(poll) | ShardCall::Peek(poll) => poll.wait_ms,
+        ShardCall::Poll(poll) | ShardCall::Peek(poll, _) => poll.wait_ms,
         ShardCall::Workflow(_, call) => match **call {
             WorkflowCall::History(_, wait_ms)
             | WorkflowCall::DescribeOperation(_, _, wait_ms)

@@ -166,8 +166,13 @@ async def heartbeats_list_workers(t):
         await t.call("ShutdownWorker", sticky_task_queue="sticky", worker_heartbeat=beat(key, status))
         await t.attempt(f"stopped {key}", t.call("DescribeWorker", worker_instance_key=key), as_dict)
     t.note("count", await run(f"worker count --query {own}"))
-    await t.call("PollNexusTaskQueue", deadline_s=5, task_queue={"name": t.id()}, worker_heartbeat=[beat("d", RUNNING)])
-    await t.attempt("in a poll", t.call("DescribeWorker", worker_instance_key="d"), as_dict)
+    polling = asyncio.create_task(t.call("PollNexusTaskQueue", task_queue={"name": t.id()}, worker_heartbeat=[beat("d", RUNNING)]))
+
+    async def attached():
+        return as_dict(await t.call("ListWorkers", query=f"{own} AND HostName='d'"))
+
+    t.note("in a poll", await eventually(attached))
+    polling.cancel()
 
 
 @scenario

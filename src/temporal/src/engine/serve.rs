@@ -77,7 +77,9 @@ impl WorkflowEngine {
         match call {
             ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, cancelled)).await,
             ShardCall::Poll(poll) => encode(self.poll(&poll, limit(poll.wait_ms, cancelled)).await),
-            ShardCall::Peek(poll) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
+            // The sender learns from the reply that there is another shard, which may have tasks.
+            ShardCall::Peek(_, end) if self.partitions.end < end => encode(Ok(0_usize)),
+            ShardCall::Peek(poll, _) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
             ShardCall::CancelPoll(id) => {
                 self.polls.lock().get(&id).inspect(|poll| poll.cancel());
                 encode(Ok(()))

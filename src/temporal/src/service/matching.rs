@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::calls::{DispatchedTask, PollReply, QueueName, ShardCall, TaskPoll, WorkflowCall};
 use crate::router::EngineRouter;
 use kvorum_pacing::Backoff;
+use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::{ApiError, ApiResult};
 
@@ -122,7 +123,8 @@ impl TaskMatcher {
         shards: &[u8],
         poll: &TaskPoll,
     ) {
-        for &shard in shards {
+        for (index, &shard) in shards.iter().enumerate() {
+            let end = shards.get(index + 1).map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
             let tasks = queue.shards.entry(shard).or_default();
             if tasks.backlog > 0 || tasks.calls > 0 {
                 continue;
@@ -134,7 +136,7 @@ impl TaskMatcher {
             let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..poll.clone() };
             let (matcher, router, name) = (self.clone(), router.clone(), poll.queue.clone());
             kvorum_durable::spawn(async move {
-                let backlog = router.call(shard, &ShardCall::Peek(peek)).await;
+                let backlog = router.call(shard, &ShardCall::Peek(peek, end)).await;
                 if let Err(error) = &backlog {
                     tracing::debug!(%error, "can't ask a shard for tasks; retrying");
                     tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
