@@ -38,7 +38,7 @@ class VersionObserver(RawObserver):
 
     def __init__(self, name, channels):
         super().__init__(name, channels)
-        self.tasks, self.pollers = {"Workflow": asyncio.Queue(), "Activity": asyncio.Queue()}, []
+        self.tasks, self.pollers = {kind: asyncio.Queue() for kind in ("Workflow", "Activity", "Nexus")}, []
 
     def version(self, build):
         return {"deployment_name": self.name, "build_id": build}
@@ -317,6 +317,20 @@ async def eager(t):
     await t.signal()
     _, task = await t.take("signal")
     await t.attempt("answer of another version", t.finish(("B", task), PINNED))
+
+
+@scenario
+async def independent(t):
+    await t.add_workers("A", "B", kinds=list(t.tasks))
+    target = {"worker": {"namespace": "default", "task_queue": t.id()}}
+    await t.call("CreateNexusEndpoint", spec={"name": t.name, "target": target})
+    activity = {"activity_type": {"name": "Raw"}, "task_queue": {"name": t.id()}, "start_to_close_timeout": LONG}
+    await t.call("StartActivityExecution", activity_id=t.id(), **activity)
+    await t.route("Current", "B")
+    await t.take("standalone activity", "Activity")
+    await t.start(versioning_override=t.pin("A"))
+    await t.step("caller", PINNED, command("schedule_nexus_operation", endpoint=t.name, service="s", operation="o"))
+    await t.take("Nexus task", "Nexus")
 
 
 @scenario
