@@ -36,6 +36,9 @@ impl ListFilter {
         let convert =
             |parts: Vec<_>| parts.into_iter().map(|part| Self::new(part, types)).collect::<Result<_, _>>();
         match condition {
+            ConditionSyntax::And(mut parts) | ConditionSyntax::Or(mut parts) if parts.len() == 1 => {
+                Self::new(parts.remove(0), types)
+            }
             ConditionSyntax::And(parts) => convert(parts).map(Self::And),
             ConditionSyntax::Or(parts) => convert(parts).map(Self::Or),
             ConditionSyntax::Not(inner) => Ok(Self::Not(Box::new(Self::new(*inner, types)?))),

@@ -130,6 +130,7 @@ impl ListedCluster {
             ("list", "ExecutionStatus = 'Running'", 100),
             ("list", "ExecutionStatus = 'Completed'", 100),
             ("list", "ExecutionStatus = 'Failed'", RARE_RUNS / 3),
+            ("list", "ExecutionStatus != 'Running'", 100),
             ("list", "WorkflowType = 'common1'", 100),
             ("list", "WorkflowType = 'rare'", RARE_RUNS),
             ("list", "WorkflowType = 'none'", 0),

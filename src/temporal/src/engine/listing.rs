@@ -24,8 +24,10 @@ use kvorum_workflow::{ApiResult, ExecutionKind};
 
 /// Most partitions contribute only a few schedules to a page.
 const SCHEDULES_PER_READ: usize = 16;
-/// A call takes at least this number of steps, so that it makes progress on a busy node.
-const MIN_STEPS: usize = 16;
+/// A call takes at least this number of steps, so that it makes progress on a busy node. It begins with some steps in each
+/// partition.
+const MIN_QUICK_STEPS: usize = 4_096;
+const MIN_SLOW_STEPS: usize = 16;
 /// With a longer query, even a single row may take long.
 const MAX_QUICK_QUERY_BYTES: usize = 2 * 1024;
 const READ_ROWS: usize = 256;
@@ -60,6 +62,10 @@ async fn visit_rows(
     Ok(true)
 }
 
+fn is_slow(scan: &ListScan) -> bool {
+    scan.query.len() > MAX_QUICK_QUERY_BYTES
+}
+
 fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
     let kind = if let ListKind::Standalone(kind) = scan.kind { kind } else { ExecutionKind::Workflow };
     ListQuery::for_kind(kind, &scan.query, &scan.namespace)
@@ -69,17 +75,19 @@ fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
 struct ListBudget {
     until: Instant,
     steps: usize,
+    min_steps: usize,
 }
 
 impl ListBudget {
-    fn new() -> Self {
-        Self { until: Instant::now() + MAX_CALL_TIME, steps: 0 }
+    fn new(is_slow: bool) -> Self {
+        let min_steps = if is_slow { MIN_SLOW_STEPS } else { MIN_QUICK_STEPS };
+        Self { until: Instant::now() + MAX_CALL_TIME, steps: 0, min_steps }
     }
 
     /// Counts a step that the next call would not have to repeat.
     fn is_spent(&mut self) -> bool {
         self.steps += 1;
-        self.steps > MIN_STEPS && Instant::now() > self.until
+        self.steps > self.min_steps && Instant::now() > self.until
     }
 }
 
@@ -115,7 +123,7 @@ impl WorkflowEngine {
             walk.open(partition, &scan.after).await?;
         }
         self.index_soon(std::mem::take(&mut walk.marked));
-        let mut budget = ListBudget::new();
+        let mut budget = ListBudget::new(is_slow(scan));
         while let Some(position) = walk.position().filter(|position| page.covers(position)) {
             if position > scan.after && budget.is_spent() {
                 page.end_at(position);
@@ -132,7 +140,7 @@ impl WorkflowEngine {
                 }
                 Ok(is_covered && !is_last)
             };
-            visit_rows(walk.step().await?.rows, scan.query.len() > MAX_QUICK_QUERY_BYTES, visit).await?;
+            visit_rows(walk.step().await?.rows, is_slow(scan), visit).await?;
         }
         Ok(())
     }
@@ -147,7 +155,7 @@ impl WorkflowEngine {
     ) -> ApiResult<()> {
         let (query, namespace) =
             (ListQuery::for_schedules(&scan.query, &scan.namespace)?, &scan.namespace.name);
-        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), ListBudget::new());
+        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), ListBudget::new(true));
         for partition in self.partitions_from(first_partition) {
             let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
             budget.steps = 0;
@@ -203,7 +211,7 @@ impl WorkflowEngine {
         let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count").await?);
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut walk = ListWalk::new(&plan, &snapshot, true);
-        let (mut counts, mut budget) = (RunCounts::default(), ListBudget::new());
+        let (mut counts, mut budget) = (RunCounts::default(), ListBudget::new(is_slow(scan)));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
                 return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });
@@ -224,7 +232,7 @@ impl WorkflowEngine {
                     last = position;
                     Ok(!budget.is_spent())
                 };
-                if !visit_rows(found.rows, scan.query.len() > MAX_QUICK_QUERY_BYTES, visit).await? {
+                if !visit_rows(found.rows, is_slow(scan), visit).await? {
                     return Ok(CountProgress { counts, next: Some((partition, last)) });
                 }
             }

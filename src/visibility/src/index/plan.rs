@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 
-use super::rows::{ListMoment, ListTotals, PostedRun, moment, split_moment};
+use super::rows::{ALL_MOMENTS, ListMoment, ListTotals, PostedRun, moment, split_moment};
 use super::terms::{
     ALL_RUNS, ID_FIELDS, NAME_FIELDS, attribute_prefix, has_own_term, is_indexed, max_age_ms, sortable,
     status_group, value_terms,
@@ -79,15 +79,16 @@ impl<'q> ListPlan<'q> {
         }
     }
 
-    /// Returns the sorted spans of the list that contain all matching runs up to an age, beginning at `first`.
-    pub(super) fn spans(&self, first: ListMoment, max_age_ms: u64) -> Vec<Range<ListMoment>> {
+    /// Returns the sorted spans within a part of the list that contain all matching runs up to an age.
+    pub(super) fn spans(&self, within: Range<ListMoment>, max_age_ms: u64) -> Vec<Range<ListMoment>> {
         let mut spans: Vec<Range<ListMoment>> = Vec::new();
         for is_closed in [false, true] {
             let can_match =
                 all_statuses().any(|it| is_open(it) != is_closed && self.statuses.contains_key(&it.into()));
             let oldest_ms = self.began_ms.start().saturating_sub(max_age_ms).max(*self.closed_ms.start());
             let newest_ms = self.began_ms.end().saturating_add(max_age_ms).min(*self.closed_ms.end());
-            let span = moment(is_closed, newest_ms).max(first)..moment(is_closed, oldest_ms) + 1;
+            let span = moment(is_closed, newest_ms).max(within.start)
+                ..(moment(is_closed, oldest_ms) + 1).min(within.end);
             match spans.last_mut() {
                 _ if span.is_empty() || !can_match => {}
                 Some(last) if last.end == span.start => last.end = span.end,
@@ -97,21 +98,35 @@ impl<'q> ListPlan<'q> {
         spans
     }
 
-    /// Returns the groups of the possible statuses, if they have less than `1 / divisor` of all runs.
-    pub(super) fn rare_statuses(&self, totals: &ListTotals, divisor: i64) -> Option<Vec<u8>> {
-        let groups = self.statuses.keys().map(|status| status_group(*status));
-        let groups = Vec::from_iter(groups.filter(|group| totals.of(*group) > 0));
-        let runs: i64 = groups.iter().map(|group| totals.of(*group)).sum();
-        (runs * divisor < totals.of(ALL_RUNS)).then_some(groups)
+    /// Considers the open runs and the closed runs separately. If at most one in `rarity` of them has a possible status,
+    /// returns the groups of these statuses. Also returns the part of the list for which this is not the case.
+    pub(super) fn rare_statuses(&self, totals: &ListTotals, rarity: i64) -> (Vec<u8>, Range<ListMoment>) {
+        let (mut groups, mut rest) = (Vec::new(), ALL_MOMENTS);
+        let runs = |status: &i32| totals.of(status_group(*status));
+        for (is_closed, bound) in [(false, &mut rest.start), (true, &mut rest.end)] {
+            let mut statuses: Vec<i32> =
+                all_statuses().filter(|it| is_open(*it) != is_closed).map(i32::from).collect();
+            let all: i64 = statuses.iter().map(runs).sum();
+            statuses.retain(|status| self.statuses.contains_key(status) && runs(status) > 0);
+            if statuses.iter().map(runs).sum::<i64>().saturating_mul(rarity) <= all {
+                groups.extend(statuses.into_iter().map(status_group));
+                *bound = moment(true, u64::MAX);
+            }
+        }
+        (groups, rest)
     }
 
-    /// Returns groups that contain all matching runs, or `None` if it is cheaper to read the listing rows.
+    /// How rare the statuses must be to be preferred to [`groups`](Self::groups).
+    pub(super) fn useful_rarity(&self) -> i64 {
+        if self.began_ms == ANY_TIME { 2 } else { 8 }
+    }
+
+    /// Returns groups that contain all runs, or `None` if it is cheaper to read the listing rows.
     pub(super) fn groups(&self, totals: &ListTotals) -> Option<Vec<u8>> {
         if self.began_ms == ANY_TIME {
-            return self.rare_statuses(totals, 2).or_else(|| self.is_covered.then(|| vec![ALL_RUNS]));
+            return self.is_covered.then(|| vec![ALL_RUNS]);
         }
-        let ages = totals.0.keys().copied().filter(|group| max_age_ms(*group).is_some());
-        self.rare_statuses(totals, 8).or_else(|| Some(ages.collect()))
+        Some(totals.0.keys().copied().filter(|group| max_age_ms(*group).is_some()).collect())
     }
 
     /// Returns whether a run matches, or `None` if only its listing row can tell. `holds` is true for the run.

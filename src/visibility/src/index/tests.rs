@@ -263,6 +263,7 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
         ("", true),
         ("ExecutionStatus = 'Running'", true),
         ("ExecutionStatus = 'Failed'", true),
+        ("ExecutionStatus != 'Running'", true),
         ("WorkflowType = 'type1'", false),
         ("WorkflowType = 'none'", true),
         ("StartTime < 50000000000", true),

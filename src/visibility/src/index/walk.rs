@@ -155,11 +155,8 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
         self.first = moment_in(after, 0);
         let next_key = [&part.listing()[..], after, &[0]].concat().into();
         self.partitions.insert(partition, WalkedPartition { next_key, visits: 0 });
-        if !has_totals || self.add_index(part, &totals).await? {
-            self.add_marks(part, &marks, rest);
-        } else {
-            self.add_listing(partition, ALL_MOMENTS);
-        }
+        self.add_index(part, &totals).await?;
+        self.add_marks(part, &marks, rest);
         Ok(RunCounts::default())
     }
 
@@ -196,24 +193,39 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
         Ok(counts)
     }
 
-    /// Adds the steps that read postings. Returns false if the index doesn't help.
-    async fn add_index(&mut self, part: ListPart<'_>, totals: &ListTotals) -> Result<bool> {
+    fn spans(&self, within: &Range<ListMoment>, max_age_ms: u64) -> Vec<Range<ListMoment>> {
+        self.plan.spans(self.first.max(within.start)..within.end, max_age_ms)
+    }
+
+    /// Adds the steps for the buckets without a mark.
+    async fn add_index(&mut self, part: ListPart<'_>, totals: &ListTotals) -> Result<()> {
         let oldest_ms = totals.0.keys().copied().filter_map(max_age_ms).max().unwrap_or(0);
-        let mut groups = self.plan.rare_statuses(totals, VERY_RARE).filter(|_| !self.is_count);
-        if groups.is_none() && self.uses_lookups {
-            self.uses_lookups = self.add_lookups(part, oldest_ms).await?;
-            let unindexed = Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0);
-            groups = self.uses_lookups.then(|| Vec::from_iter(unindexed));
+        // A count prefers the terms of attributes, because it then needs no listing rows.
+        let (mut statuses, mut rest) =
+            self.plan.rare_statuses(totals, if self.is_count { i64::MAX } else { VERY_RARE });
+        if self.uses_lookups && !rest.is_empty() {
+            self.uses_lookups = self.add_lookups(part, &self.spans(&rest, oldest_ms)).await?;
         }
-        let Some(groups) = groups.or_else(|| self.plan.groups(totals)) else { return Ok(false) };
-        for group in groups {
-            self.add_term(part, &group_term(group), max_age_ms(group).unwrap_or(oldest_ms), None);
+        let groups = if self.uses_lookups {
+            Some(Vec::from_iter(Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0)))
+        } else {
+            (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
+            self.plan.groups(totals)
+        };
+        for (groups, within) in [(statuses, &ALL_MOMENTS), (groups.clone().unwrap_or_default(), &rest)] {
+            for group in groups {
+                let spans = self.spans(within, max_age_ms(group).unwrap_or(oldest_ms));
+                self.add_term(part, &group_term(group), &spans, None);
+            }
         }
-        Ok(true)
+        if groups.is_none() {
+            self.add_listing(part.partition, rest);
+        }
+        Ok(())
     }
 
     /// Returns false, and adds nothing, if the ranges of values have too many runs.
-    async fn add_lookups(&mut self, part: ListPart<'_>, max_age_ms: u64) -> Result<bool> {
+    async fn add_lookups(&mut self, part: ListPart<'_>, spans: &[Range<ListMoment>]) -> Result<bool> {
         let (plan, mut found) = (self.plan, Vec::new());
         for lookup in &plan.lookups {
             let TermLookup::Between(first, last) = lookup else { continue };
@@ -227,12 +239,12 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
                 return Ok(false);
             }
         }
-        for span in plan.spans(self.first, max_age_ms) {
-            self.add_visits(part.partition, &found, &span, None);
+        for span in spans {
+            self.add_visits(part.partition, &found, span, None);
         }
         for lookup in &plan.lookups {
             if let TermLookup::One(term, holds) = lookup {
-                self.add_term(part, term, max_age_ms, *holds);
+                self.add_term(part, term, spans, *holds);
             }
         }
         Ok(true)
@@ -242,11 +254,11 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
         &mut self,
         part: ListPart<'_>,
         term: &[u8],
-        max_age_ms: u64,
+        spans: &[Range<ListMoment>],
         holds: Option<&'q AttributeTest>,
     ) {
         let (prefix, max_rows) = (part.postings(term), self.first_read_rows());
-        for span in self.plan.spans(self.first, max_age_ms) {
+        for span in spans.iter().cloned() {
             let keys = keys_in(&prefix, bucket_of(span.start)..span.end);
             let cursor = PostingCursor { keys, prefix_bytes: prefix.len(), span, holds, max_rows };
             self.add(part.partition, cursor.span.start, WalkStep::Postings(cursor));
@@ -278,7 +290,7 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
     }
 
     fn add_marks(&mut self, part: ListPart<'_>, marks: &ListRows, rest: Option<KeyRange>) {
-        let (prefix, spans) = (part.head(), self.plan.spans(self.first, u64::MAX));
+        let (prefix, spans) = (part.head(), self.spans(&ALL_MOMENTS, u64::MAX));
         for (key, _) in marks {
             let bucket = moment_in(key, prefix.len());
             self.add_listing(part.partition, bucket..bucket + BUCKET_MS);
@@ -291,14 +303,8 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
     }
 
     fn add_listing(&mut self, partition: u8, within: Range<ListMoment>) {
-        for span in self.plan.spans(self.first.max(within.start), u64::MAX) {
-            if span.start < within.end {
-                self.add(
-                    partition,
-                    span.start,
-                    WalkStep::Listing(span.end.min(within.end), self.first_read_rows()),
-                );
-            }
+        for span in self.spans(&within, u64::MAX) {
+            self.add(partition, span.start, WalkStep::Listing(span.end, self.first_read_rows()));
         }
     }
 
