@@ -5,7 +5,6 @@
 //! - `KVORUM_IGNORE_REMOVALS=1` makes the node miss the messages that its replicas were removed from their groups.
 //! - `KVORUM_PANIC_KEY=SUFFIX` panics in each command that writes a key with this suffix; see [`after_evaluation`].
 
-#[cfg(debug_assertions)]
 use std::sync::OnceLock;
 
 use kvorum_core::txn::TxnAction;
@@ -54,10 +53,12 @@ pub fn after_evaluation(_: &Operation) {}
 /// Returns the delay to inject before an action, to simulate a process that is paused between two messages.
 ///
 /// `KVORUM_DELAY=primary:4500:5` applies to transactions over several shards. Of the commands that lock or
-/// commit the primary key, 5 % are delayed by 4.5 s. No other action can be delayed.
-#[cfg(debug_assertions)]
+/// commit the primary key, 5 % are delayed by 4.5 s. No other action can be delayed. This also works in an optimised simulation.
 pub fn delay(action: &TxnAction) -> Option<std::time::Duration> {
     static DELAY: OnceLock<Option<(std::time::Duration, f64)>> = OnceLock::new();
+    if !cfg!(debug_assertions) && kvorum_platform::simulator().is_none() {
+        return None;
+    }
     let TxnAction::Send {
         command: TxnCommand::Prepare { listed: Some(_), .. } | TxnCommand::CommitPrimary { .. },
         ..
@@ -72,9 +73,4 @@ pub fn delay(action: &TxnAction) -> Option<std::time::Duration> {
         Some((std::time::Duration::from_millis(ms.parse().ok()?), share))
     });
     configured.and_then(|(delay, share)| rand::random_bool(share).then_some(delay))
-}
-
-#[cfg(not(debug_assertions))]
-pub fn delay(_: &TxnAction) -> Option<std::time::Duration> {
-    None
 }
