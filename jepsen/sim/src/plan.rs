@@ -25,6 +25,8 @@ pub struct SeedPlan {
     pub settings: ExtremeSettings,
     pub monitor_interval: Duration,
     pub probe_pause: Option<Duration>,
+    /// Whether a second schedule with only `crash-at-step` runs at the same time.
+    adds_crashes: bool,
 }
 
 /// Settings that make rare paths common. `None` keeps the usual value.
@@ -110,13 +112,7 @@ impl SeedPlan {
             plan.focus_on(&bug_hunt(bug)?)?;
         }
         plan.apply(&request.overrides)?;
-        let all: Vec<_> = plan
-            .run
-            .schedule()
-            .into_iter()
-            .flat_map(|fault| [trigger(&fault), Some(fault)])
-            .flatten()
-            .collect();
+        let all = plan.full_schedule();
         let kept = request.faults.clone().unwrap_or_else(|| (0..all.len()).collect());
         if let Some(position) = kept.iter().find(|position| **position >= all.len()) {
             return Err(format!(
@@ -166,7 +162,20 @@ impl SeedPlan {
             settings: ExtremeSettings::random(workload, rng),
             monitor_interval: Duration::from_secs(2),
             probe_pause: rng.random_ratio(1, 4).then_some(Duration::from_secs(3)),
+            adds_crashes: rng.random_ratio(1, 3),
         }
+    }
+
+    fn full_schedule(&self) -> Vec<PlannedFault> {
+        let mut faults = self.run.schedule();
+        if self.adds_crashes {
+            let mut second = self.run.clone();
+            second.parameters.seed = !second.parameters.seed;
+            second.parameters.nemeses = vec![Nemesis::CrashAtStep];
+            faults.extend(second.schedule());
+            faults.sort_by_key(|fault| fault.begin_ms);
+        }
+        faults.into_iter().flat_map(|fault| [trigger(&fault), Some(fault)]).flatten().collect()
     }
 
     fn apply(&mut self, overrides: &SeedOverrides) -> Result<(), String> {
@@ -176,6 +185,7 @@ impl SeedPlan {
         parameters.rate = overrides.rate.unwrap_or(parameters.rate);
         if let Some(names) = &overrides.nemesis {
             parameters.nemeses = parse_faults(names)?;
+            self.adds_crashes = false;
         }
         // A leap expires leases early, and deletes changes that some workloads need.
         parameters
@@ -186,24 +196,31 @@ impl SeedPlan {
 
     /// Uses the workload with which a real cluster is searched for a bug, in a shorter and lighter run.
     fn focus_on(&mut self, hunt: &BugHunt) -> Result<(), String> {
-        let (nemeses, seconds, rate) = match hunt.bug {
-            "RetryAppliedTwice" => ("lost-replies", 8, 20),
-            _ => (hunt.nemeses, 9, hunt.rate / 8),
+        let (nemeses, rate, shards) = match hunt.bug {
+            "RetryAppliedTwice" => ("lost-replies", 20, 1),
+            "LockingReadTrusted" => ("lost-replies", 50, 1),
+            "SagaTxnWithoutLease" => ("late-requests,slow-network", 25, 1),
+            "AcknowledgeBeforeSync" | "SagaIgnoresUnknownAttempts" | "SagaStaleFence" => {
+                (hunt.nemeses, 15, 1)
+            }
+            "IndexWatermarkAhead" | "IndexIgnoresCheckpoint" => (hunt.nemeses, 30, 2),
+            "MergeWithoutFreeze" => (hunt.nemeses, 20, 2),
+            _ => (hunt.nemeses, hunt.rate / 8, hunt.shards),
         };
         self.run.parameters = Parameters {
             workload: hunt.workload,
             nemeses: parse_faults(nemeses)?,
-            seconds,
+            seconds: 9,
             nodes: hunt.nodes as usize,
             rate,
             clients: hunt.clients as usize,
-            shards: hunt.shards,
+            shards,
             deadline_ms: hunt.deadline_ms,
             read_level: WorkloadReadLevel::default(),
             environment: Vec::from_iter(hunt.environment.map(|(name, value)| (name.into(), value.into()))),
             ..self.run.parameters.clone()
         };
-        self.settings = ExtremeSettings::default();
+        (self.settings, self.adds_crashes) = (ExtremeSettings::default(), false);
         self.probe_pause = (hunt.bug == "AlwaysReady").then_some(Duration::from_secs(1));
         match hunt.bug {
             "SplitForgetsClosedTimestamp" => self.monitor_interval = Duration::from_millis(50),
@@ -229,7 +246,7 @@ fn random_faults(rng: &mut SmallRng) -> Vec<Nemesis> {
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
     // This fault has dozens of targets, so it is chosen more often.
-    kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 1, 4])));
+    kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 0, 3])));
     kinds
 }
 

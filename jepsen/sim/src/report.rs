@@ -66,8 +66,8 @@ impl CampaignReport {
         for (totals, counts) in
             [(&mut self.reached, &summary.reached), (&mut self.crashed_at, &summary.crashed_at)]
         {
-            for (step, count) in counts {
-                *totals.entry(step.clone()).or_default() += count;
+            for (step, total) in totals {
+                *total += counts.get(step).unwrap_or(&0);
             }
         }
     }

@@ -113,6 +113,18 @@ pub const PROCEDURES: &[CrashProcedure] = &[
     },
 ];
 
+/// The steps that nodes reach only after an earlier fault. Each `crash-at-step` also waits for some of them.
+pub const RECOVERY_STEPS: [&str; 8] = [
+    "mark",
+    "recovery_from_lock",
+    "merge_refused",
+    "merge_abandoned",
+    "leftover_removing",
+    "joint_voters_resumed",
+    "install_resumed",
+    "install_merges_shards",
+];
+
 /// Returns the procedure that the fault `crash-at-step` with this seed interrupts.
 pub fn procedure_of(seed: u64) -> &'static CrashProcedure {
     &PROCEDURES[(seed % PROCEDURES.len() as u64) as usize]

@@ -7,13 +7,14 @@ use kvorum_jepsen::hosts::{ClusterHosts, HarnessError, Result};
 use kvorum_jepsen::nemesis::{FaultSimulator, Nemesis, NodeList, no_target};
 use kvorum_sim::plan::pick;
 use kvorum_sim::steps;
-use kvorum_sim_hosts::{CrashKind, LinkBehavior, Machine};
+use kvorum_sim_hosts::{CrashKind, LinkBehavior};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::hosts::{MachineLink, SimulatedHosts};
+use crate::machines::client_machines;
 
 const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
 /// Two clocks then differ by less than the margin of a leader's lease, which is 20 %.
@@ -62,6 +63,11 @@ impl RareFault<'_> {
     async fn crash_at_step(mut self) -> Result<String> {
         let steps = steps::procedure_of(self.seed).steps;
         for machine in &self.hosts.machines {
+            for step in steps::RECOVERY_STEPS {
+                if self.rng.random_ratio(1, 3) {
+                    machine.crash_at(step, 1, pick(&mut self.rng, &CRASH_KINDS));
+                }
+            }
             for _ in 0..self.rng.random_range(0..=2) {
                 let (step, hits) = (pick(&mut self.rng, steps), pick(&mut self.rng, &[1, 1, 1, 2, 3]));
                 machine.crash_at(step, hits, pick(&mut self.rng, &CRASH_KINDS));
@@ -94,7 +100,7 @@ impl RareFault<'_> {
     /// Returns the links to a node, from the clients and from the other nodes.
     fn links_to(&self, node: usize) -> Vec<MachineLink> {
         let (all, to) =
-            (self.hosts.machines.iter().copied().chain([Machine::CONTROLLER]), self.hosts.machines[node]);
+            (self.hosts.machines.iter().copied().chain(client_machines()), self.hosts.machines[node]);
         all.filter(|from| *from != to).map(|from| (from, to)).collect()
     }
 
@@ -117,10 +123,16 @@ impl RareFault<'_> {
             .set_links(self.seed, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
     }
 
-    async fn late_requests(self) -> String {
-        self.cut(self.nodes.iter().map(|node| (Machine::CONTROLLER, self.hosts.machines[*node])).collect());
-        sleep_until(self.until).await;
-        self.hosts.set_links(self.seed, None);
+    async fn late_requests(mut self) -> String {
+        let mut links: Vec<_> = self.nodes.iter().flat_map(|node| self.links_to(*node)).collect();
+        links.retain(|(from, _)| !self.hosts.machines.contains(from));
+        while Instant::now() < self.until {
+            self.cut(links.clone());
+            let delay = Duration::from_millis(pick(&mut self.rng, &[300, 1000, 1000, 5000]));
+            sleep_until(self.until.min(Instant::now() + delay)).await;
+            self.hosts.set_links(self.seed, None);
+            sleep(Duration::from_millis(self.rng.random_range(50..400))).await;
+        }
         format!("requests of clients held back: {}", NodeList(&self.nodes))
     }
 
@@ -128,7 +140,7 @@ impl RareFault<'_> {
         while Instant::now() < self.until {
             let node = pick(&mut self.rng, &self.nodes);
             let mut links: Vec<_> = self.links_to(node).into_iter().map(|(from, to)| (to, from)).collect();
-            links.retain(|(_, to)| *to == Machine::CONTROLLER || self.rng.random_ratio(1, 4));
+            links.retain(|(_, to)| !self.hosts.machines.contains(to) || self.rng.random_ratio(1, 4));
             self.cut(links.clone());
             sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
             for (from, to) in links {

@@ -5,13 +5,25 @@ use parking_lot::Mutex;
 
 /// Machines are reused, because each one slows the simulation down.
 static UNUSED: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
+static ADDED: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
+
+/// Returns all machines that are not nodes.
+pub fn client_machines() -> Vec<Machine> {
+    ADDED.lock().iter().copied().chain([Machine::CONTROLLER]).collect()
+}
+
+fn add() -> Machine {
+    let machine = Machine::add();
+    ADDED.lock().push(machine);
+    machine
+}
 
 /// A program on a machine of its own. It is killed when this value is dropped.
 pub struct SimulatedProgram(Machine);
 
 impl SimulatedProgram {
     pub fn start(program: impl Future<Output = ()> + 'static) -> Self {
-        let machine = UNUSED.lock().pop().unwrap_or_else(Machine::add);
+        let machine = UNUSED.lock().pop().unwrap_or_else(add);
         machine.start(|| async {
             program.await;
             Ok(())
