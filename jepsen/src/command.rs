@@ -375,6 +375,7 @@ fn plan(
         directory,
         capabilities: capabilities.clone(),
         keep_data: args.keep_data,
+        recovery_timeout: run::RECOVERY_TIMEOUT,
     };
     let missing = run.missing();
     for (kind, why) in &missing {

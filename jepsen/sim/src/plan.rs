@@ -8,8 +8,8 @@ use std::time::Duration;
 use kvorum_jepsen::hosts::Capabilities;
 use kvorum_jepsen::nemesis::{self, FaultAction, Nemesis, PlannedFault};
 use kvorum_jepsen::report::Parameters;
-use kvorum_jepsen::run::TestRun;
 use kvorum_jepsen::run::bugs::{BUG_HUNTS, BugHunt};
+use kvorum_jepsen::run::{RECOVERY_TIMEOUT, TestRun};
 use kvorum_jepsen::workload::{WorkloadKind, WorkloadReadLevel};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -157,6 +157,7 @@ impl SeedPlan {
                 directory: request.out.clone().unwrap_or_default(),
                 capabilities,
                 keep_data: false,
+                recovery_timeout: RECOVERY_TIMEOUT,
             },
             schedule: Vec::new(),
             settings: ExtremeSettings::random(workload, rng),
@@ -221,6 +222,8 @@ impl SeedPlan {
             ..self.run.parameters.clone()
         };
         (self.settings, self.adds_crashes) = (ExtremeSettings::default(), false);
+        // Some bugs prevent the recovery, but that doesn't count as finding them.
+        self.run.recovery_timeout = Duration::from_secs(10);
         self.probe_pause = (hunt.bug == "AlwaysReady").then_some(Duration::from_secs(1));
         match hunt.bug {
             "SplitForgetsClosedTimestamp" => self.monitor_interval = Duration::from_millis(50),

@@ -115,6 +115,7 @@ mod tests {
                 clocks: Err("not in tests".to_owned()),
             },
             keep_data: false,
+            recovery_timeout: crate::run::RECOVERY_TIMEOUT,
         }
     }
 

@@ -49,7 +49,7 @@ use subscribers::Subscribers;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a healed cluster may take until all nodes serve requests and all replicas are in place. If it
 /// takes longer, the run reports the anomaly `not-recovered`.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The size of each node's data disk, if the run needs separate file systems.
 const DISK_MEBIBYTES: u32 = 256;
 /// If the clients have done too little for a verdict, they continue in rounds of this length.
@@ -69,6 +69,8 @@ pub struct TestRun {
     pub capabilities: Capabilities,
     /// Whether to keep the nodes' data even if the run is valid.
     pub keep_data: bool,
+    /// Usually [`RECOVERY_TIMEOUT`]. Subscribers get the same time to catch up.
+    pub recovery_timeout: Duration,
 }
 
 /// The parts of a run that differ between real and simulated clusters.
@@ -382,7 +384,7 @@ impl TestRun {
                 final_reads.out_of_time
             ));
         }
-        let behind = subscribers.finish().await?;
+        let behind = subscribers.finish(self.recovery_timeout).await?;
         if !behind.is_empty() {
             let text =
                 format!("all nodes serve, but these subscribers do not catch up: {}", behind.join(", "));
@@ -404,10 +406,10 @@ impl TestRun {
     /// at the end.
     async fn recover(&self, cluster: &Arc<TestCluster>, findings: &mut Vec<Anomaly>) -> Result<bool> {
         cluster.blocking(|cluster| cluster.heal()).await?;
-        let Err(error) = Self::wait_recovered(cluster).await? else { return Ok(true) };
+        let Err(error) = self.wait_recovered(cluster).await? else { return Ok(true) };
         findings.push(finding("not-recovered", error.to_string()));
         cluster.blocking(TestCluster::restart_all).await?;
-        let again = Self::wait_recovered(cluster).await?;
+        let again = self.wait_recovered(cluster).await?;
         if let Err(error) = &again {
             findings.push(finding("not-recovered", format!("after a restart of all nodes: {error}")));
         }
@@ -415,11 +417,11 @@ impl TestRun {
     }
 
     /// Waits until all nodes serve requests and no replicas move any more, because replicas can only be
-    /// compared while they don't move. Returns `Ok(Err(_))` if this takes longer than [`RECOVERY_TIMEOUT`],
+    /// compared while they don't move. Returns `Ok(Err(_))` if this takes longer than `recovery_timeout`,
     /// and `Err(_)` if a node cannot be restarted.
-    async fn wait_recovered(cluster: &TestCluster) -> Result<Result<()>> {
+    async fn wait_recovered(&self, cluster: &TestCluster) -> Result<Result<()>> {
         tokio::select! {
-            recovered = cluster.wait_settled(RECOVERY_TIMEOUT) => Ok(recovered),
+            recovered = cluster.wait_settled(self.recovery_timeout) => Ok(recovered),
             failed = cluster.supervise() => match failed? {},
         }
     }

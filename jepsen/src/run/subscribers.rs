@@ -36,8 +36,6 @@ const STREAM_LIFETIME: (Duration, Duration) = (Duration::from_millis(500), Durat
 const STREAM_EVENTS: (usize, usize) = (5, 400);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long all subscribers may take to catch up after the cluster was healed.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Subscribers {
     shared: Arc<SubscriberShared>,
@@ -95,12 +93,12 @@ impl Subscribers {
     }
 
     /// Waits until all subscribers have caught up. Returns the names of the subscribers that do not catch up
-    /// within [`CATCH_UP_TIMEOUT`].
-    pub(super) async fn finish(&mut self) -> Result<Vec<&'static str>> {
+    /// within `timeout`.
+    pub(super) async fn finish(&mut self, timeout: Duration) -> Result<Vec<&'static str>> {
         if self.behind.is_empty() {
             return Ok(Vec::new());
         }
-        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        let until = Instant::now() + timeout;
         let last = match timeout_at(until, self.shared.timestamp()).await {
             Ok(last) => last,
             Err(_) => {
