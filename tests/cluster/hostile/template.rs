@@ -118,6 +118,10 @@ impl<'a> Scope<'a> {
                 let value = text().parse::<f64>().expect("a number").to_le_bytes();
                 return [&key(field, WireType::SixtyFourBit)[..], &value].concat();
             }
+            Kind::Float => {
+                let value = text().parse::<f32>().expect("a number").to_le_bytes();
+                return [&key(field, WireType::ThirtyTwoBit)[..], &value].concat();
+            }
             Kind::Enum(values) => {
                 let value = values.values().find(|value| value.name().ends_with(template));
                 value.unwrap_or_else(|| panic!("{} has no value {template}", values.name())).number() as u64
