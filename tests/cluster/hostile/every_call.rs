@@ -37,14 +37,26 @@ fn temporal_cases() -> Vec<Case> {
     load(&["data_workflows", "temporal"])
 }
 
+fn nexus_cases() -> Vec<Case> {
+    load(&["nexus"])
+}
+
 fn console_cases() -> Vec<Case> {
     load(&["data_keys", "data_features", "data_workflows", "console"])
 }
 
 #[test]
 fn every_call_has_a_case() {
-    let tests =
-        [key_cases, feature_cases, cluster_cases, etcd_cases, json_cases, temporal_cases, console_cases];
+    let tests = [
+        key_cases,
+        feature_cases,
+        cluster_cases,
+        etcd_cases,
+        json_cases,
+        temporal_cases,
+        nexus_cases,
+        console_cases,
+    ];
     let attacks: Vec<Case> = tests.iter().flat_map(|cases| cases()).filter(|case| case.is_attack).collect();
     let mut missing: Vec<String> = CALLS
         .values()
@@ -122,6 +134,12 @@ async fn temporal() {
 #[ignore = "needs the whole machine for minutes: run scripts/attack"]
 async fn many_large_sagas_and_workflows() {
     run(load(&["engines"])).await.target.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the whole machine for minutes: run scripts/attack"]
+async fn nexus() {
+    run(nexus_cases()).await.target.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
