@@ -132,6 +132,21 @@ impl ShardRouter {
         self.locate(Destination::Key(key)).map(|route| (route.shard.id, &route.shard.range))
     }
 
+    /// Groups the keys at `positions`, so that each group is within the range of one [`RequestTarget`]. A key that belongs
+    /// to no shard in the map forms its own group.
+    pub fn group_by_shard(&self, keys: &[Bytes], positions: &[usize]) -> Vec<Vec<usize>> {
+        // The id is not enough: an outdated shard can have a part on each side of a newer one.
+        let mut groups: BTreeMap<(ShardId, &Bytes), Vec<usize>> = BTreeMap::new();
+        let mut alone = Vec::new();
+        for position in positions {
+            match self.shard_of(&keys[*position]) {
+                Some((shard, range)) => groups.entry((shard, &range.start)).or_default().push(*position),
+                None => alone.push(vec![*position]),
+            }
+        }
+        groups.into_values().chain(alone).collect()
+    }
+
     /// Chooses the node for a request: the shard's leader, or another replica if the leader is unknown or in
     /// `tried`. If all replicas were tried, returns any of them. If several nodes are possible, the random
     /// number `salt` selects one of them. Returns `None` if the map doesn't contain the shard.

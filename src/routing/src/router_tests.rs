@@ -129,6 +129,14 @@ fn a_hint_about_a_split_shrinks_the_old_shard() {
 }
 
 #[test]
+fn the_parts_of_an_outdated_shard_are_read_separately() {
+    let mut router = three();
+    router.apply_hint(None, &Moved { shard: Some(descriptor(7, "k", Some("m"), 3)), leader: None });
+    let keys = ["h", "i", "n", "l"].map(Bytes::from);
+    assert_eq!(router.group_by_shard(&keys, &[0, 1, 2, 3]), [vec![0, 1], vec![2], vec![3]]);
+}
+
+#[test]
 fn outdated_hints_are_ignored() {
     let mut router = three();
     router.apply_hint(None, &Moved { shard: Some(descriptor(2, "h", Some("k"), 5)), leader: None });

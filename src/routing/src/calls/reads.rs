@@ -1,6 +1,5 @@
 //! Read levels, and reads of several keys by shard.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,7 +13,7 @@ use crate::{Connection, ConnectionState};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
-use kvorum_types::{Error, ReadAt, Record, Result, ShardId, Timestamp};
+use kvorum_types::{Error, ReadAt, Record, Result, Timestamp};
 
 impl Connection {
     /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
@@ -73,19 +72,9 @@ impl Connection {
 }
 
 impl ConnectionState {
-    /// Groups the remaining keys by shard. A key that belongs to no shard in the cached map forms its own
-    /// group.
+    /// Groups the remaining keys by their shards in the cached map.
     pub fn group_by_shard(&self, keys: &[Bytes], left: &[usize]) -> Vec<Vec<usize>> {
-        let router = self.map.router();
-        let mut groups: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        let mut alone = Vec::new();
-        for index in left {
-            match router.shard_of(&keys[*index]) {
-                Some((shard, _)) => groups.entry(shard).or_default().push(*index),
-                None => alone.push(vec![*index]),
-            }
-        }
-        groups.into_values().chain(alone).collect()
+        self.map.router().group_by_shard(keys, left)
     }
 
     /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
