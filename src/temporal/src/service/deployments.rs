@@ -293,8 +293,11 @@ pub async fn set_metadata(
 ) -> ApiResult<rpc::UpdateWorkerDeploymentVersionMetadataResponse> {
     call.namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
-    let upserts =
-        request.upsert_entries.into_iter().map(|(name, value)| (name, value.encode_to_vec())).collect();
+    let upserts = request
+        .upsert_entries
+        .into_iter()
+        .map(|(name, value)| (name, value.encode_to_vec().into()))
+        .collect();
     let update = DeploymentChange::SetMetadata { upserts, removals: request.remove_entries };
     let all =
         change(call, &request.namespace, DeploymentRequest::for_version(&version, &request.identity, update))

@@ -1,5 +1,6 @@
 //! The requests that change a deployment. Repeating one has no further effect.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Deployment, Deployments, Drainage, VersionState};
@@ -43,7 +44,7 @@ pub enum DeploymentChange {
     },
     /// The values are encoded payloads.
     SetMetadata {
-        upserts: Vec<(String, Vec<u8>)>,
+        upserts: Vec<(String, Bytes)>,
         removals: Vec<String>,
     },
     /// The result of a count of the pinned runs that has begun at `at_ms`.

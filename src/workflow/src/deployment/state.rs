@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -54,7 +55,7 @@ pub struct VersionState {
     /// The values are those of `TaskQueueType`.
     pub(super) queues: BTreeMap<String, BTreeSet<i32>>,
     /// The values are encoded payloads.
-    pub(super) metadata: BTreeMap<String, Vec<u8>>,
+    pub(super) metadata: BTreeMap<String, Bytes>,
     pub(super) modifier: String,
     pub(super) routed_ms: Option<u64>,
     pub(super) activated_ms: Option<u64>,
