@@ -197,21 +197,22 @@ impl SeedPlan {
 
     /// Uses the workload with which a real cluster is searched for a bug, in a shorter and lighter run.
     fn focus_on(&mut self, hunt: &BugHunt) -> Result<(), String> {
-        let (nemeses, rate, shards) = match hunt.bug {
-            "RetryAppliedTwice" => ("lost-replies", 20, 1),
-            "LockingReadTrusted" => ("lost-replies", 50, 1),
-            "SagaTxnWithoutLease" => ("late-requests,slow-network", 25, 1),
+        let (nemeses, seconds, rate, shards) = match hunt.bug {
             "AcknowledgeBeforeSync" | "SagaIgnoresUnknownAttempts" | "SagaStaleFence" => {
-                (hunt.nemeses, 15, 1)
+                (hunt.nemeses, 9, 15, 1)
             }
-            "IndexWatermarkAhead" | "IndexIgnoresCheckpoint" => (hunt.nemeses, 30, 2),
-            "MergeWithoutFreeze" => (hunt.nemeses, 20, 2),
-            _ => (hunt.nemeses, hunt.rate / 8, hunt.shards),
+            "RetryAppliedTwice" => ("lost-replies", 9, 20, 1),
+            "LockingReadTrusted" => ("kill-all", 12, 50, 4),
+            "SagaTxnWithoutLease" => ("late-requests,slow-network", 9, 25, 1),
+            "IndexWatermarkAhead" => ("none", 2, 100, 2),
+            "IndexIgnoresCheckpoint" => ("partition-leader", 14, 25, 2),
+            "MergeWithoutFreeze" => (hunt.nemeses, 9, 20, 2),
+            _ => (hunt.nemeses, 9, hunt.rate / 8, hunt.shards),
         };
         self.run.parameters = Parameters {
             workload: hunt.workload,
             nemeses: parse_faults(nemeses)?,
-            seconds: 9,
+            seconds,
             nodes: hunt.nodes as usize,
             rate,
             clients: hunt.clients as usize,

@@ -8,7 +8,7 @@ use kvorum_sim::summary::{SeedRequest, SeedSummary};
 use tokio::process::Command;
 
 /// A seed takes seconds. If it takes this long, its only thread is blocked, or runs an endless loop.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns an error if the process can't be started. If it crashes or hangs, the run is invalid.
 pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
