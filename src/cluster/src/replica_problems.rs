@@ -12,6 +12,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
                           majority is gone for good, run `kvorum cluster recover`";
+const WAIT_FIX: &str = "stop no other node until `kvorum status --watch` shows that this one is ready";
 const RESTART_FIX: &str = "check the disk and the log of the node, and then run `systemctl restart kvorum`";
 
 /// Returns one problem for each silent node, and at most one of each other kind. Omits [`HostHealth::damage`].
@@ -34,6 +35,12 @@ pub fn describe(health: &HostHealth) -> Vec<Problem> {
     for (shard, outage) in system.iter().chain(&health.outages) {
         let Some(problem) = of_outage(*shard, *outage) else { continue };
         by_kind.entry(problem.kind).or_insert((problem, 0)).1 += 1;
+    }
+    if let Some(shard) = health.stalled_merge {
+        let message =
+            format!("shard {shard} refuses requests until the outcome of an interrupted merge is known");
+        let problem = Problem::new(ProblemKind::CatchingUp, message, WAIT_FIX).of_shard(shard);
+        by_kind.entry(problem.kind).or_insert((problem, 1));
     }
     problems.extend(by_kind.into_values().map(|(first, shards)| match shards {
         1 => first,
@@ -66,7 +73,7 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
             format!(
                 "the replica of shard {shard} has applied {applied_index} of {committed_index} log entries"
             ),
-            "stop no other node until `kvorum status --watch` shows that this one is ready",
+            WAIT_FIX,
         ),
         ReplicaOutage::Diverged => Problem::new(
             ProblemKind::CorruptData,
@@ -107,6 +114,12 @@ mod tests {
         let problems = describe(&HostHealth { outages, ..HostHealth::default() });
         let messages: Vec<&str> = problems.iter().map(|problem| &*problem.message).collect();
         assert_eq!(messages, ["shard 1 has no known leader (5000 shards are affected)"]);
+    }
+
+    #[test]
+    fn a_stalled_merge_is_a_problem() {
+        let problems = describe(&HostHealth { stalled_merge: Some(ShardId(7)), ..HostHealth::default() });
+        assert_eq!((problems[0].kind, problems[0].shard), (ProblemKind::CatchingUp, Some(ShardId(7))));
     }
 
     #[test]

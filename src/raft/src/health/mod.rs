@@ -44,6 +44,8 @@ pub struct HostHealth {
     pub damage: Option<NodeDamage>,
     /// The voting replicas that can't serve requests, in the order of their shards.
     pub outages: Vec<(ShardId, ReplicaOutage)>,
+    /// A shard that refuses requests because its merge was interrupted. Its Raft group may work normally.
+    pub stalled_merge: Option<ShardId>,
     /// Whether the node has no voting replica of the system shard, and reaches no working leader of it either.
     pub lacks_system_shard: bool,
     /// The nodes that have not replied recently.
@@ -108,6 +110,7 @@ fn assess(registry: &GroupRegistry, env: &Env) -> HostHealth {
         || pulses.values().any(|pulse| pulse.leads_system && !pulse.stuck.contains(&ShardId::SYSTEM));
     HostHealth {
         damage: env.witness().damage.get(),
+        stalled_merge: voters.clone().filter(|group| group.has_stalled_merge()).map(|group| group.id()).min(),
         outages: voters.filter_map(|group| Some((group.id(), group.outage(&pulses)?))).collect(),
         lacks_system_shard: !reaches_system,
         silent_nodes,

@@ -6,6 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use kvorum_types::Timestamp;
+
 /// What a replica has observed about the progress of its group.
 #[derive(Default)]
 pub struct GroupProgress {
@@ -16,6 +18,8 @@ pub struct GroupProgress {
     pub(super) lag: Mutex<LagWatch>,
     /// When the replica was last observed hibernating.
     pub(super) hibernated: Mutex<Option<Instant>>,
+    /// The timestamp of the latest freeze, and when it was first observed.
+    pub(super) frozen: Mutex<Option<(Timestamp, Instant)>>,
 }
 
 /// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.

@@ -59,6 +59,14 @@ impl Group {
         outage
     }
 
+    /// Whether the replica has been frozen for much longer than a merge usually takes.
+    pub(super) fn has_stalled_merge(&self) -> bool {
+        let Some(at) = self.state().frozen.as_ref().map(|frozen| frozen.at) else { return false };
+        let mut observed = self.progress.frozen.lock();
+        observed.take_if(|(known, _)| *known != at);
+        observed.get_or_insert((at, Instant::now())).1.elapsed() >= self.env.timing.health_limit()
+    }
+
     /// After the crash of a node, the elections of its hibernating groups are spread over many seconds.
     fn is_election_queued(&self, pulses: &RecentPulses) -> bool {
         let (state, limit) = (self.state(), self.env.timing.health_limit());

@@ -92,6 +92,18 @@ async fn check_merged(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_reports_a_shard_that_stays_frozen() {
+    let cluster = Cluster::start(3, Timing::fast()).await;
+    let shards = split_shard(&cluster).await;
+    let stalled = || cluster.host(node(1)).health().stalled_merge;
+    shards.freeze(1101).await;
+    eventually("the merge to be reported", async || stalled() == Some(CHILD)).await;
+    let (right, token) = leader_among(&shards.rights).await;
+    execute(&right, token, 1102, Operation::Unfreeze { frozen_at: Timestamp(1101) }).await;
+    eventually("the report to end", async || stalled().is_none()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_merge_two_shards() {
     let cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
