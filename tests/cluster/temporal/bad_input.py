@@ -453,7 +453,7 @@ async def invalid_batch_operations(t):
 
 @scenario
 async def outside_the_scope(t):
-    for method in ("ListArchivedWorkflowExecutions"):
+    for method in ["ListArchivedWorkflowExecutions"]:
         (answer,) = await asyncio.gather(t.call(method), return_exceptions=True)
         is_error = isinstance(answer, grpc.aio.AioRpcError)
         t.note(method, is_error and answer.code() == grpc.StatusCode.UNIMPLEMENTED and bool(answer.details()))
