@@ -155,6 +155,7 @@ impl SagaReader<'_> {
         };
         let first = whole.start.get(1).copied().unwrap_or_default();
         let first = start_key.get(1).copied().unwrap_or_default().max(first);
+        let page_end = self.page_end();
         for partition in first..=u8::MAX {
             for (prefix, index) in filter.prefixes(partition) {
                 let prefix_bytes = prefix.len();
@@ -164,6 +165,10 @@ impl SagaReader<'_> {
                     continue;
                 }
                 range.start = range.start.max(start_key.clone());
+                if partition > first && Instant::now() >= page_end {
+                    page.next = range.start;
+                    return Ok(page);
+                }
                 if let Some(next) =
                     self.list_range((range, prefix_bytes, index), &filter, at, &mut budget, &mut page).await?
                 {
@@ -177,6 +182,13 @@ impl SagaReader<'_> {
         Ok(page)
     }
 
+    /// Returns the time at which a page that begins now should end. Each partition needs its own reads, so a slow node
+    /// can't read all of them before the deadline.
+    fn page_end(&self) -> Instant {
+        let now = Instant::now();
+        now + self.deadline.saturating_duration_since(now) / 4
+    }
+
     /// Returns a page of the schedules in one shard, starting at `start_key`.
     ///
     /// # Errors
@@ -185,7 +197,7 @@ impl SagaReader<'_> {
     pub async fn schedules(&self, start_key: &Bytes) -> Result<v1::SagaSchedules> {
         let shard = self.rows.containing(start_key)?.group().state().descriptor.range.clone();
         let whole = shard.intersect(&keyspace::saga_range());
-        let mut reply = v1::SagaSchedules::default();
+        let (mut reply, page_end) = (v1::SagaSchedules::default(), self.page_end());
         for partition in start_key.get(1).copied().unwrap_or_default()..=u8::MAX {
             let prefix = keyspace::saga_prefix(partition, keyspace::SAGA_SCHEDULE);
             let range = KeyRange::prefix(prefix);
@@ -202,7 +214,7 @@ impl SagaReader<'_> {
                 let schedule = codec::decode(&record.value, "a saga schedule")?;
                 reply.schedules.push(schedule_to_proto(&id_from_key(&key)?, &schedule));
             }
-            let is_full = reply.encoded_len() >= limits::MAX_PAGE_BYTES;
+            let is_full = reply.encoded_len() >= limits::MAX_PAGE_BYTES || Instant::now() >= page_end;
             let rest = range.end.clone().filter(|end| is_full && keyspace::saga_range().contains(end));
             if let Some(next) = page.next.filter(|next| range.contains(next)).or(rest) {
                 reply.next = next;
