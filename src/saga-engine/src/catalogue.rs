@@ -23,11 +23,11 @@ const MAX_RATE_PER_S: f64 = 1e9;
 struct DefinitionVersions(BTreeMap<u32, (String, Timestamp)>);
 
 #[derive(Clone, Serialize, Deserialize)]
-struct QueueSettings {
+struct SagaQueueSettings {
     rate_per_s: f64,
 }
 
-kvorum_types::stored!(QueueSettings, DefinitionVersions);
+kvorum_types::stored!(SagaQueueSettings, DefinitionVersions);
 
 /// Serves requests about saga definitions and queues.
 pub struct SagaCatalogue<'a>(pub SystemRecords<'a>);
@@ -61,8 +61,9 @@ impl SagaCatalogue<'_> {
             }
             What::SetQueue(queue) => reply.queues.push(self.set_queue(queue).await?),
             What::Queues(_) => {
-                let found = self.0.list::<QueueSettings>(&keyspace::saga_queues(), "a task queue").await?;
-                let named = |(name, queue): (Bytes, QueueSettings)| v1::SagaQueue {
+                let found =
+                    self.0.list::<SagaQueueSettings>(&keyspace::saga_queues(), "a task queue").await?;
+                let named = |(name, queue): (Bytes, SagaQueueSettings)| v1::SagaQueue {
                     name: String::from_utf8_lossy(&name).into_owned(),
                     rate_per_s: queue.rate_per_s,
                 };
@@ -115,7 +116,7 @@ impl SagaCatalogue<'_> {
                  for no limit"
             )));
         }
-        let new = (rate > 0.0).then_some(QueueSettings { rate_per_s: rate });
+        let new = (rate > 0.0).then_some(SagaQueueSettings { rate_per_s: rate });
         let key = keyspace::saga_queue(&queue.name);
         self.0.change(&key, "the settings of a task queue", |_, _| Ok(new.clone())).await?;
         Ok(queue)

@@ -72,13 +72,13 @@ fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
 }
 
 /// Decides when a call leaves the remaining rows to the next call.
-struct ListBudget {
+struct RunListBudget {
     until: Instant,
     steps: usize,
     min_steps: usize,
 }
 
-impl ListBudget {
+impl RunListBudget {
     fn new(is_slow: bool) -> Self {
         let min_steps = if is_slow { MIN_SLOW_STEPS } else { MIN_QUICK_STEPS };
         Self { until: Instant::now() + MAX_CALL_TIME, steps: 0, min_steps }
@@ -123,7 +123,7 @@ impl WorkflowEngine {
             walk.open(partition, &scan.after).await?;
         }
         self.index_soon(std::mem::take(&mut walk.marked));
-        let mut budget = ListBudget::new(is_slow(scan));
+        let mut budget = RunListBudget::new(is_slow(scan));
         while let Some(position) = walk.position().filter(|position| page.covers(position)) {
             if position > scan.after && budget.is_spent() {
                 page.end_at(position);
@@ -155,7 +155,7 @@ impl WorkflowEngine {
     ) -> ApiResult<()> {
         let (query, namespace) =
             (ListQuery::for_schedules(&scan.query, &scan.namespace)?, &scan.namespace.name);
-        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), ListBudget::new(true));
+        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), RunListBudget::new(true));
         for partition in self.partitions_from(first_partition) {
             let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
             budget.steps = 0;
@@ -211,7 +211,7 @@ impl WorkflowEngine {
         let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count").await?);
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut walk = ListWalk::new(&plan, &snapshot, true);
-        let (mut counts, mut budget) = (RunCounts::default(), ListBudget::new(is_slow(scan)));
+        let (mut counts, mut budget) = (RunCounts::default(), RunListBudget::new(is_slow(scan)));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
                 return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });

@@ -11,7 +11,7 @@
 //! | `outbox` | messages between workflows |
 //! | `nexus` | endpoints, operations and callbacks |
 //! | `changelog` | copies of the listing rows in users' keys |
-//! | `schedules`, `batches`, `namespaces` | the driver's records |
+//! | `records` | schedules, batch operations and namespaces |
 //! | `listing`, `indexer`, `retention` | lists and counts, and their index; deleting old runs |
 //! | `versions` | the routing of worker deployments |
 //! | `process` | the calls from the driver |
@@ -30,15 +30,13 @@ mod indexer;
 mod transition;
 mod versions;
 
-mod batches;
 mod listing;
-mod namespaces;
 mod outbox;
 mod queries;
 mod reads;
 mod rebuild;
+mod records;
 mod removal;
-mod schedules;
 mod transactions;
 mod updates;
 

@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::state::WorkflowEngine;
 use crate::calls::{
     BatchOperationCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
 };
+use crate::engine::state::WorkflowEngine;
 use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
 use kvorum_types::{KeyRange, codec};
 use kvorum_visibility::ListPage;
@@ -31,13 +31,17 @@ fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
 }
 
 impl WorkflowEngine {
-    pub(super) async fn read_namespace(&self, name: &str) -> ApiResult<Option<Namespace>> {
+    pub(in crate::engine) async fn read_namespace(&self, name: &str) -> ApiResult<Option<Namespace>> {
         let stored = self.driver.load_record(namespace_key(name)).await?.value;
         Ok(or_implicit(stored, name).filter(|namespace| namespace.deleted_ms.is_none()))
     }
 
     /// Returns the namespaces whose names follow `after`.
-    pub(super) async fn list_namespaces(&self, after: &[u8], max_entries: usize) -> ApiResult<ListPage> {
+    pub(in crate::engine) async fn list_namespaces(
+        &self,
+        after: &[u8],
+        max_entries: usize,
+    ) -> ApiResult<ListPage> {
         let (at, mut page) = (self.store.now().await?, ListPage::new(max_entries));
         if DEFAULT_NAMESPACE.as_bytes() > after {
             page.insert(DEFAULT_NAMESPACE.into(), codec::encode(&Namespace::default_namespace()).into());
@@ -60,7 +64,11 @@ impl WorkflowEngine {
         Ok(page)
     }
 
-    pub(super) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+    pub(in crate::engine) async fn change_namespace(
+        &self,
+        name: &str,
+        change: NamespaceChange,
+    ) -> ApiResult<Namespace> {
         let mut loaded = self.driver.load_record(namespace_key(name)).await?;
         let namespace = match (change, or_implicit(loaded.value.take(), name)) {
             (NamespaceChange::Register(new), None) => new,
@@ -101,7 +109,7 @@ impl WorkflowEngine {
     }
 
     /// Continues the deletion of a namespace, or else the work on its deployments.
-    pub(super) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
+    pub(in crate::engine) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
         let mut loaded = self.driver.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
         if let Some(namespace) = loaded.value.take_if(|namespace| namespace.deleted_ms.is_none()) {
             // The next step reserves the record's memory again.

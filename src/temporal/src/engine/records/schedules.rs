@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-use super::state::{WorkflowEngine, encode};
 use crate::calls::{ScheduleCall, WorkflowCall};
+use crate::engine::state::{WorkflowEngine, encode};
 use kvorum_durable::LoadedRecord;
 use kvorum_memory::ComputeTurns;
 use kvorum_scheduler::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
@@ -80,7 +80,11 @@ fn apply_call(
 }
 
 impl WorkflowEngine {
-    pub(super) async fn serve_schedule(&self, name: &ObjectName, call: ScheduleCall) -> ApiResult<Bytes> {
+    pub(in crate::engine) async fn serve_schedule(
+        &self,
+        name: &ObjectName,
+        call: ScheduleCall,
+    ) -> ApiResult<Bytes> {
         let _lock = self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)).await;
         let mut loaded: LoadedSchedule = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         let now_ms = self.clock.now_ms();
@@ -107,7 +111,7 @@ impl WorkflowEngine {
     }
 
     /// The caller must hold the schedule's lock.
-    pub(super) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
+    pub(in crate::engine) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
         self.drive_schedule(name, &mut self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?).await
     }
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use super::state::{WorkflowEngine, encode};
 use crate::calls::{BatchOperationCall, ListKind, ListScan, WorkflowCall};
+use crate::engine::state::{WorkflowEngine, encode};
 use kvorum_scheduler::batch::{
     BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
 };
@@ -26,7 +26,11 @@ const BUSY_PAUSE_MS: u64 = 200;
 
 impl WorkflowEngine {
     /// Takes no lock, so that a request to stop doesn't wait for the current page.
-    pub(super) async fn serve_batch(&self, name: &ObjectName, call: BatchOperationCall) -> ApiResult<Bytes> {
+    pub(in crate::engine) async fn serve_batch(
+        &self,
+        name: &ObjectName,
+        call: BatchOperationCall,
+    ) -> ApiResult<Bytes> {
         let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
         let now_ms = self.clock.now_ms();
         match (call, &mut loaded.value) {
@@ -43,7 +47,7 @@ impl WorkflowEngine {
         Ok(encode(&()))
     }
 
-    pub(super) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
+    pub(in crate::engine) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
         // Waiting here would take a place from the timers of workflows.
         let Ok(_permit) = PAGES.try_acquire() else {
             self.driver.wake_record(&name.key(WORKFLOW_BATCH), self.clock.now_ms() + BUSY_PAUSE_MS);
