@@ -93,6 +93,16 @@ impl SourceLeftovers {
         Ok(())
     }
 
+    /// Adds the work that clients have started since the last call of [`add_work`](Self::add_work).
+    pub async fn add_new_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
+        self.add_work(source).await?;
+        for findings in [&mut self.obstacles, &mut self.warnings] {
+            let mut seen = BTreeSet::new();
+            findings.retain(|finding| seen.insert(finding.clone()));
+        }
+        Ok(())
+    }
+
     /// Adds the settings that an operator has to repeat.
     pub async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
         let (name, page_size) = (&source.namespace, PAGE_ENTRIES);

@@ -120,6 +120,7 @@ impl<'p> NamespaceImport<'p> {
             }
         }
         self.visit_schedules().await?;
+        self.leftovers.add_new_work(&self.copier.source).await?;
         self.discard_outdated().await
     }
 

@@ -22,7 +22,7 @@ pub struct ImportedNamespace {
     pub warnings: Vec<ImportFinding>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 pub struct ImportFinding {
     /// For example, `workflow`.
     pub kind: &'static str,
