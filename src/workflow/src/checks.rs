@@ -153,6 +153,7 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
 pub fn signal(request: &SignalWorkflowExecutionRequest) -> ApiResult<()> {
     id("SignalName", &request.signal_name)?;
     length("Identity", &request.identity)?;
+    check_callbacks(&mut [], &request.links)?;
     payloads(&request.input)
 }
 
@@ -202,4 +203,21 @@ pub fn signal_with_start(
     };
     self::signal(&signal)?;
     Ok((start, signal))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::MAX_LINKS;
+
+    #[test]
+    fn the_links_of_a_signal_are_limited() {
+        let request = |count: usize| SignalWorkflowExecutionRequest {
+            signal_name: "paid".to_owned(),
+            links: vec![Default::default(); count],
+            ..Default::default()
+        };
+        assert!(signal(&request(MAX_LINKS)).is_ok());
+        assert!(signal(&request(MAX_LINKS + 1)).is_err());
+    }
 }

@@ -67,6 +67,7 @@ pub async fn cancel(
     request: rpc::RequestCancelWorkflowExecutionRequest,
 ) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    check_callbacks(&mut [], &request.links)?;
     call.send(&name, WorkflowCall::Cancel(Proto(request))).await
 }
 
@@ -76,6 +77,7 @@ pub async fn terminate(
 ) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::payloads(&request.details)?;
+    check_callbacks(&mut [], &request.links)?;
     call.send(&name, WorkflowCall::Terminate(Proto(request))).await
 }
 
