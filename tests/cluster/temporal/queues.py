@@ -39,7 +39,9 @@ def rate(per_s):
 async def schedule(t, priorities, suffix="main", **fields):
     """Starts a workflow that adds one activity for each priority to the scenario's queue."""
     activities = [t.activity(activity_id=str(number), priority=priority) for number, priority in enumerate(priorities)]
-    await t.respond(await t.first_task(suffix, **fields), *activities)
+    # With fairness, a new Temporal server sometimes doesn't dispatch a first workflow task. An eager task needs no queue.
+    started = await t.start(suffix, request_eager_execution=True, **fields)
+    await t.respond(started.eager_workflow_task, *activities)
 
 
 async def take(t, count, **fields):

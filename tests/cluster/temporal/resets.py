@@ -32,7 +32,9 @@ async def closed_parent(t, **fields):
 
 
 async def note_arrival(t, kind):
-    done, _ = await asyncio.wait([asyncio.create_task(t.has_event(kind))], timeout=NEVER_S)
+    # Only Temporal gives events a task id. kvorum must deliver the result, and may use the scenario's whole time.
+    timeout_s = NEVER_S if (await t.events())[0].task_id else None
+    done, _ = await asyncio.wait([asyncio.create_task(t.has_event(kind))], timeout=timeout_s)
     t.note("the result arrives", any(task.result() is None for task in done))
 
 
