@@ -174,6 +174,11 @@ impl Machine {
         self.with(|state| state.wall_offset_ms = offset_ms);
     }
 
+    /// Returns how far the clocks are ahead because of their speed.
+    pub fn drift_ms(self) -> i64 {
+        self.with(|state| state.skew_ns / 1_000_000)
+    }
+
     /// Sets the speed of all clocks and timers. The true speed is 1.
     pub fn set_clock_rate(self, rate: f64) {
         self.with(|state| state.drift_ppm = ((rate - 1.0) * 1e6) as i64);

@@ -249,6 +249,9 @@ impl ClusterHosts for SimulatedHosts {
     /// No simulated fault can fail to end, so this only has to start the nodes that have crashed.
     fn heal(&self) -> Result<()> {
         for node in 0..self.nodes.len() {
+            // All other faults end on their own.
+            self.machines[node].set_clock_rate(1.0);
+            self.set_clock(node, -self.machines[node].drift_ms())?;
             self.start_unless_down(node);
         }
         Ok(())
