@@ -66,6 +66,10 @@ impl<'p> TemporalImport<'p> {
         for namespace in &mut self.namespaces {
             namespace.copy().await?;
         }
+        // A namespace can still change while later ones are being copied.
+        for namespace in &mut self.namespaces {
+            namespace.compare().await?;
+        }
         Ok(())
     }
 

@@ -108,6 +108,14 @@ impl<'p> NamespaceImport<'p> {
         self.store_settings().await?;
         self.copier.is_trial = false;
         self.visit_workflows("copying").await?;
+        Ok(())
+    }
+
+    /// Copies the schedules, and the workflows that have changed since [`copy`](Self::copy).
+    pub async fn compare(&mut self) -> MoveResult<()> {
+        if self.is_copied() {
+            return Ok(());
+        }
         for comparison in 1.. {
             sleep(LIST_DELAY).await;
             let Some(id) = self.visit_workflows("comparing").await? else { break };
@@ -231,9 +239,13 @@ impl<'p> NamespaceImport<'p> {
         for (id, known) in &self.workflows {
             match &known.obstacle {
                 Some(reason) => obstacles.push(ImportFinding::new("workflow", id, reason)),
-                None => {
-                    warnings.extend(known.warnings.iter().map(|it| ImportFinding::new("workflow", id, it)))
-                }
+                None => warnings.extend(
+                    known
+                        .closed_warnings
+                        .iter()
+                        .chain(&known.warnings)
+                        .map(|it| ImportFinding::new("workflow", id, it)),
+                ),
             }
         }
         for (id, outcome) in &self.schedules {

@@ -41,6 +41,8 @@ pub struct KnownWorkflow {
     pub queues: BTreeSet<String>,
     pub obstacle: Option<String>,
     pub warnings: Vec<String>,
+    /// The warnings about closed runs, which a later run doesn't replace.
+    pub closed_warnings: BTreeSet<String>,
     /// Whether a copied event shows that a client or a worker uses the source.
     pub shows_use: bool,
 }
@@ -243,7 +245,10 @@ impl RunCopier {
                 }
             }
         }
-        known.warnings = if is_open { inspection.finish(run)? } else { callback_warnings(run) };
+        known.warnings = if is_open { inspection.finish(run)? } else { Vec::new() };
+        if !is_open {
+            known.closed_warnings.extend(callback_warnings(run));
+        }
         part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
         let progress = self.send(&mut trial, part).await?;
         if progress.is_held != is_open {
