@@ -106,7 +106,9 @@ fn wrote(ts: u64, value: i64) -> QueuedEvent {
 }
 
 async fn open_writer(client: &Client, sum: Sum) -> ProjectionWriter<Sum> {
-    let mut writer = client.projection("sum", sum).writer(SHORT).expect("options").0;
+    // A timeout also makes batches smaller, so it must not happen by chance in the test of conflicts.
+    let deadline = if sum.client.is_some() { Duration::from_secs(60) } else { SHORT };
+    let mut writer = client.projection("sum", sum).writer(deadline).expect("options").0;
     writer.open(false).await.expect("opens");
     writer
 }
