@@ -143,7 +143,7 @@ async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::C
 
 fn hello() -> Hello {
     Hello {
-        protocol_version: 7,
+        protocol_version: 8,
         cluster_id: CLUSTER.to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
