@@ -28,7 +28,7 @@ use kvorum_workflow::{ObjectName, Proto};
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ShardCall {
     Workflow(ObjectName, Box<WorkflowCall>),
-    /// Returns a [`PollReply`].
+    /// Returns a `PollReply`.
     Poll(TaskPoll),
     /// Waits until the queue has tasks, and returns their number as `usize`.
     /// Also contains the partition at which the sender expects the next shard.
@@ -37,7 +37,7 @@ pub enum ShardCall {
     CancelPoll(u128),
     /// Notes that the worker of a sticky queue has stopped.
     CloseQueue(QueueName),
-    /// Returns a [`QueueReport`]. It has figures only if the flag is set.
+    /// Returns a `QueueReport`. It has figures only if the flag is set.
     DescribeQueue(QueueName, bool),
     /// Returns `Option<Namespace>`.
     ReadNamespace(String),
@@ -46,7 +46,7 @@ pub enum ShardCall {
     ListNamespaces(Bytes, usize),
     /// Contains the first partition to read. Returns a `ListPage`.
     List(u8, Box<ListScan>),
-    /// Contains the first partition to read. Returns a [`CountProgress`].
+    /// Contains the first partition to read. Returns a `CountProgress`.
     CountRuns(u8, Box<ListScan>),
     Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
@@ -120,7 +120,7 @@ pub enum WorkflowCall {
     ImportProgress,
     /// Lets an imported run continue.
     Release,
-    /// Returns a [`PreparedWrites`].
+    /// Returns a `PreparedWrites`.
     Prepare(TxnOperations),
     /// Returns `Proto<ActivityOptions>`.
     ControlActivities(ActivityControl),
