@@ -61,6 +61,13 @@ impl Group {
         self.env.disk_room.admit(&request.entries, leader_commit)
     }
 
+    /// Whether the log has another entry at the index of `probed`, and has not applied it.
+    pub(crate) fn has_other_entry(&self, probed: LogId) -> bool {
+        let core = self.core();
+        core.log.id_at(probed.index).is_some_and(|own| own != probed)
+            && core.replica.applied().last_log_id.is_none_or(|applied| applied.index < probed.index)
+    }
+
     /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.
     pub(crate) fn report_missing_entry(&self, acknowledged: LogId) {
         let evidence =

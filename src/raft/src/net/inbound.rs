@@ -1,18 +1,19 @@
 //! Dispatches the frames that other nodes send: Raft requests go to their Raft group, and all other calls go
 //! to the node's call handler.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 
 use crate::core::Env;
 use crate::registry::{GroupRegistry, request, stopped};
 use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError};
-use crate::{health, hibernation};
+use crate::{LogId, TypeConfig, health, hibernation};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result};
 
@@ -83,9 +84,20 @@ impl FrameHandler for RaftService {
                 }
             }
         });
-        let answers = group.core().raft.stream_append(decoded).map(move |answer| {
-            if matches!(answer, Ok(Ok(_))) {
-                group.receive_from_leader();
+        let (replica, probed) = (Arc::clone(&group), Arc::new(OnceLock::new()));
+        let conflict = Arc::clone(&probed);
+        // Only the first request can be a probe. The others follow entries that may not be stored yet.
+        let decoded = decoded.enumerate().map(move |(position, request)| match request.prev_log_id {
+            Some(id) if position == 0 && replica.has_other_entry(id) => {
+                beyond_log(request, *probed.get_or_init(|| id))
+            }
+            _ => request,
+        });
+        let answers = group.core().raft.stream_append(decoded).map(move |mut answer| {
+            match (&mut answer, conflict.get()) {
+                (Ok(Ok(_)), _) => group.receive_from_leader(),
+                (Ok(Err(StreamAppendError::Conflict(id))), Some(probed)) => *id = *probed,
+                _ => {}
             }
             match answer {
                 Ok(result) => Ok(Bytes::from(codec::encode_message(&result))),
@@ -96,4 +108,14 @@ impl FrameHandler for RaftService {
             .filter_map(|error| futures::future::ready(error.map(Err)));
         answers.chain(end).boxed()
     }
+}
+
+/// Replaces a conflicting probe with one that Raft rejects without deleting entries.
+///
+/// openraft truncates the log at each conflict while a leader searches for the last common entry. If the search then
+/// reveals a fork, these entries were the only copies of acknowledged writes. Raft must still see a request, because
+/// the leader counts each answer for its lease.
+fn beyond_log(request: AppendEntriesRequest<TypeConfig>, probed: LogId) -> AppendEntriesRequest<TypeConfig> {
+    let prev_log_id = Some(LogId::new(probed.leader_id, u64::MAX / 2));
+    AppendEntriesRequest { vote: request.vote, prev_log_id, entries: Vec::new(), leader_commit: None }
 }

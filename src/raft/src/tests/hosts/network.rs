@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use openraft::RaftNetworkFactory;
 use openraft::errors::RPCError;
-use openraft::impls::EmptyNode;
+use openraft::impls::{EmptyNode, EntryPayload};
 use openraft::network::{NetStreamAppend, RPCOption};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 
@@ -105,6 +105,32 @@ async fn sender_to(host: &Host, target: NodeId) -> PeerNetwork {
     let mut factory =
         NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: env.node_id, last_index };
     factory.new_client(target, &EmptyNode {}).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_are_deleted_only_when_others_replace_them() {
+    let cluster = Cluster::start(2, Timing::fast()).await;
+    let (host, target) = (cluster.host(node(1)), node(2));
+    cluster.host(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
+    let id = |term, index| crate::LogId::new(crate::LeaderId { term, node_id: node(1) }, index);
+    let append = async |term, prev_log_id, indexes: &[u64]| {
+        let blank = |index: &u64| crate::LogEntry { log_id: id(term, *index), payload: EntryPayload::Blank };
+        let vote = openraft::Vote::<crate::LeaderId>::new_committed(term, node(1));
+        let entries = indexes.iter().map(blank).collect();
+        let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
+        let (mut sender, option) = (sender_to(host, target).await, RPCOption::new(Duration::from_secs(3600)));
+        let answers = sender.stream_append(futures::stream::iter([request]), option).await;
+        answers.expect("a stream").next().await.expect("an answer").expect("delivered")
+    };
+    let first = cluster.group(target).replica().applied().last_log_id;
+    append(10, first, &[2, 3, 4]).await.expect("appended");
+
+    let answer = append(20, Some(id(20, 3)), &[4]).await;
+    assert!(matches!(answer, Err(StreamAppendError::Conflict(at)) if at == id(20, 3)), "{answer:?}");
+    append(20, Some(id(10, 4)), &[]).await.expect("the probe has deleted nothing");
+    append(20, Some(id(10, 2)), &[3]).await.expect("appended");
+    append(20, Some(id(10, 4)), &[]).await.expect_err("the old entries are gone");
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
