@@ -597,7 +597,3 @@ impl FakeNode {
         }
     }
 }
-
-fn only_sessions<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("the fake node serves sessions only"))
-}

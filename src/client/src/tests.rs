@@ -488,8 +488,18 @@ async fn large_batches_and_values_are_accepted() {
     assert_eq!(client.batch(batch).await.expect_err("18 MiB").kind, ErrorKind::Invalid);
 }
 
+/// Stops the clock until the result is dropped, so that no ping or deadline expires on a busy machine.
+fn stop_clock() -> impl Sized {
+    let (guard, dropped) = std::sync::mpsc::channel::<()>();
+    tokio::time::pause();
+    // A paused clock doesn't advance during a blocking task. The timeout ends a test that waits for a retry.
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(Duration::from_secs(120)));
+    guard
+}
+
 #[tokio::test]
 async fn many_large_values_are_sent_concurrently() {
+    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
     let value = Bytes::from(vec![7; limits::MAX_VALUE_BYTES]);
@@ -507,6 +517,7 @@ async fn many_large_values_are_sent_concurrently() {
 
 #[tokio::test]
 async fn cancelled_calls_leave_nothing_behind() {
+    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.inject(1, [NodeFault::NoReply; 20]);

@@ -121,3 +121,7 @@ impl Cluster for FakeNode {
         only_sessions()
     }
 }
+
+fn only_sessions<T>() -> Result<T, Status> {
+    Err(Status::unimplemented("the fake node serves sessions only"))
+}
