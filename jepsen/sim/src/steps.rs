@@ -114,7 +114,8 @@ pub const PROCEDURES: &[CrashProcedure] = &[
 ];
 
 /// The steps that nodes reach only after an earlier fault. Each `crash-at-step` also waits for some of them.
-pub const RECOVERY_STEPS: [&str; 8] = [
+pub const RECOVERY_STEPS: [&str; 9] = [
+    "abort",
     "mark",
     "recovery_from_lock",
     "merge_refused",
