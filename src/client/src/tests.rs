@@ -244,6 +244,7 @@ async fn a_passed_deadline_sends_nothing() {
 
 #[tokio::test]
 async fn a_thousand_calls_share_one_stream() {
+    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
     let puts = (0..1000).map(|n| {
