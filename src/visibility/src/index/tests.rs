@@ -286,3 +286,20 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
         assert!(many <= 2 * few, "{text}: {few} rows with 200 runs, but {many} with 10,000");
     }
 }
+
+#[test]
+fn the_count_of_a_large_marked_bucket_can_be_interrupted() {
+    let (mut store, kind) = (ModelRows::default(), ExecutionKind::Workflow);
+    // Even numbers share a partition.
+    let run = |number: u64, started_s: u64| listed(kind, 2 * number, 1, [started_s, 0], 0);
+    store.commit(vec![run(0, 100), run(1, 1)], false);
+    store.index(1);
+    store.commit((2..4_000).map(|number| run(number, 1 + number % 10)).collect(), false);
+    let query = query(kind, "");
+    let plan = ListPlan::new(&query, "default");
+    for partition in partitions(kind) {
+        ready(ListWalk::new(&plan, &store, true).open(partition, &[]));
+    }
+    assert!(store.rows_read.load(Ordering::Relaxed) < 3_000);
+    assert_eq!(store.count(&query, 3).total(), 4_000);
+}

@@ -32,6 +32,9 @@ const MAX_READ_POSTINGS: usize = 32;
 /// The size of the first read of a count, which needs all rows. A list begins with one row.
 const COUNT_ROWS: usize = 32;
 const FIRST_MARKS: usize = 16;
+/// A count from the totals can't be interrupted. It reads one page of each marked bucket, and at most this number of further
+/// pages.
+const MAX_FURTHER_PAGES: usize = 8;
 /// The postings of a range of values are not sorted by time, so all must be read at once. With more postings or runs in a
 /// partition, the range is not used.
 const MAX_RANGE_POSTINGS: usize = 64;
@@ -149,8 +152,9 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
             && after.is_empty()
             && rest.is_none()
             && plan.statuses.values().all(|matches| *matches)
+            && let Some(counts) = self.count_by_status(part, &totals, &marks).await?
         {
-            return self.count_by_status(part, &totals, &marks).await;
+            return Ok(counts);
         }
         self.first = moment_in(after, 0);
         let next_key = [&part.listing()[..], after, &[0]].concat().into();
@@ -160,13 +164,14 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
         Ok(RunCounts::default())
     }
 
+    /// Returns `None` if the marked buckets are too large to be read at once.
     async fn count_by_status(
         &self,
         part: ListPart<'_>,
         totals: &ListTotals,
         marks: &ListRows,
-    ) -> Result<RunCounts> {
-        let mut counts = RunCounts::default();
+    ) -> Result<Option<RunCounts>> {
+        let (mut counts, mut further_pages) = (RunCounts::default(), 0);
         let mut add = |status: i32, count: i64| {
             if self.plan.statuses.contains_key(&status) {
                 counts.add(status, count);
@@ -187,10 +192,14 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
                 for (_, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
                     add(decode_listing(row)?.status, 1);
                 }
+                further_pages += usize::from(next.is_some());
+                if further_pages > MAX_FURTHER_PAGES {
+                    return Ok(None);
+                }
                 rest = next;
             }
         }
-        Ok(counts)
+        Ok(Some(counts))
     }
 
     fn spans(&self, within: &Range<ListMoment>, max_age_ms: u64) -> Vec<Range<ListMoment>> {
