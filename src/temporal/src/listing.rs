@@ -1,6 +1,6 @@
 //! Lists and counts runs, schedules and batch operations across all shards.
 //!
-//! Each shard reads its rows at its own timestamp, and so does each page. A run that closes between two pages
+//! Each call to a shard reads its rows at its own timestamp. A run that closes between two pages
 //! moves to a later position, and can therefore appear twice.
 
 use std::time::Duration;
@@ -59,11 +59,12 @@ impl EngineRouter {
         check_page_token(&scan.after)?;
         let (began, mut page) = (Instant::now(), ListPage::new(scan.max_entries));
         loop {
-            let mut part = ListPage::new(scan.max_entries);
-            let shards =
-                self.call_all(|partition| ShardCall::List(partition, Box::new(scan.clone()))).await?;
-            for shard in shards {
-                part.merge(shard);
+            let (mut part, mut next) = (ListPage::new(scan.max_entries), Some(0));
+            while let Some(partition) = next {
+                let (found, rest): (ListPage, Option<u8>) =
+                    self.call(partition, &ShardCall::List(partition, Box::new(scan.clone()))).await?;
+                part.merge(found);
+                next = rest;
             }
             page.append(part);
             scan = scan.page(page.next_token(), page.room());

@@ -2,11 +2,13 @@
 //!
 //! The position of a run or a schedule in its list is the part of its key after the namespace.
 
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
+use tokio::time::Instant;
 
 use super::indexer::CountedSnapshot;
 use super::state::WorkflowEngine;
@@ -36,6 +38,10 @@ const READ_ROWS: usize = 256;
 const MAX_INLINE_TIME: Duration = Duration::from_millis(1);
 /// After this time, a list or a count leaves the remaining rows to the next call.
 const MAX_CALL_TIME: Duration = Duration::from_secs(1);
+/// After this time, a call ends even if it hasn't taken the minimum number of steps. The router waits twice as long.
+const MAX_SLOW_CALL_TIME: Duration = Duration::from_secs(5);
+/// A list takes only the partitions whose first rows it can read in this time, and leaves the others to the next call.
+const MAX_PARTITIONS_TIME: Duration = Duration::from_millis(2_500);
 /// A query can have thousands of conditions, and the entry of a schedule needs a search for its next times.
 static EVALUATIONS: ComputeTurns = ComputeTurns::new();
 /// Limits the lists and counts that a node reads at a time. Each holds a page of rows and a page of entries.
@@ -73,90 +79,110 @@ fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
 
 /// Decides when a call leaves the remaining rows to the next call.
 struct RunListBudget {
+    began: Instant,
     until: Instant,
     steps: usize,
     min_steps: usize,
 }
 
 impl RunListBudget {
-    fn new(is_slow: bool) -> Self {
+    fn new(began: Instant, is_slow: bool) -> Self {
         let min_steps = if is_slow { MIN_SLOW_STEPS } else { MIN_QUICK_STEPS };
-        Self { until: Instant::now() + MAX_CALL_TIME, steps: 0, min_steps }
+        Self { began, until: Instant::now() + MAX_CALL_TIME, steps: 0, min_steps }
     }
 
     /// Counts a step that the next call would not have to repeat.
     fn is_spent(&mut self) -> bool {
         self.steps += 1;
-        self.steps > self.min_steps && Instant::now() > self.until
+        let until = if self.steps > self.min_steps { self.until } else { self.began + MAX_SLOW_CALL_TIME };
+        Instant::now() > until
     }
 }
 
-impl WorkflowEngine {
-    pub(super) async fn list(&self, first_partition: u8, scan: &ListScan) -> ApiResult<ListPage> {
-        let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (snapshot, mut page) = (self.list_snapshot("list").await?, ListPage::new(scan.max_entries));
-        match scan.kind {
-            ListKind::Runs | ListKind::Standalone(_) => {
-                self.add_runs(&mut page, first_partition, scan, &snapshot).await?
-            }
-            ListKind::Schedules => self.add_schedules(&mut page, first_partition, scan, &snapshot).await?,
-            ListKind::Batches => {
-                for partition in self.partitions_from(first_partition) {
-                    self.add_batches(&mut page, partition, scan, snapshot.at).await?;
-                }
-            }
+/// Adds the runs of the first partitions to a page. Returns the first partition that is left to the next call.
+async fn add_runs(
+    page: &mut ListPage,
+    mut partitions: impl Iterator<Item = u8>,
+    scan: &ListScan,
+    snapshot: &impl ListSnapshot,
+    on_marked: impl FnOnce(BTreeSet<u8>),
+) -> ApiResult<Option<u8>> {
+    let (began, query) = (Instant::now(), run_query(scan)?);
+    let plan = ListPlan::new(&query, &scan.namespace.name);
+    let mut walk = ListWalk::new(&plan, snapshot, false);
+    for partition in partitions.by_ref() {
+        walk.open(partition, &scan.after).await?;
+        // The page can't advance before the queued reads. Each takes about as long as opening a partition.
+        if began.elapsed() * (1 + walk.first_reads_per_partition() as u32) > MAX_PARTITIONS_TIME {
+            break;
         }
-        Ok(page)
     }
+    on_marked(std::mem::take(&mut walk.marked));
+    let mut budget = RunListBudget::new(began, is_slow(scan));
+    while let Some(position) = walk.position().filter(|position| page.covers(position)) {
+        if position > scan.after && budget.is_spent() {
+            page.end_at(position);
+            break;
+        }
+        let visit = |position: Bytes, row: Bytes| {
+            let (run, is_covered) = (decode_listing(&row)?, page.covers(&position));
+            if is_covered && query.matches_run(&run) {
+                page.insert(position.clone(), run.encode_to_vec().into());
+            }
+            let is_last = budget.is_spent();
+            if is_last {
+                page.end_at(position);
+            }
+            Ok(is_covered && !is_last)
+        };
+        visit_rows(walk.step().await?.rows, is_slow(scan), visit).await?;
+    }
+    Ok(partitions.next())
+}
 
-    async fn add_runs(
+impl WorkflowEngine {
+    /// Returns a page for some partitions, and the partition that follows them.
+    pub(super) async fn list(
         &self,
-        page: &mut ListPage,
         first_partition: u8,
         scan: &ListScan,
-        snapshot: &CountedSnapshot<'_>,
-    ) -> ApiResult<()> {
-        let query = run_query(scan)?;
-        let plan = ListPlan::new(&query, &scan.namespace.name);
-        let mut walk = ListWalk::new(&plan, snapshot, false);
-        for partition in self.partitions_from(first_partition) {
-            walk.open(partition, &scan.after).await?;
-        }
-        self.index_soon(std::mem::take(&mut walk.marked));
-        let mut budget = RunListBudget::new(is_slow(scan));
-        while let Some(position) = walk.position().filter(|position| page.covers(position)) {
-            if position > scan.after && budget.is_spent() {
-                page.end_at(position);
-                break;
+    ) -> ApiResult<(ListPage, Option<u8>)> {
+        let _turn = SCANS.acquire(&CallMemory::current()).await;
+        let (snapshot, mut page) = (self.list_snapshot("list").await?, ListPage::new(scan.max_entries));
+        let mut partitions = self.partitions_from(first_partition);
+        let next = match scan.kind {
+            ListKind::Runs | ListKind::Standalone(_) => {
+                add_runs(&mut page, partitions, scan, &snapshot, |marked| self.index_soon(marked)).await?
             }
-            let visit = |position: Bytes, row: Bytes| {
-                let (run, is_covered) = (decode_listing(&row)?, page.covers(&position));
-                if is_covered && query.matches_run(&run) {
-                    page.insert(position.clone(), run.encode_to_vec().into());
+            ListKind::Schedules => self.add_schedules(&mut page, partitions, scan, &snapshot).await?,
+            ListKind::Batches => {
+                let began = Instant::now();
+                for partition in partitions.by_ref() {
+                    self.add_batches(&mut page, partition, scan, snapshot.at).await?;
+                    if began.elapsed() > MAX_PARTITIONS_TIME {
+                        break;
+                    }
                 }
-                let is_last = budget.is_spent();
-                if is_last {
-                    page.end_at(position);
-                }
-                Ok(is_covered && !is_last)
-            };
-            visit_rows(walk.step().await?.rows, is_slow(scan), visit).await?;
-        }
-        Ok(())
+                partitions.next()
+            }
+        };
+        Ok((page, next.or(u8::try_from(self.partitions.end).ok())))
     }
 
-    /// Stops reading a partition once further rows would fall beyond the end of the page.
+    /// Stops reading a partition once further rows would fall beyond the end of the page. Returns the first partition that is
+    /// left to the next call.
     async fn add_schedules(
         &self,
         page: &mut ListPage,
-        first_partition: u8,
+        mut partitions: impl Iterator<Item = u8>,
         scan: &ListScan,
         snapshot: &CountedSnapshot<'_>,
-    ) -> ApiResult<()> {
+    ) -> ApiResult<Option<u8>> {
         let (query, namespace) =
             (ListQuery::for_schedules(&scan.query, &scan.namespace)?, &scan.namespace.name);
-        let (prefix_bytes, mut budget) = (namespace_prefix(0, 0, namespace).len(), RunListBudget::new(true));
-        for partition in self.partitions_from(first_partition) {
+        let (prefix_bytes, mut budget) =
+            (namespace_prefix(0, 0, namespace).len(), RunListBudget::new(Instant::now(), true));
+        for partition in partitions.by_ref() {
             let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
             budget.steps = 0;
             while let Some(range) = rest {
@@ -178,8 +204,11 @@ impl WorkflowEngine {
                 };
                 rest = if visit_rows(rows, true, visit).await? { next } else { None };
             }
+            if budget.began.elapsed() > MAX_PARTITIONS_TIME {
+                break;
+            }
         }
-        Ok(())
+        Ok(partitions.next())
     }
 
     /// Batch operations are listed from the newest to the oldest, so each page reads all of them.
@@ -211,7 +240,8 @@ impl WorkflowEngine {
         let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count").await?);
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut walk = ListWalk::new(&plan, &snapshot, true);
-        let (mut counts, mut budget) = (RunCounts::default(), RunListBudget::new(is_slow(scan)));
+        let (mut counts, mut budget) =
+            (RunCounts::default(), RunListBudget::new(Instant::now(), is_slow(scan)));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
                 return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });
@@ -239,5 +269,54 @@ impl WorkflowEngine {
         }
         let next = u8::try_from(self.partitions.end).ok().map(|partition| (partition, Bytes::new()));
         Ok(CountProgress { counts, next })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+    use kvorum_types::KeyRange;
+    use kvorum_types::codec::keyspace::WORKFLOW_LIST_INDEX;
+    use kvorum_workflow::namespace::Namespace;
+
+    /// The first bucket of each partition is marked, and has a page of deleted rows in each millisecond.
+    #[derive(Default)]
+    struct SlowListRows {
+        reads: AtomicUsize,
+    }
+
+    impl ListSnapshot for SlowListRows {
+        async fn page(&self, range: KeyRange, _: usize) -> Result<(ListRows, Option<KeyRange>)> {
+            self.reads.fetch_add(1, Relaxed);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let mut key = range.start.to_vec();
+            if key[2] == WORKFLOW_LIST_INDEX {
+                key.extend([0_u8; 9]);
+                return Ok((vec![(Bytes::from(key), Bytes::new())], None));
+            }
+            *key.last_mut().unwrap() += 1;
+            Ok((Vec::new(), Some(KeyRange::new(key, range.end))))
+        }
+
+        async fn get(&self, _: Bytes) -> Result<Option<Bytes>> {
+            Ok(None)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_a_slow_disk_each_call_reads_few_partitions_and_advances() {
+        let scan = ListScan::new(ListKind::Runs, &Namespace::default_namespace(), "");
+        let (mut opened, mut next) = (Vec::<u8>::new(), Some(0));
+        while let Some(first) = next {
+            let (rows, mut page) = (SlowListRows::default(), ListPage::new(10));
+            next = add_runs(&mut page, first..=u8::MAX, &scan, &rows, |marked| opened.extend(marked))
+                .await
+                .unwrap();
+            assert!(rows.reads.load(Relaxed) < 150, "the router gives up after 200 reads");
+            assert!(page.next_token().iter().any(|byte| *byte > 0));
+        }
+        assert_eq!(opened, Vec::from_iter(0..=u8::MAX));
     }
 }

@@ -121,6 +121,11 @@ impl<'q, S: ListSnapshot> ListWalk<'q, S> {
         self.steps.keys().next().map(|(moment, ..)| key_at(&[], *moment))
     }
 
+    /// Returns the average number of reads that [`open`](Self::open) has queued for a partition, if no step has been taken.
+    pub fn first_reads_per_partition(&self) -> usize {
+        self.added_steps.div_ceil(self.partitions.len().max(1))
+    }
+
     fn part(&self, partition: u8) -> ListPart<'q> {
         ListPart { partition, kind: self.plan.query.kind, namespace: self.plan.namespace }
     }
