@@ -53,10 +53,13 @@ impl<'p> TemporalImport<'p> {
         }
         names.sort();
         names.dedup();
-        let mut namespaces = Vec::new();
+        let (mut namespaces, mut runs) = (Vec::new(), 0);
         for name in names {
             let target = TargetNamespace::new(client.clone(), &name, patience);
-            namespaces.push(NamespaceImport::check(source.in_namespace(&name), target, progress).await?);
+            let namespace =
+                NamespaceImport::check(source.in_namespace(&name), target, runs, progress).await?;
+            runs += namespace.known_runs();
+            namespaces.push(namespace);
         }
         Ok(Self { namespaces })
     }

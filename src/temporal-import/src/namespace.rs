@@ -28,6 +28,8 @@ const COPYING: &str = "copying";
 const RELEASING: &str = "releasing";
 const FINISHED: &str = "finished";
 
+/// The limit for all namespaces of a command. Each run needs about 1 KiB of memory.
+const MAX_RUNS: usize = 2_000_000;
 const CONCURRENT_WORKFLOWS: usize = 16;
 /// How often the copy is compared with a source that is still in use.
 const MAX_COMPARISONS: usize = 4;
@@ -40,6 +42,8 @@ pub struct NamespaceImport<'p> {
     phase_key: String,
     /// The phase that earlier commands have reached. Empty if there were none.
     earlier_phase: String,
+    /// The number of runs in the namespaces that this command has checked before this one.
+    other_runs: usize,
     workflows: BTreeMap<String, KnownWorkflow>,
     /// The number of buffered starts of each schedule, or its obstacle.
     schedules: BTreeMap<String, Result<i64, String>>,
@@ -50,6 +54,7 @@ impl<'p> NamespaceImport<'p> {
     pub async fn check(
         source: TemporalSource,
         target: TargetNamespace,
+        other_runs: usize,
         progress: StepProgress<'p>,
     ) -> MoveResult<Self> {
         let name = source.namespace.clone();
@@ -76,13 +81,18 @@ impl<'p> NamespaceImport<'p> {
         let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
         let copier = RunCopier { source, target, settings, began_ms: wall_time_ms(), is_trial: true };
         let (workflows, schedules) = Default::default();
-        let mut import = Self { copier, progress, phase_key, earlier_phase, workflows, schedules, leftovers };
+        let mut import =
+            Self { copier, progress, phase_key, earlier_phase, other_runs, workflows, schedules, leftovers };
         if !import.is_copied() {
             import.visit_workflows("checking").await?;
             import.visit_schedules().await?;
             import.find_leftovers().await?;
         }
         Ok(import)
+    }
+
+    pub fn known_runs(&self) -> usize {
+        self.workflows.values().map(|known| known.count_runs(false) + known.count_runs(true)).sum()
     }
 
     fn is_copied(&self) -> bool {
@@ -156,13 +166,20 @@ impl<'p> NamespaceImport<'p> {
     /// Checks or copies all workflows that may have changed. Returns one that a client or a worker has changed.
     async fn visit_workflows(&mut self, step: &str) -> MoveResult<Option<String>> {
         let (copier, workflows, progress) = (&self.copier, &mut self.workflows, self.progress);
-        let (name, mut listed) = (&copier.settings.name, 0);
+        let (name, other_runs, mut listed) = (&copier.settings.name, self.other_runs, 0_usize);
         let label = format!("{name}: listing runs");
         // A list of only the open runs can miss a workflow that continues as new between two pages.
         let listing = copier.source.visit_runs("", |run| {
             workflows.entry(run.execution.clone().unwrap_or_default().workflow_id).or_default().add(run);
             listed += 1;
             progress(&label, listed, None);
+            if other_runs + listed > MAX_RUNS {
+                return Err(Error::invalid(format!(
+                    "one command can import {MAX_RUNS} runs, but the namespace {name:?} has at least {listed}, and earlier \
+                     namespaces have {other_runs}: select fewer with --namespace, or delete closed runs in Temporal"
+                )));
+            }
+            Ok(())
         });
         listing.await?;
         let (until, mut visits) = (Instant::now() + copier.source.patience, Vec::new());

@@ -49,7 +49,11 @@ pub async fn visit_schedule(
         (BTreeSet::new(), format_second(copier.began_ms.saturating_sub(START_MARGIN_MS)));
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
     let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
-    source.visit_runs(&query, |run| started.extend(run.execution.clone().map(|it| it.workflow_id))).await?;
+    let listing = source.visit_runs(&query, |run| {
+        started.extend(run.execution.clone().map(|it| it.workflow_id));
+        Ok(())
+    });
+    listing.await?;
 
     let request =
         rpc::DescribeScheduleRequest { namespace: source.namespace.clone(), schedule_id: id.to_owned() };

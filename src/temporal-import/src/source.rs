@@ -135,8 +135,8 @@ impl TemporalSource {
     pub(crate) async fn visit_runs(
         &self,
         query: &str,
-        mut visit: impl FnMut(&WorkflowExecutionInfo),
-    ) -> ApiResult<()> {
+        mut visit: impl FnMut(&WorkflowExecutionInfo) -> Result<()>,
+    ) -> MoveResult<()> {
         let mut pages = SourcePages::default();
         while let Some(next_page_token) = pages.advance() {
             let (namespace, query) = (self.namespace.clone(), query.to_owned());
@@ -148,7 +148,7 @@ impl TemporalSource {
             };
             let page: rpc::ListWorkflowExecutionsResponse = self.call(request).await?;
             for run in &page.executions {
-                visit(run);
+                visit(run)?;
             }
             pages.token = page.next_page_token;
         }

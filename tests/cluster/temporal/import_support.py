@@ -38,12 +38,14 @@ class Move(InNamespace):
     """A namespace in Temporal. `target` is the same namespace in kvorum.
 
     The command reads through a proxy, which permits only reading calls, and awaits `before_call` for each of them.
+    `responses` maps the name of a method to a function that changes its encoded response.
     """
 
     def __init__(self, name):
         super().__init__(name, [grpc.aio.insecure_channel(SOURCE, OPTIONS)], f"{name}-{uuid.uuid4().hex[:8]}")
         self.target = InNamespace(name, open_channels(), self.namespace)
         self.process, self.before_call, self.methods = None, None, set()
+        self.responses = {}
 
     async def register(self, **fields):
         await self.call("RegisterNamespace", workflow_execution_retention_period=timedelta(days=3), **fields)
@@ -67,7 +69,8 @@ class Move(InNamespace):
             if self.before_call:
                 request = await self.before_call(method, request) or request
             try:
-                return await self.channels[0].unary_unary(details.method)(request, timeout=60)
+                response = await self.channels[0].unary_unary(details.method)(request, timeout=60)
+                return self.responses.get(method, bytes)(response)
             except grpc.aio.AioRpcError as error:
                 await context.abort(error.code(), error.details())
 

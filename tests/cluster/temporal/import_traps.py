@@ -321,6 +321,19 @@ async def source_in_use(t, k):
 
 
 @scenario
+async def too_many_runs(t, k):
+    page = api.ListWorkflowExecutionsResponse(executions=[{}] * 50_000, next_page_token=b"more").SerializeToString()
+
+    async def remove_token(method, request):
+        if method == "ListWorkflowExecutions":
+            return api.ListWorkflowExecutionsRequest(namespace=t.namespace).SerializeToString()
+
+    t.before_call, t.responses["ListWorkflowExecutions"] = remove_token, lambda _: page
+    assert "can import 2000000 runs" in await t.run_import(exit_code=2)
+    assert await k.code(k.call("DescribeNamespace")) == "NOT_FOUND"
+
+
+@scenario
 async def paused_and_pinned(t, k):
     await t.start("paused")
     await t.call("PauseWorkflowExecution", workflow_id=t.id("paused"), reason="wait")
