@@ -334,6 +334,57 @@ async def too_many_runs(t, k):
 
 
 @scenario
+async def signal_while_a_later_namespace_is_copied(t, k):
+    later = Move("the_later_one")  # Namespaces are copied in alphabetical order.
+    await later.register()
+    await t.start()
+    await t.listed(1)
+
+    async def signal(method, request):
+        if later.namespace.encode() in request and await t.is_copied():
+            t.before_call = None
+            await t.signal()
+
+    t.before_call = signal
+    await t.run_import("--namespace", later.namespace)
+    assert "WORKFLOW_EXECUTION_SIGNALED" in types(await k.events())
+
+
+@scenario
+async def standalone_activity_starts_during_the_copy(t, k):
+    await t.start()
+    await t.listed(1)
+
+    async def start_activity(method, request):
+        if await t.is_copied():
+            t.before_call = None
+            fields = {"activity_type": {"name": "Raw"}, "task_queue": {"name": "q"}, "start_to_close_timeout": LONG}
+            await t.call("StartActivityExecution", activity_id=t.id("late"), **fields)
+            await t.until(lambda: t.call("ListActivityExecutions"), lambda it: it.executions)
+
+    t.before_call = start_activity
+    report = await t.run_import(exit_code=1)
+    assert (report["state"], set(reasons(report["obstacles"]))) == ("held", {"late"}), report
+
+
+@scenario
+async def callback_of_an_earlier_run(t, k):
+    await t.respond(await t.first_task(), complete())
+    await t.start()
+    await t.listed(2)
+
+    def add_callback(response):
+        description = api.DescribeWorkflowExecutionResponse.FromString(response)
+        if description.workflow_execution_info.HasField("close_time"):
+            description.callbacks.add(state="CALLBACK_STATE_BACKING_OFF")
+        return description.SerializeToString()
+
+    t.responses["DescribeWorkflowExecution"] = add_callback
+    warnings = (await t.run_import())["warnings"]
+    assert any("completion callback" in warning["reason"] for warning in warnings), warnings
+
+
+@scenario
 async def paused_and_pinned(t, k):
     await t.start("paused")
     await t.call("PauseWorkflowExecution", workflow_id=t.id("paused"), reason="wait")
