@@ -44,7 +44,7 @@ pub enum ShardCall {
     ChangeNamespace(String, Box<NamespaceChange>),
     /// Contains the name after which the page begins, and the size of the page. Returns a `ListPage`.
     ListNamespaces(Bytes, usize),
-    /// Contains the first partition to read. Returns a `ListPage`.
+    /// Contains the first partition to read. Returns a `ListPage`, and the next partition to read as `Option<u8>`.
     List(u8, Box<ListScan>),
     /// Contains the first partition to read. Returns a `CountProgress`.
     CountRuns(u8, Box<ListScan>),
