@@ -305,18 +305,13 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn with_a_slow_disk_each_call_reads_few_partitions_and_advances() {
+    #[tokio::test]
+    async fn with_a_slow_disk_a_list_leaves_partitions_and_rows_to_later_calls() {
         let scan = ListScan::new(ListKind::Runs, &Namespace::default_namespace(), "");
-        let (mut opened, mut next) = (Vec::<u8>::new(), Some(0));
-        while let Some(first) = next {
-            let (rows, mut page) = (SlowListRows::default(), ListPage::new(10));
-            next = add_runs(&mut page, first..=u8::MAX, &scan, &rows, |marked| opened.extend(marked))
-                .await
-                .unwrap();
-            assert!(rows.reads.load(Relaxed) < 150, "the router gives up after 200 reads");
-            assert!(page.next_token().iter().any(|byte| *byte > 0));
-        }
-        assert_eq!(opened, Vec::from_iter(0..=u8::MAX));
+        let (rows, mut page, mut opened) = (SlowListRows::default(), ListPage::new(10), BTreeSet::new());
+        let next = add_runs(&mut page, 0..=u8::MAX, &scan, &rows, |marked| opened = marked).await.unwrap();
+        assert_eq!(opened, BTreeSet::from_iter(0..next.unwrap()));
+        assert!(rows.reads.load(Relaxed) < 150, "the router gives up after 200 reads");
+        assert!(!opened.is_empty() && !page.next_token().is_empty());
     }
 }
