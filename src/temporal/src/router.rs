@@ -129,11 +129,31 @@ fn wait_ms(call: &ShardCall) -> u64 {
         ShardCall::Workflow(_, call) => match **call {
             WorkflowCall::History(_, wait_ms)
             | WorkflowCall::DescribeOperation(_, _, wait_ms)
+            | WorkflowCall::DescribeActivity(_, wait_ms)
+            | WorkflowCall::ActivityOutcome(_, wait_ms)
             | WorkflowCall::Query(_, wait_ms)
             | WorkflowCall::Update(_, wait_ms)
             | WorkflowCall::UpdateWithStart(_, _, wait_ms) => wait_ms,
             _ => 0,
         },
         _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_limit_includes_the_wait_for_a_standalone_activity() {
+        for call in [
+            WorkflowCall::DescribeActivity(Proto(Default::default()), 20_000),
+            WorkflowCall::ActivityOutcome(String::new(), 20_000),
+        ] {
+            assert_eq!(
+                wait_ms(&ShardCall::Workflow(ObjectName::new("default", "a"), Box::new(call))),
+                20_000
+            );
+        }
     }
 }
