@@ -256,7 +256,11 @@ impl WorkflowTransition<'_> {
             }
             return None;
         };
-        self.force_terminate(reason);
+        if self.workflow.is_standalone_activity() {
+            self.terminate_standalone_activity(SERVER_IDENTITY.to_owned(), reason.to_owned());
+        } else {
+            self.force_terminate(reason);
+        }
         Some(ApiError::invalid(reason))
     }
 

@@ -108,7 +108,7 @@ impl WorkflowTransition<'_> {
         );
     }
 
-    pub(super) fn terminate_standalone_activity(&mut self, identity: String, reason: String) {
+    pub(crate) fn terminate_standalone_activity(&mut self, identity: String, reason: String) {
         let info = FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: identity.clone() });
         let outcome = interruption(&reason, info);
         let terminated =

@@ -126,3 +126,17 @@ fn tasks_that_keep_timing_out_are_reported_until_one_completes() {
     world.run_task(Vec::new());
     assert_eq!(problems(&world), None);
 }
+
+#[test]
+fn a_standalone_activity_that_exceeds_a_limit_has_an_outcome() {
+    let mut world = standalone(0);
+    world.workflow.limits.events = 1;
+    let mut transition = world.workflow.begin(world.now_ms, 0);
+    assert!(transition.enforce_limits().is_some());
+    let mut description = rpc::DescribeActivityExecutionResponse::default();
+    for event in transition.finish().events {
+        add_to_description(&mut description, event).unwrap();
+    }
+    assert!(description.outcome.is_some());
+    assert_eq!(description.info.unwrap().status(), ActivityExecutionStatus::Terminated);
+}
