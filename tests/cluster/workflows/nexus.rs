@@ -1,4 +1,4 @@
-//! Endpoints, Nexus operations and their callbacks continue in a cluster that was restored from a backup.
+//! The limit on Nexus endpoints, and the restoration of endpoints, operations and callbacks from a backup.
 
 use kvorum_temporal::api::command::ScheduleNexusOperationCommandAttributes;
 use kvorum_temporal::api::common::{Callback, WorkflowType, callback};
@@ -13,15 +13,15 @@ use super::{QUEUE, TemporalConnection, finish, seconds};
 use crate::backups::{Backups, on, test_each_storage};
 use crate::support::{Cluster, PATIENCE, WITH_TEMPORAL};
 
-async fn create_endpoint(temporal: &TemporalConnection) {
+async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<(), tonic::Status> {
     let worker = endpoint_target::Worker { namespace: "default".to_owned(), task_queue: QUEUE.to_owned() };
     let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) });
-    let spec = Some(EndpointSpec { name: "shop".to_owned(), target, description: None });
+    let spec = Some(EndpointSpec { name: name.to_owned(), target, description: None });
     let path = "/temporal.api.operatorservice.v1.OperatorService/CreateNexusEndpoint";
     temporal
         .send(path, operator::CreateNexusEndpointRequest { spec }.encode_to_vec(), PATIENCE)
         .await
-        .expect("created");
+        .map(drop)
 }
 
 /// Schedules an operation with the next workflow task, and returns the request that its handler receives.
@@ -44,7 +44,7 @@ async fn a_restored_callback_completes_its_operation(backups: Backups) {
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&old.nodes[0].temporal);
     temporal.start("caller").await;
-    create_endpoint(&temporal).await;
+    create_endpoint(&temporal, "shop").await.expect("created");
     let first = call_operation(&temporal).await;
     let variant = Some(callback::Variant::Nexus(callback::Nexus {
         url: first.callback,
@@ -70,4 +70,20 @@ async fn a_restored_callback_completes_its_operation(backups: Backups) {
     temporal.run_task(finish()).await;
     assert_ne!(call_operation(&temporal).await.request_id, first.request_id);
     assert_eq!(temporal.count_events("caller", EventType::NexusOperationCompleted).await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_calls_cannot_exceed_the_limit_on_endpoints() {
+    let cluster = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    // This call is retried until the engine runs.
+    temporal.start("first").await;
+    let names = Vec::from_iter((0..504).map(|number| format!("shop-{number}")));
+    let mut errors = Vec::new();
+    for names in names.chunks(8) {
+        let calls = names.iter().map(|name| create_endpoint(&temporal, name));
+        errors.extend(futures::future::join_all(calls).await.into_iter().filter_map(Result::err));
+    }
+    assert_eq!(errors.len(), 4, "{errors:?}");
+    assert!(errors.iter().all(|error| error.message().contains("limit of 500")), "{errors:?}");
 }

@@ -122,6 +122,8 @@ pub struct WorkflowEngine {
     /// For each partition, the changes of listing rows since it was last indexed.
     pub(super) unindexed_changes: [AtomicU32; codec::keyspace::SAGA_PARTITIONS],
     pub(super) indexer: tokio::sync::Mutex<()>,
+    /// Held while an endpoint changes, so that concurrent calls can't exceed the limit.
+    pub(super) endpoint_changes: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
     pub(super) namespaces: Arc<NamespaceCache>,
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
@@ -156,6 +158,7 @@ impl WorkflowEngine {
             heartbeats: WorkerRegistry::default(),
             meters,
             queries: Mutex::default(),
+            endpoint_changes: tokio::sync::Mutex::default(),
             polls: Mutex::default(),
         }
     }

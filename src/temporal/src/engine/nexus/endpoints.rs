@@ -11,6 +11,9 @@ use kvorum_workflow::api::operator::ListNexusEndpointsResponse;
 use kvorum_workflow::nexus::endpoint::{created, id_key, name_key, name_of, updated};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, Proto};
 
+/// Creating an endpoint and deleting a namespace read all endpoints.
+const MAX_ENDPOINTS: usize = 500;
+
 fn decode(row: &[u8]) -> ApiResult<Endpoint> {
     Endpoint::decode(row).map_err(|error| Error::corrupt(format!("an endpoint is damaged: {error}")).into())
 }
@@ -67,8 +70,23 @@ impl WorkflowEngine {
         Ok(page)
     }
 
+    async fn check_endpoint_limit(&self, at: Timestamp) -> ApiResult<()> {
+        let (mut range, mut count) = (Some(KeyRange::prefix(id_key(""))), 0);
+        while let Some(rows) = self.store.next_page(&mut range, at, MAX_ENDPOINTS).await? {
+            count += rows.len();
+            if count >= MAX_ENDPOINTS {
+                return Err(ApiError::precondition(format!(
+                    "the cluster has reached its limit of {MAX_ENDPOINTS} Nexus endpoints. Nothing was \
+                     created: delete an unused endpoint, or let several services share one"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the endpoint after the change.
     async fn change_endpoint(&self, id: &str, change: EndpointChange) -> ApiResult<Option<Endpoint>> {
+        let _guard = self.endpoint_changes.lock().await;
         let (at, old) = self.read_endpoint(&[id_key(id)], ReadAt::Latest).await?;
         let (verb, new) = match (change, old.clone()) {
             (EndpointChange::Create(spec), None) => ("creating", Some(created(id, spec.0, at.unix_ms()))),
@@ -95,6 +113,9 @@ impl WorkflowEngine {
                 let message =
                     format!("error {verb} Nexus endpoint. Endpoint with name {name} already registered");
                 return Err(ApiError::new(ApiCode::AlreadyExists, message));
+            }
+            if old.is_none() {
+                self.check_endpoint_limit(at).await?;
             }
             writes.retain(|write| !keys.contains(write.key()));
             writes.extend(keys.map(|key| TxnWrite::Put { key, value: new.encode_to_vec().into() }));
