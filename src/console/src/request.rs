@@ -76,7 +76,7 @@ impl ApiRequest {
     }
 
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(&self.body).map_err(|error| {
+        kvorum_types::json::parse_json(&self.body).map_err(|error| {
             Error::invalid(format!(
                 "invalid request body: {error}. Nothing was done: see /api/v1/openapi.json"
             ))

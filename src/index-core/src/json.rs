@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::datum::describe_number;
 use super::{Datum, Number};
+use kvorum_types::json::parse_json;
 
 /// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.
 const MAX_PARSED_BYTES: usize = 64 * 1024 * 1024;
@@ -37,7 +38,7 @@ impl JsonDocument {
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
         check_parsed_size(text)?;
         // Check the original text first, so that an error contains the position there.
-        serde_json::from_slice::<IgnoredAny>(text).map_err(|error| error.to_string())?;
+        parse_json::<IgnoredAny>(text).map_err(|error| error.to_string())?;
         let (replaced, numbers) = replace_numbers(text);
         let value = serde_json::from_slice(&replaced).map_err(|error| error.to_string())?;
         Ok(Self { value, numbers })
@@ -141,6 +142,12 @@ fn string_length(text: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_value_with_a_reserved_name_is_not_parsed() {
+        let error = JsonDocument::parse(br#"{"a": {"$serde_json_example": 1}}"#).err().expect("reserved");
+        assert!(error.contains("are reserved"), "{error}");
+    }
 
     #[test]
     fn a_value_that_needs_too_much_memory_is_not_parsed() {

@@ -27,6 +27,7 @@ impl<'t> JsonMembers<'t> {
     /// Returns `None` unless the text is a valid object whose names have no escapes.
     pub(super) fn scan(text: &'t [u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() <= MAX_TEXT_BYTES)?;
+        kvorum_types::json::check_names(text.as_bytes()).ok()?;
         let mut parser = serde_json::Deserializer::from_str(text);
         let members = parser.deserialize_map(Self(Vec::with_capacity(8))).ok()?;
         // In raw values, `serde_json` checks neither the depth nor the pairs of surrogates.

@@ -11,6 +11,7 @@ mod descriptor;
 mod error;
 mod guard;
 mod id;
+pub mod json;
 mod key;
 pub mod limits;
 mod named_enum;

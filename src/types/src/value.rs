@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
+use super::json::parse_json;
 use super::{Change, Error, LeaseId, Record, Result};
 
 const SHOWN_BYTES: usize = 64;
@@ -21,7 +22,7 @@ pub fn text(value: &[u8]) -> Result<&str> {
 /// `Corrupt` if the value is not valid JSON for `T`.
 pub fn json<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
     let expected = || format!("valid JSON for {}", std::any::type_name::<T>());
-    serde_json::from_slice(value).map_err(|error| invalid_value(value, &expected(), &error.to_string()))
+    parse_json(value).map_err(|error| invalid_value(value, &expected(), &error.to_string()))
 }
 
 /// Parses the value of a counter: decimal digits with an optional sign, and nothing else.

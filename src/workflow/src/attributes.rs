@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::api::common::Payload;
 use crate::api::enums::IndexedValueType::{self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text};
+use kvorum_types::json::parse_json;
 
 pub const SCHEDULED_BY_ID: &str = "TemporalScheduledById";
 pub const SCHEDULED_START_TIME: &str = "TemporalScheduledStartTime";
@@ -115,7 +116,7 @@ impl AttributeValue {
         if payload.data.is_empty() {
             return Some(Vec::new());
         }
-        let values = match serde_json::from_slice(&payload.data).ok()? {
+        let values = match parse_json(&payload.data).ok()? {
             Value::Null => Vec::new(),
             // Older SDKs wrap single values in a list.
             Value::Array(values) if value_type == KeywordList || values.len() <= 1 => values,

@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::workflow::WorkflowExecutionInfo;
 use crate::time::unix_ms;
+use kvorum_types::json::parse_json;
 
 /// The name of the entry in a namespace's data that contains the prefix for the keys of the documents.
 pub const CHANGELOG_PREFIX: &str = "kvorum.changelog_prefix";
@@ -15,7 +16,7 @@ pub fn summary_json(info: &WorkflowExecutionInfo) -> Vec<u8> {
     let fields = || info.search_attributes.iter().flat_map(|attributes| &attributes.indexed_fields);
     let fits =
         fields().map(|(name, value)| name.len() + value.data.len()).sum::<usize>() <= MAX_ATTRIBUTES_BYTES;
-    let parse = |data| serde_json::from_slice(data).unwrap_or(Value::Null);
+    let parse = |data: &[u8]| parse_json(data).unwrap_or(Value::Null);
     let attributes: Map<_, _> =
         fields().filter(|_| fits).map(|(name, value)| (name.clone(), parse(&value.data))).collect();
     let summary = json!({

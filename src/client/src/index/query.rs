@@ -286,7 +286,7 @@ impl IndexQuery {
 }
 
 fn item(item: v1::IndexItem) -> Result<QueryItem> {
-    let json = serde_json::from_str(&item.json).map_err(|error| {
+    let json = kvorum_types::json::parse_json(item.json.as_bytes()).map_err(|error| {
         Error::corrupt(format!("a node returned a query result that is not a JSON object: {error}"))
     })?;
     Ok(QueryItem { key: item.key, json, value: item.value })

@@ -168,6 +168,6 @@ impl fmt::Debug for Task {
 }
 
 fn from_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(json)
+    kvorum_types::json::parse_json(json)
         .map_err(|error| Failure::refused(format!("{what} is not the expected JSON: {error}")))
 }

@@ -3,14 +3,21 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::Message;
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
-use serde_json::{Value, json};
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
 use tonic::Status;
 
 use super::routes::{MESSAGE_TYPE, PAYLOAD, PAYLOADS, UrlParameters, is_well_known};
+use kvorum_types::json::check_names;
 
 /// The memory for the long form of a payload, without its data.
 const PAYLOAD_BYTES: usize = 4 * 1024;
 const MAX_PARAMETER_DEPTH: usize = 8;
+/// `Value` may round an integer that has more digits.
+const MAX_EXACT_DIGITS: usize = 18;
 
 /// Reserves a number of bytes.
 type ReserveMemory<'r> = &'r mut dyn FnMut(usize) -> Result<(), Status>;
@@ -26,8 +33,21 @@ pub fn to_protobuf(
         Status::invalid_argument(format!("invalid {}: {:.500}", input.name(), error.to_string()))
     };
     let body = Some(body.trim_ascii()).filter(|body| !body.is_empty()).unwrap_or(b"{}");
-    let mut request = Value::Object(serde_json::from_slice(body).map_err(invalid)?);
-    expand(&Kind::Message(input.clone()), &mut request, reserve)?;
+    check_names(body).map_err(invalid)?;
+    let (mut json, mut reserved) = (serde_json::Deserializer::from_slice(body), Ok(()));
+    let mut reserve_payload = || {
+        reserved = reserve(PAYLOAD_BYTES);
+        reserved.is_ok()
+    };
+    let parser = ShorthandParser {
+        kind: Kind::Message(input.clone()),
+        shape: SlotShape::Field,
+        reserve: &mut reserve_payload,
+    };
+    let parsed = json.deserialize_map(parser);
+    reserved?;
+    let mut request = parsed.map_err(invalid)?;
+    json.end().map_err(invalid)?;
     for (name, text) in
         parameters.into_iter().filter(|(name, _)| name.split('.').count() <= MAX_PARAMETER_DEPTH)
     {
@@ -63,50 +83,118 @@ fn set_parameter(message: &MessageDescriptor, object: &mut Value, path: &str, te
     Some(())
 }
 
-/// Rewrites a value into protobuf's standard JSON. Invalid parts are left to the parser.
-fn expand(kind: &Kind, value: &mut Value, reserve: ReserveMemory) -> Result<(), Status> {
-    match kind {
-        Kind::Enum(values) => {
-            if let Some(number) = value.as_str().and_then(|name| short_enum_value(values, name)) {
-                *value = number.into();
-            }
-        }
-        Kind::Message(message) if message.full_name() == PAYLOAD => {
-            reserve(PAYLOAD_BYTES)?;
-            let has_metadata = value["metadata"].as_object().is_some_and(|metadata| !metadata.is_empty());
-            if !has_metadata || DynamicMessage::deserialize(message.clone(), value.clone()).is_err() {
-                *value = long_payload(value.take());
-            }
-        }
-        Kind::Message(message) if !is_well_known(message) => {
-            if message.full_name() == PAYLOADS && value.is_array() {
-                *value = Value::from_iter([("payloads", value.take())]);
-            }
-            let Some(fields) = value.as_object_mut() else { return Ok(()) };
-            for (mut name, mut value) in std::mem::take(fields) {
-                if let Some(field) = field_named(message, &name) {
-                    name = field.json_name().to_owned();
-                    expand_field(&field, &mut value, reserve)?;
-                }
-                fields.insert(name, value);
-            }
-        }
-        _ => {}
-    }
-    Ok(())
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SlotShape {
+    /// A field with one value. `null` leaves it unset.
+    Field,
+    /// An element of a list or a map. `null` is a valid payload.
+    Element,
+    List,
+    Map,
 }
 
-fn expand_field(field: &FieldDescriptor, value: &mut Value, reserve: ReserveMemory) -> Result<(), Status> {
-    match (field.kind(), value) {
-        (_, Value::Null) => Ok(()),
-        (Kind::Message(entry), Value::Object(entries)) if field.is_map() => entries
-            .values_mut()
-            .try_for_each(|value| expand(&entry.map_entry_value_field().kind(), value, reserve)),
-        (kind, Value::Array(values)) if field.is_list() => {
-            values.iter_mut().try_for_each(|value| expand(&kind, value, reserve))
-        }
-        (kind, value) => expand(&kind, value, reserve),
+/// Parses a value, and rewrites it into protobuf's standard JSON.
+struct ShorthandParser<'r> {
+    /// For a list or a map, the type of its elements.
+    kind: Kind,
+    shape: SlotShape,
+    /// Reserves the memory for one payload, and returns whether this has succeeded.
+    reserve: &'r mut dyn FnMut() -> bool,
+}
+
+impl ShorthandParser<'_> {
+    fn nested(&mut self, kind: Kind, shape: SlotShape) -> ShorthandParser<'_> {
+        ShorthandParser { kind, shape, reserve: &mut *self.reserve }
     }
+
+    fn for_field(&mut self, field: &FieldDescriptor) -> ShorthandParser<'_> {
+        match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                self.nested(entry.map_entry_value_field().kind(), SlotShape::Map)
+            }
+            kind if field.is_list() => self.nested(kind, SlotShape::List),
+            kind => self.nested(kind, SlotShape::Field),
+        }
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for ShorthandParser<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Value, D::Error> {
+        match self.kind.clone() {
+            _ if matches!(self.shape, SlotShape::List | SlotShape::Map) => json.deserialize_any(self),
+            Kind::Message(message) if message.full_name() == PAYLOAD => {
+                let text = <&RawValue>::deserialize(json)?.get();
+                if self.shape == SlotShape::Field && text == "null" {
+                    return Ok(Value::Null);
+                }
+                if !(self.reserve)() {
+                    return Err(D::Error::custom("too many payloads"));
+                }
+                parse_payload(message, text).map_err(D::Error::custom)
+            }
+            Kind::Message(message) if !is_well_known(&message) => json.deserialize_any(self),
+            Kind::Enum(values) => {
+                let value = Value::deserialize(json)?;
+                let number = value.as_str().and_then(|name| short_enum_value(&values, name));
+                Ok(number.map_or(value, Value::from))
+            }
+            _ => Value::deserialize(json),
+        }
+    }
+}
+
+impl<'de> Visitor<'de> for ShorthandParser<'_> {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(if self.shape == SlotShape::List { "a list" } else { "an object" })
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Value, A::Error> {
+        let kind = self.kind.clone();
+        if self.shape != SlotShape::List {
+            let field =
+                kind.as_message().filter(|it| it.full_name() == PAYLOADS).and_then(|it| it.get_field(1));
+            let Some(field) = field else { return Err(A::Error::invalid_type(Unexpected::Seq, &self)) };
+            let payloads = self.for_field(&field).visit_seq(list)?;
+            return Ok(Value::from_iter([("payloads", payloads)]));
+        }
+        let mut values = Vec::new();
+        while let Some(value) = list.next_element_seed(self.nested(kind.clone(), SlotShape::Element))? {
+            values.push(value);
+        }
+        Ok(Value::Array(values))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<Value, A::Error> {
+        let (kind, mut members) = (self.kind.clone(), Map::new());
+        while let Some(mut name) = object.next_key::<String>()? {
+            let value = if self.shape == SlotShape::Map {
+                object.next_value_seed(self.nested(kind.clone(), SlotShape::Element))?
+            } else if let Some(field) = kind.as_message().and_then(|message| field_named(message, &name)) {
+                name = field.json_name().to_owned();
+                object.next_value_seed(self.for_field(&field))?
+            } else {
+                object.next_value::<Value>()?
+            };
+            members.insert(name, value);
+        }
+        Ok(Value::Object(members))
+    }
+}
+
+/// Returns the long form of a payload that is written in either form.
+fn parse_payload(payload: MessageDescriptor, text: &str) -> serde_json::Result<Value> {
+    let value: Value = serde_json::from_str(text)?;
+    let has_metadata = value["metadata"].as_object().is_some_and(|metadata| !metadata.is_empty());
+    let is_long = has_metadata && DynamicMessage::deserialize(payload, value.clone()).is_ok();
+    Ok(if is_long { value } else { long_payload(value, text) })
 }
 
 /// Temporal also accepts `AllowDuplicate` for `WORKFLOW_ID_REUSE_POLICY_ALLOW_DUPLICATE`.
@@ -117,13 +205,17 @@ fn short_enum_value(values: &EnumDescriptor, name: &str) -> Option<i32> {
     values.values().find(|value| has_name(value.name())).map(|value| value.number())
 }
 
-fn long_payload(mut value: Value) -> Value {
+/// `original` is the text from which `value` was parsed.
+fn long_payload(mut value: Value, original: &str) -> Value {
     let encode = |text: &str| BASE64_STANDARD.encode(text);
     let metadata = match value[MESSAGE_TYPE].as_str().map(encode) {
         _ if value.is_null() => return json!({ "metadata": { "encoding": encode("binary/null") } }),
         Some(message_type) => {
             value.as_object_mut().and_then(|fields| fields.remove(MESSAGE_TYPE));
             json!({ "encoding": encode("json/protobuf"), "messageType": message_type })
+        }
+        None if original.split(|it: char| !it.is_ascii_digit()).any(|it| it.len() > MAX_EXACT_DIGITS) => {
+            return json!({ "metadata": { "encoding": encode("json/plain") }, "data": encode(original) });
         }
         None => json!({ "encoding": encode("json/plain") }),
     };

@@ -78,3 +78,18 @@ fn payloads_keep_their_shorthand() {
         assert_eq!(to_json(&payloads, &encoded, true), expected);
     }
 }
+
+#[test]
+fn reserved_names_are_rejected() {
+    let body = br#"{"payloads": [{"$serde_json_example": 1}]}"#;
+    let converted = to_protobuf(&message_type(PAYLOADS).unwrap(), body, Vec::new(), &mut |_| Ok(()));
+    assert!(converted.unwrap_err().message().contains("are reserved"));
+}
+
+#[test]
+fn a_payload_keeps_integers_beyond_64_bits() {
+    let short = r#"[18446744073709551617,{"a":[-9223372036854775809]}]"#;
+    let (payloads, body) = (message_type(PAYLOADS).unwrap(), format!(r#"{{"payloads": {short}}}"#));
+    let encoded = to_protobuf(&payloads, body.as_bytes(), Vec::new(), &mut |_| Ok(())).unwrap();
+    assert_eq!(serde_json::to_string(&WireJson::new(payloads, &encoded, true)).unwrap(), short);
+}

@@ -7,6 +7,10 @@ use crate::api::common::{Payload, Payloads};
 use crate::api::enums::NexusHandlerErrorRetryBehavior as RetryBehavior;
 use crate::api::failure::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo};
 use crate::api::nexus;
+use kvorum_types::json::parse_json;
+
+/// The JSON details of a failure are dropped if they have more values. Each needs up to 700 bytes of memory.
+const MAX_DETAIL_VALUES: usize = 5_000;
 
 pub fn failure(message: &str, info: FailureInfo) -> Failure {
     Failure { message: message.to_owned(), failure_info: Some(info), ..Failure::default() }
@@ -33,7 +37,9 @@ pub fn is_retryable(failure: &Failure) -> bool {
 
 /// Converts a failure in the format of the Nexus specification, which older SDKs send.
 pub fn from_nexus(old: nexus::Failure) -> Failure {
-    let details: Value = serde_json::from_slice(&old.details).unwrap_or_default();
+    let values = old.details.iter().filter(|byte| matches!(**byte, b'{' | b'[' | b',')).count();
+    let details =
+        if values <= MAX_DETAIL_VALUES { parse_json(&old.details).unwrap_or_default() } else { Value::Null };
     let base = match old.metadata.get("type").map(String::as_str) {
         Some("temporal.api.failure.v1.Failure") => from_json(&details),
         _ if old.metadata.is_empty() && old.details.is_empty() => Failure::default(),
@@ -48,6 +54,8 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
             failure("", FailureInfo::ApplicationFailureInfo(info))
         }
     };
+    // Each cause has details of its own.
+    drop(details);
     let cause = old.cause.map(|cause| Box::new(from_nexus(*cause))).or(base.cause);
     let stack_trace = if old.stack_trace.is_empty() { base.stack_trace } else { old.stack_trace };
     Failure { message: old.message, stack_trace, cause, ..base }
@@ -81,5 +89,23 @@ fn payload_from_json(json: &Value) -> Payload {
         metadata: metadata.map(|(name, value)| (name.clone(), bytes(value))).collect(),
         data: bytes(&json["data"]),
         ..Payload::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn details_with_too_many_values_are_dropped() {
+        for (values, source) in [(10, "sdk"), (MAX_DETAIL_VALUES, "")] {
+            let failure = from_nexus(nexus::Failure {
+                message: "failed".to_owned(),
+                metadata: [("type".to_owned(), "temporal.api.failure.v1.Failure".to_owned())].into(),
+                details: json!({ "source": "sdk", "list": vec![0; values] }).to_string().into_bytes(),
+                ..Default::default()
+            });
+            assert_eq!((&*failure.message, &*failure.source), ("failed", source));
+        }
     }
 }

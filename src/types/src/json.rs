@@ -1,0 +1,50 @@
+//! Parses JSON from other programs.
+//!
+//! `serde_json` reserves some member names for its own use, and doesn't treat such members as data.
+
+use serde::de::{DeserializeOwned, Error};
+
+const RESERVED_PREFIX: &str = "$serde_json";
+
+/// Rejects JSON in which the name of a member begins with `$serde_json`. Doesn't check the syntax.
+///
+/// # Errors
+/// If there is such a name, with or without escapes.
+pub fn check_names(json: &[u8]) -> serde_json::Result<()> {
+    if !json.contains(&b'$') && !json.contains(&b'\\') {
+        return Ok(());
+    }
+    let is_reserved = |(text, next): (&[u8], &[u8])| {
+        matches!(text, [b'$' | b'\\', ..])
+            && next.trim_ascii_start().starts_with(b":")
+            && serde_json::from_slice::<String>(&[b"\"", text, b"\""].concat())
+                .is_ok_and(|name| name.starts_with(RESERVED_PREFIX))
+    };
+    let parts = json.split(|byte| *byte == b'"');
+    if parts.clone().zip(parts.skip(1)).any(is_reserved) {
+        return Err(Error::custom(format!("names that begin with {RESERVED_PREFIX:?} are reserved")));
+    }
+    Ok(())
+}
+
+/// Parses JSON after [`check_names`].
+///
+/// # Errors
+/// If the JSON has a reserved name, or is not valid for `T`.
+pub fn parse_json<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    check_names(json)?;
+    serde_json::from_slice(json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_reserved_names_are_rejected() {
+        let is_valid = |json: &str| parse_json::<serde_json::Value>(json.as_bytes()).is_ok();
+        assert!(!is_valid(r#"["\"", {"$serde_json_example" : 1}]"#));
+        assert!(!is_valid(r#"{"\u0024serde\u005fjson_example": 1}"#));
+        assert!(is_valid(r#"{"$ref": "$serde_json_example", "text": "{\"$serde_json_example\": 1}"}"#));
+    }
+}
