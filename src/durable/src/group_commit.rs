@@ -3,6 +3,9 @@
 //! Replicating an entry costs several times as much CPU time as a transition. The sequencer only combines commits that
 //! arrive during another entry, but slow workers answer one after the other. PostgreSQL has the same rule, with the
 //! settings `commit_delay` and `commit_siblings`.
+//!
+//! The delay is a share of the usual *step*, the time between two commits of a process. So it is shorter if the workers
+//! are fast, and slows a typical process down by at most this share.
 
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep_until};
@@ -11,6 +14,10 @@ use tokio::time::{Duration, Instant, sleep_until};
 const BUSY_COMMITS: usize = 4;
 /// How long the shard then stays busy.
 const BUSY_PERIOD: Duration = Duration::from_millis(100);
+/// The usual step is this many times as long as the delay.
+const DELAYS_PER_STEP: u32 = 4;
+/// The weight of the newest step in the average is the reciprocal of this number.
+const AVERAGED_STEPS: u32 = 16;
 
 #[derive(Default)]
 pub struct GroupCommit(Mutex<CommitGroups>);
@@ -21,17 +28,24 @@ struct CommitGroups {
     busy_until: Option<Instant>,
     /// When the newest group commits.
     group_at: Option<Instant>,
+    /// How long the first commit of a group waits.
+    delay: Duration,
 }
 
 impl CommitGroups {
+    fn note_step(&mut self, step: Duration, max_delay: Duration) {
+        let allowed = max_delay.min(step / DELAYS_PER_STEP);
+        self.delay = (self.delay * (AVERAGED_STEPS - 1) + allowed) / AVERAGED_STEPS;
+    }
+
     /// Returns the time until which a new commit waits.
-    fn join(&mut self, now: Instant, max_delay: Duration) -> Option<Instant> {
+    fn join(&mut self, now: Instant) -> Option<Instant> {
         self.in_progress += 1;
         if self.in_progress >= BUSY_COMMITS {
             self.busy_until = Some(now + BUSY_PERIOD);
         }
         self.busy_until.filter(|until| now < *until)?;
-        self.group_at = self.group_at.filter(|at| now < *at).or(Some(now + max_delay));
+        self.group_at = self.group_at.filter(|at| now < *at).or(Some(now + self.delay));
         self.group_at
     }
 }
@@ -46,12 +60,15 @@ impl Drop for GroupMember<'_> {
 }
 
 impl GroupCommit {
-    /// While the shard is busy, waits up to `max_delay` for other commits.
-    pub async fn join(&self, max_delay: Duration) -> Option<GroupMember<'_>> {
+    /// While the shard is busy, waits up to `max_delay` for other commits. `step` is `None` for a new process.
+    pub async fn join(&self, step: Option<Duration>, max_delay: Duration) -> Option<GroupMember<'_>> {
         if max_delay.is_zero() {
             return None;
         }
-        let group_at = self.0.lock().join(Instant::now(), max_delay);
+        if let Some(step) = step {
+            self.0.lock().note_step(step, max_delay);
+        }
+        let group_at = self.0.lock().join(Instant::now());
         let member = GroupMember(self);
         if let Some(at) = group_at {
             sleep_until(at).await;
@@ -67,13 +84,26 @@ mod tests {
     #[test]
     fn commits_wait_for_each_other_only_while_the_shard_is_busy() {
         let (start, mut groups) = (Instant::now(), CommitGroups::default());
+        groups.delay = Duration::from_millis(4);
         let join = |groups: &mut CommitGroups, at_ms| {
-            let at = groups.join(start + Duration::from_millis(at_ms), Duration::from_millis(4));
+            let at = groups.join(start + Duration::from_millis(at_ms));
             at.map(|at| (at - start).as_millis())
         };
         let times = [0, 0, 0, 1, 4, 5].map(|at_ms| join(&mut groups, at_ms));
         assert_eq!(times, [None, None, None, Some(5), Some(5), Some(9)]);
         groups.in_progress = 0;
         assert_eq!([50, 105].map(|at_ms| join(&mut groups, at_ms)), [Some(54), None]);
+    }
+
+    #[test]
+    fn the_delay_follows_the_speed_of_the_workers() {
+        let mut groups = CommitGroups::default();
+        let delays_ms = [20, 60_000, 4].map(|step_ms| {
+            for _ in 0..100 {
+                groups.note_step(Duration::from_millis(step_ms), Duration::from_millis(10));
+            }
+            (groups.delay.as_micros() + 500) / 1000
+        });
+        assert_eq!(delays_ms, [5, 10, 1]);
     }
 }

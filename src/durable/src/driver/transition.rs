@@ -184,7 +184,8 @@ impl<E: ProcessEngine> Driver<E> {
         guards: Vec<Bytes>,
         mut writes: Vec<TxnWrite>,
     ) -> Result<()> {
-        let _member = self.commits.join(E::MAX_COMMIT_DELAY).await;
+        let step = process.stored_ts.map(|_| process.checked_at.elapsed());
+        let _member = self.commits.join(step, E::MAX_COMMIT_DELAY).await;
         self.engine()?.extend_writes(&process.state, &mut writes).await?;
         let is_watched = writes.iter().any(|write| write.key() == key);
         if is_watched {
