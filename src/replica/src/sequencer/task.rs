@@ -124,7 +124,14 @@ impl SequencerTask {
             check_at = check_at.filter(|_| !is_idle);
             // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
             tokio::select! {
-                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.push(next?),
+                next = queue.recv(), if is_idle || start_at.is_some() => {
+                    self.waiting.push(next?);
+                    // Tokio runs a woken task before all others. Without this, the first command of a burst would
+                    // get a log entry of its own.
+                    if is_idle && pipeline.batches == 0 {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 _ = changes.changed() => {}
                 () = sleep_until(wake_at), if !is_idle => if start_at.is_none() {
                     check_at = None;
