@@ -15,7 +15,7 @@ const BUSY_COMMITS: usize = 4;
 /// How long the shard then stays busy.
 const BUSY_PERIOD: Duration = Duration::from_millis(100);
 /// The usual step is this many times as long as the delay.
-const DELAYS_PER_STEP: u32 = 4;
+const DELAYS_PER_STEP: u32 = 2;
 /// The weight of the newest step in the average is the reciprocal of this number.
 const AVERAGED_STEPS: u32 = 16;
 
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn the_delay_follows_the_speed_of_the_workers() {
         let mut groups = CommitGroups::default();
-        let delays_ms = [20, 60_000, 4].map(|step_ms| {
+        let delays_ms = [10, 60_000, 2].map(|step_ms| {
             for _ in 0..100 {
                 groups.note_step(Duration::from_millis(step_ms), Duration::from_millis(10));
             }
