@@ -5,7 +5,7 @@
 //! settings `commit_delay` and `commit_siblings`.
 //!
 //! The delay is a share of the usual *step*, the time between two commits of a process. So it is shorter if the workers
-//! are fast, and slows a typical process down by at most this share.
+//! are fast.
 
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep_until};
