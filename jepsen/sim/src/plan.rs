@@ -204,8 +204,10 @@ impl SeedPlan {
             "RetryAppliedTwice" => ("lost-replies", 9, 20, 1),
             "LockingReadTrusted" => ("kill-all", 12, 50, 4),
             "SagaTxnWithoutLease" => ("late-requests,slow-network", 9, 25, 1),
-            "IndexWatermarkAhead" => ("none", 2, 100, 2),
-            "IndexIgnoresCheckpoint" => ("partition-leader", 14, 25, 2),
+            "ReadLocksIgnored" => ("none", 5, 50, 4),
+            "ChangesPastLocks" => ("none", 2, 50, 4),
+            "IndexWatermarkAhead" => ("none", 1, 100, 2),
+            "IndexIgnoresCheckpoint" => ("lease-gap", 8, 60, 2),
             "MergeWithoutFreeze" => (hunt.nemeses, 9, 20, 2),
             _ => (hunt.nemeses, 9, hunt.rate / 8, hunt.shards),
         };
