@@ -9,6 +9,8 @@ use tokio::process::Command;
 
 /// A seed takes seconds. If it takes this long, its only thread is blocked, or runs an endless loop.
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// A seed is short and has one thread, so its allocator uses huge pages, and never returns memory.
+const JEMALLOC_OPTIONS: &str = "thp:always,metadata_thp:always,dirty_decay_ms:-1,narenas:1";
 
 /// Returns an error if the process can't be started. If it crashes or hangs, the run is invalid.
 pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
@@ -24,6 +26,7 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
     }
     command
         .envs(SeedPlan::new(request)?.run.parameters.environment)
+        .env("_RJEM_MALLOC_CONF", JEMALLOC_OPTIONS)
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     let failed = |error| format!("can't run {}: {error}; scripts/sim builds it", program.display());

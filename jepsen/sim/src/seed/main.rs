@@ -28,6 +28,10 @@ const TIME_LIMIT: Duration = Duration::from_secs(1800);
 /// The tick is also the latency of the network. Longer ticks need less CPU time.
 const TICKS_MS: [u64; 8] = [1, 2, 5, 5, 5, 10, 10, 10];
 
+/// The allocator of real nodes. It is also faster than glibc's.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> Result<(), Box<dyn Error>> {
     let request: SeedRequest =
         serde_json::from_str(&std::env::args().nth(1).ok_or("run scripts/sim instead")?)?;
