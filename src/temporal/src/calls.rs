@@ -59,6 +59,8 @@ pub enum ShardCall {
     ReservePermits(QueueRate),
     /// Contains the name and the registration id of a namespace.
     Heartbeats((String, u128), HeartbeatCall),
+    /// Like `CountRuns`, which only older nodes send, but reads at a timestamp.
+    CountRunsAt(u8, Box<ListScan>, Timestamp),
 }
 
 impl ShardCall {
@@ -70,7 +72,9 @@ impl ShardCall {
             }
             Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => Some(0),
             Self::Endpoints(_) => Some(0),
-            Self::List(partition, _) | Self::CountRuns(partition, _) => Some(*partition),
+            Self::List(partition, _) | Self::CountRuns(partition, _) | Self::CountRunsAt(partition, ..) => {
+                Some(*partition)
+            }
             _ => None,
         }
     }

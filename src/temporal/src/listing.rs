@@ -1,7 +1,10 @@
 //! Lists and counts runs, schedules and batch operations across all shards.
 //!
-//! Each call to a shard reads its rows at its own timestamp. A run that closes between two pages
+//! For a list, each call to a shard reads its rows at its own timestamp. A run that closes between two pages
 //! moves to a later position, and can therefore appear twice.
+//!
+//! All calls of a count read at the same timestamp. Otherwise, it could miss a workflow that continues as new, because the
+//! new run has an earlier position.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
-use kvorum_types::Error;
+use kvorum_types::{Error, Timestamp};
 use kvorum_visibility::{ListPage, RunCounts};
 use kvorum_workflow::checks::require;
 use kvorum_workflow::limits::MAX_ID_BYTES;
@@ -88,11 +91,23 @@ impl EngineRouter {
         namespace: &Namespace,
         query: &str,
     ) -> ApiResult<RunCounts> {
+        let at = self.timestamp().await?;
+        self.count_at(kind, namespace, query, at).await
+    }
+
+    /// Counts the runs that matched a query at a timestamp. Fails if the shards no longer keep the rows of that time.
+    pub async fn count_at(
+        &self,
+        kind: ExecutionKind,
+        namespace: &Namespace,
+        query: &str,
+        at: Timestamp,
+    ) -> ApiResult<RunCounts> {
         let (mut counts, mut next) = (RunCounts::default(), Some((0, Bytes::new())));
         while let Some((partition, after)) = next {
             let scan = ListScan { after, ..ListScan::new(ListKind::of(kind), namespace, query) };
             let progress: CountProgress =
-                self.call(partition, &ShardCall::CountRuns(partition, Box::new(scan))).await?;
+                self.call(partition, &ShardCall::CountRunsAt(partition, Box::new(scan), at)).await?;
             counts.merge(progress.counts);
             next = progress.next;
         }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use crate::calls::{EndpointCall, ShardCall, WorkflowCall};
 use kvorum_client::Client;
-use kvorum_types::codec;
+use kvorum_types::{Timestamp, codec};
 use kvorum_workflow::api::{enums::EventType, nexus::Endpoint, service as rpc};
 use kvorum_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
 use kvorum_workflow::{ApiResult, ObjectName, Proto};
@@ -40,6 +40,12 @@ impl EngineRouter {
     /// Returns the first partition of each known shard.
     pub fn shards(&self) -> Vec<u8> {
         self.starts.lock().iter().copied().collect()
+    }
+
+    /// Returns a timestamp that follows all acknowledged changes.
+    pub(crate) async fn timestamp(&self) -> ApiResult<Timestamp> {
+        let client = self.client.with_deadline(CALL_TIMEOUT);
+        Ok(client.connection().timestamp().await?)
     }
 
     pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {

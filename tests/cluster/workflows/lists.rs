@@ -3,14 +3,16 @@
 use std::ops::Range;
 
 use kvorum_rpc::v1::BackupRow;
+use kvorum_temporal::EngineRouter;
 use kvorum_temporal::api::common::{SearchAttributes, WorkflowType};
 use kvorum_temporal::api::enums::IndexedValueType::{Keyword, KeywordList};
 use kvorum_temporal::api::enums::WorkflowExecutionStatus::{Completed, Failed, Running};
 use kvorum_temporal::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal::api::{execution, service as rpc};
-use kvorum_workflow::ObjectName;
 use kvorum_workflow::attributes::attribute_payload;
+use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::timestamp;
+use kvorum_workflow::{ExecutionKind, ObjectName};
 use prost::Message;
 
 use super::{TemporalConnection, finish};
@@ -189,4 +191,16 @@ async fn with_a_hundred_times_the_runs_at_most_three_times_the_rows_are_read() {
         println!("{few:6} {many:6}  {query}");
         assert!(many <= 3.0 * few, "{query} reads {few} rows with 3,000 runs, but {many} with 300,000");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_count_ignores_the_changes_after_its_start() {
+    let (lists, query) = (ListedCluster::start().await, "ExecutionStatus = 'Running'");
+    let client = lists.cluster.client().await;
+    lists.temporal.start("w").await;
+    let at = client.connection().timestamp().await.expect("a timestamp");
+    lists.temporal.run_task(finish()).await;
+    let (router, namespace) = (EngineRouter::new(client), Namespace::default_namespace());
+    let counts = router.count_at(ExecutionKind::Workflow, &namespace, query, at).await.expect("counted");
+    assert_eq!((counts.total(), lists.count(query).await), (1, 0));
 }

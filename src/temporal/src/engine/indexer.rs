@@ -44,8 +44,12 @@ impl ListSnapshot for CountedSnapshot<'_> {
 impl WorkflowEngine {
     /// Returns a snapshot that contains all acknowledged changes.
     pub(super) async fn list_snapshot(&self, reader: &'static str) -> Result<CountedSnapshot<'_>> {
+        Ok(self.list_snapshot_at(reader, self.store.now().await?))
+    }
+
+    pub(super) fn list_snapshot_at(&self, reader: &'static str, at: Timestamp) -> CountedSnapshot<'_> {
         let rows_read = metrics::counter!("kvorum_workflow_list_rows_read_total", "reader" => reader);
-        Ok(CountedSnapshot { store: &*self.store, at: self.store.now().await?, rows_read })
+        CountedSnapshot { store: &*self.store, at, rows_read }
     }
 
     /// Lets the next sweep index some partitions.

@@ -235,9 +235,14 @@ impl WorkflowEngine {
     }
 
     /// Counts matching runs. `scan.after` only applies to the first partition.
-    pub(super) async fn count_runs(&self, first_partition: u8, scan: &ListScan) -> ApiResult<CountProgress> {
+    pub(super) async fn count_runs(
+        &self,
+        first_partition: u8,
+        scan: &ListScan,
+        at: Timestamp,
+    ) -> ApiResult<CountProgress> {
         let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count").await?);
+        let (query, snapshot) = (run_query(scan)?, self.list_snapshot_at("count", at));
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut walk = ListWalk::new(&plan, &snapshot, true);
         let (mut counts, mut budget) =

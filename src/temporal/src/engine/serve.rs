@@ -107,8 +107,20 @@ impl WorkflowEngine {
             ShardCall::List(partition, scan) => {
                 encode(cancelled.run_until_cancelled(self.list(partition, &scan)).await.ok_or_else(stopped)?)
             }
-            ShardCall::CountRuns(partition, scan) => encode(
-                cancelled.run_until_cancelled(self.count_runs(partition, &scan)).await.ok_or_else(stopped)?,
+            ShardCall::CountRuns(partition, scan) => {
+                let at = self.store.now().await?;
+                encode(
+                    cancelled
+                        .run_until_cancelled(self.count_runs(partition, &scan, at))
+                        .await
+                        .ok_or_else(stopped)?,
+                )
+            }
+            ShardCall::CountRunsAt(partition, scan, at) => encode(
+                cancelled
+                    .run_until_cancelled(self.count_runs(partition, &scan, at))
+                    .await
+                    .ok_or_else(stopped)?,
             ),
             ShardCall::Endpoints(call) => Box::pin(self.serve_endpoints(call)).await,
             ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
