@@ -187,6 +187,9 @@ impl WorkflowEngine {
         (start, mut update): (StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest),
         limit: &WaitLimit,
     ) -> ApiResult<ExecuteMultiOperationResponse> {
+        if let Some(it) = &start.versioning_override {
+            Box::pin(self.prepare_override(&name.namespace, it)).await?;
+        }
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (started, _) = (self.change(name, |transition| {
             let workflow = transition.workflow();

@@ -206,7 +206,7 @@ impl Deployment {
             }
             DeploymentChange::NoteRuns { has_runs, at_ms } => {
                 let drainage = self.versions.get_mut(build_id).and_then(|it| it.drainage.as_mut());
-                if let Some(old) = drainage.filter(|it| *has_runs || it.checked_ms < *at_ms) {
+                if let Some(old) = drainage.filter(|it| *has_runs || it.due_ms() <= *at_ms) {
                     let changed_ms = if old.is_drained == *has_runs { now_ms } else { old.changed_ms };
                     *old = Drainage { is_drained: !has_runs, changed_ms, checked_ms: now_ms };
                 }

@@ -13,6 +13,8 @@ use crate::error::{ApiError, ApiResult};
 /// The time between two counts of a draining version's runs, and before the first. It is longer than any workflow task,
 /// whose result can still pin a run.
 const DRAINAGE_INTERVAL_MS: u64 = 180_000;
+/// The minimum time between the preparation of an override and the next count, in which the override is committed.
+const OVERRIDE_GRACE_MS: u64 = 120_000;
 /// Makes the ramp independent of the partition, which is also a hash of the workflow id.
 const RAMP_SEED: u64 = 1;
 
@@ -71,6 +73,13 @@ pub(super) struct Drainage {
     pub checked_ms: u64,
 }
 
+impl Drainage {
+    /// Returns the time of the next count. An earlier count can't drain the version, because it may miss an override.
+    pub fn due_ms(self) -> u64 {
+        self.checked_ms + DRAINAGE_INTERVAL_MS
+    }
+}
+
 /// Where the tasks of a queue go unless they are pinned. `None` stands for workers without versioning.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct QueueRouting {
@@ -107,6 +116,11 @@ impl VersionState {
 
     pub fn is_drained(&self) -> bool {
         self.drainage.is_some_and(|drainage| drainage.is_drained)
+    }
+
+    /// Whether the version is drained, or could be drained by a count that misses an override which is applied now.
+    pub fn may_miss_override(&self, now_ms: u64) -> bool {
+        self.drainage.is_some_and(|it| it.is_drained || it.due_ms() < now_ms + OVERRIDE_GRACE_MS)
     }
 
     /// Whether the version is current, ramping or draining.
@@ -213,9 +227,7 @@ impl Deployments {
 
     /// Returns the draining version whose runs must be counted next, and when.
     pub fn next_drainage_check(&self) -> Option<(u64, WorkerVersion)> {
-        let due_ms = |state: &VersionState| {
-            Some(state.drainage.filter(|it| !it.is_drained)?.checked_ms + DRAINAGE_INTERVAL_MS)
-        };
+        let due_ms = |state: &VersionState| Some(state.drainage.filter(|it| !it.is_drained)?.due_ms());
         self.versions().filter_map(|(version, state)| Some((due_ms(state)?, version))).min()
     }
 }

@@ -62,10 +62,10 @@ fn a_version_is_drained_only_after_its_tasks_have_moved_and_by_a_recent_count() 
         change(all, "d:A", DeploymentChange::NoteRuns { has_runs, at_ms }).map_err(|error| error.code)?;
         Ok(all.next_drainage_check().is_none())
     };
-    assert_eq!(count(&mut all, false, 100), Err(ApiCode::Unavailable));
+    assert_eq!(count(&mut all, false, 200_000), Err(ApiCode::Unavailable));
     all.propagated_revision = all.revision;
     assert_eq!(count(&mut all, false, 0), Ok(false));
-    assert_eq!(count(&mut all, false, 100), Ok(true));
+    assert_eq!(count(&mut all, false, 200_000), Ok(true));
     assert_eq!(count(&mut all, true, 0), Ok(false));
 }
 
@@ -79,4 +79,25 @@ fn the_oldest_unused_version_makes_room() {
     }
     assert_eq!(poll(&mut all, "d:new").unwrap_err().code, ApiCode::ResourceExhausted);
     assert_eq!(all.replaceable_versions(&version("d:new"))[..2], [version("d:1"), version("d:2")]);
+}
+
+#[test]
+fn a_count_that_overlaps_an_override_does_not_drain_the_version() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:A", None);
+    route(&mut all, "d:B", None);
+    all.propagated_revision = all.revision;
+    let (due_ms, old) = all.next_drainage_check().unwrap();
+    let note = |all: Deployments, has_runs, at_ms| {
+        let request =
+            DeploymentRequest::for_version(&old, "", DeploymentChange::NoteRuns { has_runs, at_ms });
+        all.changed(&request, at_ms).unwrap()
+    };
+    assert!(all.version(&old).unwrap().may_miss_override(due_ms - 1));
+    all = note(all, true, due_ms);
+    assert!(!all.version(&old).unwrap().may_miss_override(due_ms + 1), "further overrides need no write");
+    for (at_ms, is_drained) in [(due_ms, false), (due_ms + 1, false), (2 * due_ms, true)] {
+        all = note(all, false, at_ms);
+        assert_eq!(all.version(&old).unwrap().is_drained(), is_drained, "{at_ms}");
+    }
 }

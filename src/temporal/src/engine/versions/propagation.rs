@@ -4,7 +4,9 @@ use crate::calls::{NamespaceChange, ShardCall};
 use crate::engine::state::WorkflowEngine;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::VersioningOverride;
-use kvorum_workflow::deployment::{DeploymentChange, DeploymentRequest, WorkerVersion, override_version};
+use kvorum_workflow::deployment::{
+    DeploymentChange, DeploymentRequest, WorkerVersion, check_override, override_version,
+};
 use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::machine::{pinned_runs_query, run_id_in};
 use kvorum_workflow::namespace::Namespace;
@@ -47,10 +49,12 @@ impl WorkflowEngine {
         name: &ObjectName,
         request: &rpc::UpdateWorkflowExecutionOptionsRequest,
     ) -> ApiResult<rpc::UpdateWorkflowExecutionOptionsResponse> {
-        if let Some(it) =
-            request.workflow_execution_options.as_ref().and_then(|it| it.versioning_override.as_ref())
+        // The check converts the fields of older SDKs. The transition reports invalid overrides.
+        if let Some(mut it) =
+            request.workflow_execution_options.as_ref().and_then(|it| it.versioning_override.clone())
+            && check_override(&mut it).is_ok()
         {
-            self.prepare_override(&name.namespace, it).await?;
+            self.prepare_override(&name.namespace, &it).await?;
         }
         let options = self
             .change_run(name, run_id_in(&request.workflow_execution), |run| run.update_options(request))
@@ -62,15 +66,16 @@ impl WorkflowEngine {
     }
 
     /// Call this before an override is applied. Its version may be new, or may have to be drained again.
+    /// Also postpones a count of its runs that is due soon, and invalidates one that is in progress.
     pub(in crate::engine) async fn prepare_override(
         &self,
         namespace: &str,
         it: &VersioningOverride,
     ) -> ApiResult<()> {
         let Some(version) = override_version(it) else { return Ok(()) };
-        if self.read_routing(namespace).await?.deployments.version(&version).is_some_and(|it| it.is_drained())
-        {
-            let change = Box::new(note_runs(&version, true, self.clock.now_ms()));
+        let (settings, now_ms) = (self.read_routing(namespace).await?, self.clock.now_ms());
+        if settings.deployments.version(&version).is_some_and(|it| it.may_miss_override(now_ms)) {
+            let change = Box::new(note_runs(&version, true, now_ms));
             self.router
                 .call::<Namespace>(0, &ShardCall::ChangeNamespace(namespace.to_owned(), change))
                 .await?;
