@@ -16,7 +16,7 @@ use kvorum_workflow::api::history::ActivityTaskScheduledEventAttributes;
 use kvorum_workflow::api::nexus::{self, EndpointSpec};
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::worker::WorkerHeartbeat;
-use kvorum_workflow::deployment::DeploymentRequest;
+use kvorum_workflow::deployment::{DeploymentRequest, WorkerVersion};
 use kvorum_workflow::machine::{ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::nexus::answer::NexusOutcome;
@@ -314,6 +314,8 @@ pub enum NamespaceChange {
     /// All shards follow this revision of the deployments.
     Propagated(u64),
     ConfigureQueue(Box<Proto<rpc::UpdateTaskQueueConfigRequest>>),
+    /// Like `Deployment`, but atomically deletes this unused version if the request needs room for a new one.
+    ReplaceVersion(WorkerVersion, DeploymentRequest),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

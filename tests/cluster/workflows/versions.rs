@@ -1,11 +1,12 @@
-//! Waiting tasks follow the current version, also in a cluster that was restored from a backup.
+//! Worker deployments: the routing of waiting tasks, also after a restore, and the replacement of unused versions.
 
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use kvorum_temporal::api::deployment::WorkerDeploymentOptions;
+use kvorum_temporal::api::deployment::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use kvorum_temporal::api::enums::{VersioningBehavior, WorkerVersioningMode};
 use kvorum_temporal::api::{normal_queue, service as rpc};
+use tonic::Code;
 
 use super::{QUEUE, TemporalConnection};
 use crate::backups::{Backups, on};
@@ -70,4 +71,45 @@ async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned() {
     let moved = join_all(ids.iter().map(|_| pin_next(&temporal, "B", false))).await;
     assert_eq!(BTreeSet::from_iter(moved), ids);
     assert_eq!(pin_next(&temporal, "A", false).await, "pinned");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_accepted_request_replaces_an_unused_version() {
+    let store = kvorum::testing::TestStore::open().await.expect("opened");
+    let temporal = TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
+    let version = |number: u32| {
+        Some(WorkerDeploymentVersion { deployment_name: "shop".to_owned(), build_id: number.to_string() })
+    };
+    make_current(&temporal, "A").await;
+    for number in 1..100 {
+        let request = rpc::CreateWorkerDeploymentVersionRequest {
+            namespace: "default".to_owned(),
+            deployment_version: version(number),
+            request_id: number.to_string(),
+            ..Default::default()
+        };
+        temporal.call::<()>("CreateWorkerDeploymentVersion", request).await.expect("created");
+    }
+    let describe_oldest = async || {
+        let request = rpc::DescribeWorkerDeploymentVersionRequest {
+            namespace: "default".to_owned(),
+            deployment_version: version(1),
+            ..Default::default()
+        };
+        temporal.call::<()>("DescribeWorkerDeploymentVersion", request).await.map_err(|status| status.code())
+    };
+    let request = rpc::SetWorkerDeploymentCurrentVersionRequest {
+        namespace: "default".to_owned(),
+        deployment_name: "shop".to_owned(),
+        build_id: "B".to_owned(),
+        allow_no_pollers: true,
+        conflict_token: b"outdated".to_vec(),
+        ..Default::default()
+    };
+    let refused = temporal.call::<()>("SetWorkerDeploymentCurrentVersion", request).await;
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::FailedPrecondition));
+    assert_eq!(describe_oldest().await, Ok(()));
+    make_current(&temporal, "B").await;
+    assert_eq!(describe_oldest().await, Err(Code::NotFound));
+    store.close().await.expect("closed");
 }

@@ -26,10 +26,23 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The call must be authorized.
 async fn change(call: &TemporalCall, namespace: &str, request: DeploymentRequest) -> ApiResult<Deployments> {
+    change_replacing(call, namespace, request, None).await
+}
+
+/// Like [`change`], but also deletes the version `replaced`, unless the request is refused.
+async fn change_replacing(
+    call: &TemporalCall,
+    namespace: &str,
+    request: DeploymentRequest,
+    replaced: Option<WorkerVersion>,
+) -> ApiResult<Deployments> {
     check_deployment_name(&request.deployment)?;
     checks::length("Identity", &request.identity)?;
-    let change =
-        ShardCall::ChangeNamespace(namespace.to_owned(), Box::new(NamespaceChange::Deployment(request)));
+    let change = match replaced {
+        Some(old) => NamespaceChange::ReplaceVersion(old, request),
+        None => NamespaceChange::Deployment(request),
+    };
+    let change = ShardCall::ChangeNamespace(namespace.to_owned(), Box::new(change));
     Ok(call.router.call::<Namespace>(0, &change).await?.deployments)
 }
 
@@ -63,21 +76,18 @@ async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &Worke
     Ok(false)
 }
 
-/// Deletes an unused version if the deployment is too full for `new`.
-async fn make_room(call: &TemporalCall, namespace: &Namespace, new: &WorkerVersion) -> ApiResult<()> {
-    for old in namespace.deployments.replaceable_versions(new) {
+/// Applies a request that may create its version. If the deployment is full, the new version replaces an unused one.
+async fn add_version(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    request: DeploymentRequest,
+) -> ApiResult<Deployments> {
+    for old in namespace.deployments.replaceable_versions(&request.version()) {
         if !has_pollers(call, namespace, &old).await? {
-            let deletion = DeploymentChange::DeleteVersion {
-                skips_drainage: false,
-                has_pollers: false,
-                is_automatic: true,
-            };
-            return change(call, &namespace.name, DeploymentRequest::for_version(&old, "", deletion))
-                .await
-                .map(drop);
+            return change_replacing(call, &namespace.name, request, Some(old)).await;
         }
     }
-    Ok(())
+    change(call, &namespace.name, request).await
 }
 
 /// Adds a polled queue to the worker's version, and replaces it with the version's internal queue.
@@ -97,9 +107,8 @@ pub(super) async fn join_version(
     if !is_member(&*call.namespace(&queue.namespace).await?) {
         let namespace = call.current_namespace(&queue.namespace).await?;
         if !is_member(&namespace) {
-            make_room(call, &namespace, version).await?;
             let addition = DeploymentChange::AddQueue { name: queue.name.clone(), kind: kind.into() };
-            change(call, &namespace.name, DeploymentRequest::for_version(version, identity, addition))
+            add_version(call, &namespace, DeploymentRequest::for_version(version, identity, addition))
                 .await?;
         }
     }
@@ -129,9 +138,8 @@ pub async fn create_version(
         return Err(ApiError::unimplemented("starting workers at a compute provider"));
     }
     ensure_id("RequestId", &mut request.request_id)?;
-    make_room(call, &namespace, &version).await?;
     let creation = DeploymentChange::CreateVersion { request_id: request.request_id };
-    change(call, &namespace.name, DeploymentRequest::for_version(&version, &request.identity, creation))
+    add_version(call, &namespace, DeploymentRequest::for_version(&version, &request.identity, creation))
         .await
         .map(drop)
 }
@@ -200,9 +208,7 @@ async fn route(
         version.as_ref().is_none_or(|it| it.deployment == *name),
         "the version belongs to another deployment",
     )?;
-    if let (Some(version), true) = (&version, request.allow_no_pollers) {
-        make_room(call, &namespace, version).await?;
-    }
+    let may_add_version = version.is_some() && request.allow_no_pollers;
     let (build_id, mut lacks_queues) = (version.map(|it| it.build_id).unwrap_or_default(), false);
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
@@ -218,7 +224,11 @@ async fn route(
         lacks_queues,
     });
     let routing = DeploymentRequest { build_id, ..for_deployment(name, request.identity, routing) };
-    let all = change(call, &namespace.name, routing).await?;
+    let all = if may_add_version {
+        add_version(call, &namespace, routing).await?
+    } else {
+        change(call, &namespace.name, routing).await?
+    };
     let sent =
         tokio::time::timeout(PROPAGATION_TIMEOUT, call.router.reroute(&namespace.name, all.revision)).await;
     if !matches!(sent, Ok(Ok(_))) {

@@ -76,6 +76,10 @@ impl DeploymentRequest {
         let WorkerVersion { deployment, build_id } = version.clone();
         Self { deployment, build_id, identity: identity.to_owned(), change }
     }
+
+    pub fn version(&self) -> WorkerVersion {
+        WorkerVersion { deployment: self.deployment.clone(), build_id: self.build_id.clone() }
+    }
 }
 
 fn check_limit(what: &str, value: usize, limit: usize) -> ApiResult<()> {
@@ -149,6 +153,24 @@ impl Deployments {
             check_limit("size of the namespace's versions in bytes", size_bytes, MAX_BYTES.max(old_bytes))?;
         }
         Ok(self)
+    }
+
+    /// Like [`changed`](Self::changed), but first deletes `old` if it is still unused and the request's version needs room.
+    pub fn replaced(
+        mut self,
+        old: &WorkerVersion,
+        request: &DeploymentRequest,
+        now_ms: u64,
+    ) -> ApiResult<Self> {
+        if self.replaceable_versions(&request.version()).contains(old) {
+            let deletion = DeploymentChange::DeleteVersion {
+                skips_drainage: false,
+                has_pollers: false,
+                is_automatic: true,
+            };
+            self = self.changed(&DeploymentRequest::for_version(old, "", deletion), now_ms)?;
+        }
+        self.changed(request, now_ms)
     }
 
     /// If there is no room for a new version, returns the versions that may be deleted for it, the oldest first.

@@ -88,6 +88,10 @@ impl WorkflowEngine {
                 old.deployments = old.deployments.changed(&request, self.clock.now_ms())?;
                 old
             }
+            (NamespaceChange::ReplaceVersion(unused, request), Some(mut old)) => {
+                old.deployments = old.deployments.replaced(&unused, &request, self.clock.now_ms())?;
+                old
+            }
             (NamespaceChange::Propagated(revision), Some(mut old)) => {
                 let all = &mut old.deployments;
                 all.propagated_revision = revision.max(all.propagated_revision).min(all.revision);
