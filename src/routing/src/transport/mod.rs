@@ -1,5 +1,6 @@
 //! The connections to the nodes.
 
+mod burst;
 pub mod credentials;
 pub mod link;
 pub mod session;

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::transport::burst::{BurstMember, ReplyBursts};
 use crate::transport::credentials::{AuthenticatedChannel, Credentials, TokenSource};
 use crate::transport::wrong_port;
 use crate::{Dialer, Link, LinkError};
@@ -320,7 +321,7 @@ struct GrpcSession {
     renew_at: Option<Instant>,
 }
 
-type ReplySender = oneshot::Sender<Result<Reply, LinkError>>;
+type ReplySender = oneshot::Sender<(Result<Reply, LinkError>, Option<BurstMember>)>;
 
 struct QueuedCall {
     call: u64,
@@ -349,6 +350,7 @@ struct SentCalls {
     next: AtomicU64,
     /// The number of calls that have not returned yet, including those whose reply has arrived.
     callers: AtomicUsize,
+    bursts: ReplyBursts,
 }
 
 impl GrpcSession {
@@ -377,7 +379,7 @@ impl GrpcSession {
             CancelOnDrop { calls: &self.calls, call, claim: Arc::clone(&claim), has_result: false };
         room.send(QueuedCall { call, request, reply_sender, claim });
         match timeout_at(deadline, &mut reply_receiver).await {
-            Ok(Ok(result)) => {
+            Ok(Ok((result, _))) => {
                 guard.has_result = true;
                 result
             }
@@ -389,7 +391,7 @@ impl GrpcSession {
             }
             // The reply may have arrived just before the timeout.
             Err(_) => match reply_receiver.try_recv() {
-                Ok(result) => result,
+                Ok((result, _)) => result,
                 Err(_) => Err(LinkError::Unknown("no reply within the deadline".into())),
             },
         }
@@ -427,7 +429,9 @@ fn messages(
         let mut requests = Vec::new();
         let mut bytes = 0;
         while requests.is_empty() {
-            calls.add_to_message(queue.recv().await?, &mut requests, &mut bytes);
+            let first = queue.recv().await?;
+            calls.bursts.wait_for_callers().await;
+            calls.add_to_message(first, &mut requests, &mut bytes);
             // Callers that got their replies together often make their next calls together.
             if !requests.is_empty() && calls.callers.load(Ordering::Relaxed) > queue.len() + 1 {
                 AfterReadyTasks::default().await;
@@ -447,7 +451,12 @@ fn messages(
 impl SentCalls {
     fn new() -> Self {
         let replies_by_call = Mutex::new(Some(HashMap::default()));
-        Self { replies_by_call, next: AtomicU64::new(1), callers: AtomicUsize::new(0) }
+        Self {
+            replies_by_call,
+            next: AtomicU64::new(1),
+            callers: AtomicUsize::new(0),
+            bursts: ReplyBursts::default(),
+        }
     }
 
     /// Adds a call from the queue to a message, unless its caller has cancelled it or the stream has broken.
@@ -464,7 +473,7 @@ impl SentCalls {
                  done: send fewer keys or smaller values at once"
             ));
             // Sending fails only if the caller no longer waits.
-            let _ = queued.reply_sender.send(Ok(Reply::Error(convert::error_to_proto(&error))));
+            let _ = queued.reply_sender.send((Ok(Reply::Error(convert::error_to_proto(&error))), None));
             return;
         }
         match self.replies_by_call.lock().as_mut() {
@@ -475,14 +484,21 @@ impl SentCalls {
         requests.push(request);
     }
 
-    fn resolve(&self, call: u64, reply: Option<Reply>) {
+    fn resolve_all(&self, replies: Vec<v1::SessionReply>) {
+        let burst = self.bursts.begin(replies.len());
+        for reply in replies {
+            self.resolve(reply.call, reply.reply, burst.clone());
+        }
+    }
+
+    fn resolve(&self, call: u64, reply: Option<Reply>, burst: Option<BurstMember>) {
         let reply_sender = self.replies_by_call.lock().as_mut().and_then(|senders| senders.remove(&call));
         // If the caller has stopped waiting for the reply, its sender was removed.
         let Some(reply_sender) = reply_sender else { return };
         let result = reply.ok_or_else(|| {
             LinkError::Unknown("the node sent a type of reply that this version does not know".into())
         });
-        let _gone = reply_sender.send(result);
+        let _gone = reply_sender.send((result, burst));
     }
 }
 
@@ -505,9 +521,7 @@ impl ReplyReader {
                     {
                         core.state.lock().failures = 0;
                     }
-                    for reply in message.replies {
-                        self.calls.resolve(reply.call, reply.reply);
-                    }
+                    self.calls.resolve_all(message.replies);
                 }
                 Ok(None) => {
                     self.reason = "the node ended the session".into();
@@ -536,7 +550,7 @@ impl Drop for ReplyReader {
             }
         }
         for (_, reply_sender) in senders.into_iter().flatten() {
-            let _gone = reply_sender.send(Err(LinkError::Unknown(self.reason.to_string())));
+            let _gone = reply_sender.send((Err(LinkError::Unknown(self.reason.to_string())), None));
         }
     }
 }

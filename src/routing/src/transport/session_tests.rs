@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::{StreamExt, poll};
 
 use super::*;
+use crate::transport::burst::{MAX_WAIT, MIN_REPLIES};
 
 type Outgoing = std::pin::Pin<Box<dyn Stream<Item = v1::SessionRequests> + Send>>;
 
@@ -108,7 +109,7 @@ async fn calls_cancelled_after_sending_leave_nothing_behind() {
     drop(dropped);
     assert_eq!(sent_calls(&session), 0);
     // A late reply is ignored.
-    session.calls.resolve(call, Some(Reply::Empty(v1::EmptyReply {})));
+    session.calls.resolve(call, Some(Reply::Empty(v1::EmptyReply {})), None);
 }
 
 #[tokio::test]
@@ -147,7 +148,7 @@ async fn replies_may_arrive_in_any_order() {
     let sent = outgoing.next().await.expect("open").requests;
     for request in sent.iter().rev() {
         let ts = v1::TimestampReply { ts: request.call };
-        session.calls.resolve(request.call, Some(Reply::Timestamp(ts)));
+        session.calls.resolve(request.call, Some(Reply::Timestamp(ts)), None);
     }
     for (call, request) in calls.into_iter().zip(sent) {
         assert_eq!(call.await, Ok(Reply::Timestamp(v1::TimestampReply { ts: request.call })));
@@ -160,7 +161,7 @@ async fn an_unknown_type_of_reply_means_an_unknown_outcome() {
     let mut call = begin(&session, 1);
     assert!(poll!(&mut call).is_pending());
     let sent = outgoing.next().await.expect("open").requests[0].call;
-    session.calls.resolve(sent, None);
+    session.calls.resolve(sent, None, None);
     assert!(matches!(call.await, Err(LinkError::Unknown(_))));
 }
 
@@ -187,7 +188,7 @@ async fn callers_that_got_their_replies_together_share_the_next_message() {
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
     let message = outgoing.next().now_or_never().expect("there are no other callers to wait for");
     for sent in message.expect("open").requests {
-        session.calls.resolve(sent.call, Some(Reply::Empty(v1::EmptyReply {})));
+        session.calls.resolve(sent.call, Some(Reply::Empty(v1::EmptyReply {})), None);
     }
     first.await.expect("a reply");
     let (mut third, mut fourth) = (begin(&session, 1), begin(&session, 1));
@@ -196,4 +197,32 @@ async fn callers_that_got_their_replies_together_share_the_next_message() {
     second.await.expect("a reply");
     assert!(poll!(&mut fourth).is_pending());
     assert_eq!(outgoing.next().await.expect("open").requests.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_waits_briefly_for_the_callers_of_a_burst() {
+    let no_wait = Duration::ZERO;
+    for (replies, callers_resume, expected) in
+        [(MIN_REPLIES - 1, false, no_wait), (MIN_REPLIES, true, no_wait), (MIN_REPLIES, false, MAX_WAIT)]
+    {
+        let (session, mut outgoing) = session();
+        let mut earlier = futures::future::join_all((0..replies).map(|_| begin(&session, 1)));
+        assert!(poll!(&mut earlier).is_pending());
+        let sent = outgoing.next().await.expect("open").requests;
+        let reply = |call| v1::SessionReply { call, reply: Some(Reply::Empty(v1::EmptyReply {})) };
+        session.calls.resolve_all(sent.iter().map(|request| reply(request.call)).collect());
+        let began = Instant::now();
+        // Only the first message waits.
+        for is_first in [true, false] {
+            let mut call = begin(&session, 1);
+            assert!(poll!(&mut call).is_pending());
+            let resume = async {
+                if is_first && callers_resume {
+                    assert!((&mut earlier).await.iter().all(Result::is_ok));
+                }
+            };
+            assert_eq!(tokio::join!(outgoing.next(), resume).0.expect("open").requests.len(), 1);
+            assert_eq!(began.elapsed(), expected, "{replies} replies, resumed: {callers_resume}");
+        }
+    }
 }
