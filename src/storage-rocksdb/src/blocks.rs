@@ -162,7 +162,12 @@ impl FamilyWrites<'_> {
             return Ok(());
         };
         self.cut_blocks(batch, &reader, blocks).map_err(|error| database.report(error))?;
-        for stream in self.rows.chunk_by(|a, b| stream_of(a.0) == stream_of(b.0)) {
+        let mut rest = &self.rows[..];
+        while let Some((first, _)) = rest.first() {
+            // A binary search reads only a few keys, which are scattered in memory.
+            let is_same = |(key, _): &RowWrite<'_>| stream_of(key) == stream_of(first);
+            let stream;
+            (stream, rest) = rest.split_at(stream_of(first).map_or(1, |_| rest.partition_point(is_same)));
             let (late, new) = stream.split_at(count_loose(&reader, [loose, blocks], stream));
             add_loose(batch, loose, late);
             pack(batch, blocks, new.iter().copied());

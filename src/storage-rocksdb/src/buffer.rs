@@ -4,6 +4,9 @@
 //! The first read that needs them adds them to a hash table, and the first scan to a
 //! sorted index. So nobody pays for an index that isn't used, and a write never waits for a read.
 //!
+//! Each family is a *lane* with its own indexes, and so is each keyspace of `current`. Otherwise, the regular scans of a
+//! few system keys would make every replica sort the keys of all users.
+//!
 //! ```text
 //! batch 1   a=1 b=1        hash table   a → batch 3 → batch 1
 //! batch 2   b deleted                   b → batch 2 → batch 1
@@ -11,7 +14,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -20,11 +23,12 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::options;
-use kvorum_storage::engine::rows::{self, EncodedRows, RowWrite};
+use kvorum_storage::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
 use kvorum_storage::engine::{Family, RowSegment};
 use kvorum_types::{Direction, KeyRange};
 
 const FAMILIES: usize = Family::ALL.len();
+const LANES: usize = FAMILIES + KEYSPACES;
 /// The memory for finding and sorting a row.
 const ROW_OVERHEAD_BYTES: usize = 48;
 /// The memory for a segment, or for a key in one index.
@@ -32,13 +36,13 @@ const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// Once an index is built, a scan holds its lock for at most this many keys at a time.
 const MAX_SCAN_STEP: usize = 256;
 
-/// The number of segments in each family of a buffer. Reads ignore later segments.
-pub(super) type BufferPosition = [usize; FAMILIES];
+/// The number of segments in each lane of a buffer. Reads ignore later segments.
+pub(super) type BufferPosition = [usize; LANES];
 
 #[derive(Default)]
 pub(super) struct WriteBuffer {
-    segments: [Mutex<Vec<Bytes>>; FAMILIES],
-    indexes: [RwLock<BufferIndex>; FAMILIES],
+    segments: [Mutex<Vec<Bytes>>; LANES],
+    indexes: [RwLock<BufferIndex>; LANES],
     size_bytes: AtomicUsize,
 }
 
@@ -63,14 +67,34 @@ struct IndexedRow {
     previous: Option<u32>,
 }
 
+/// Returns the lane whose indexes have a key.
+fn lane_of(family: Family, key: &[u8]) -> usize {
+    if family == Family::Current { FAMILIES + keyspace_of(key) } else { family as usize }
+}
+
+/// Returns the lanes whose indexes have the keys of a range.
+pub(super) fn lanes_of(family: Family, range: &KeyRange) -> RangeInclusive<usize> {
+    let last: &[u8] = match range.end.as_deref() {
+        Some([first]) => &[first.saturating_sub(1)],
+        Some(end) => end,
+        None => &[u8::MAX],
+    };
+    lane_of(family, &range.start)..=lane_of(family, last)
+}
+
 impl WriteBuffer {
     /// Adds a batch, and advances `end`, the position after the last batch.
     pub fn append(&self, batch: Vec<RowSegment>, end: &mut BufferPosition) {
         let mut size_bytes = 0;
-        for RowSegment { family, rows, count, .. } in batch {
-            size_bytes += rows.len() + count * ROW_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES;
-            self.segments[family as usize].lock().push(rows);
-            end[family as usize] += 1;
+        for RowSegment { family, rows, count, keyspaces, .. } in batch {
+            size_bytes += rows.len() + count * ROW_OVERHEAD_BYTES;
+            let parts =
+                (FAMILIES..LANES).filter(|lane| family == Family::Current && keyspaces[lane - FAMILIES]);
+            for lane in parts.chain([family as usize]) {
+                self.segments[lane].lock().push(rows.clone());
+                end[lane] += 1;
+                size_bytes += ENTRY_OVERHEAD_BYTES;
+            }
         }
         self.size_bytes.fetch_add(size_bytes, Ordering::Relaxed);
     }
@@ -86,26 +110,27 @@ impl WriteBuffer {
 
     /// Returns the last write of a key before `end`: `Some(None)` for a deletion, `None` if there is no write.
     pub fn get(&self, end: &BufferPosition, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
-        let end = Some(end[family as usize]).filter(|end| *end > 0)?;
-        let index = self.index(family, end, false);
+        let lane = lane_of(family, key);
+        let end = Some(end[lane]).filter(|end| *end > 0)?;
+        let index = self.index(lane, end, false);
         let (_, value) = index.visible(*index.latest.get(key)?, end)?;
         Some(value.map(Bytes::copy_from_slice))
     }
 
-    /// Returns the last write before `end` of each key in a range, which must not be empty.
+    /// Returns the last write before `end` of each key of a lane in a range, which must not be empty.
     pub fn scan(
         &self,
         end: &BufferPosition,
-        family: Family,
+        lane: usize,
         range: &KeyRange,
         direction: Direction,
     ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
-        let end = end[family as usize];
+        let end = end[lane];
         let upper = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let (mut rest, mut step) = ((Bound::Included(range.start.clone()), upper), 2);
         let steps = std::iter::from_fn(move || {
             step = MAX_SCAN_STEP.min(step * 2);
-            self.index(family, end, true).scan_step(&mut rest, direction, step, end)
+            self.index(lane, end, true).scan_step(&mut rest, direction, step, end)
         });
         // Callers may keep the rows for a long time, so they must not refer to a segment.
         steps.flatten().map(|(key, value)| match value {
@@ -115,8 +140,8 @@ impl WriteBuffer {
     }
 
     /// Returns an index of at least `end` segments.
-    fn index(&self, family: Family, end: usize, needs_order: bool) -> RwLockReadGuard<'_, BufferIndex> {
-        let lock = &self.indexes[family as usize];
+    fn index(&self, lane: usize, end: usize, needs_order: bool) -> RwLockReadGuard<'_, BufferIndex> {
+        let lock = &self.indexes[lane];
         let index = lock.read();
         if index.segments.len() >= end && (!needs_order || index.sorted.len() == index.latest.len()) {
             return index;
@@ -124,9 +149,9 @@ impl WriteBuffer {
         drop(index);
         let mut index = lock.write();
         let before_bytes = index.size_bytes();
-        let missing = self.segments[family as usize].lock()[index.segments.len()..].to_vec();
+        let missing = self.segments[lane].lock()[index.segments.len()..].to_vec();
         for segment in missing {
-            index.add(segment);
+            index.add(segment, lane.checked_sub(FAMILIES));
         }
         if needs_order {
             index.sort();
@@ -141,9 +166,14 @@ impl BufferIndex {
         (self.latest.len() + self.sorted.len()) * ENTRY_OVERHEAD_BYTES + self.keys_bytes
     }
 
-    fn add(&mut self, segment: Bytes) {
-        let mut offset = 0;
+    fn add(&mut self, segment: Bytes, only_keyspace: Option<usize>) {
+        let mut next_offset = 0;
         for row in EncodedRows(&segment) {
+            let offset = next_offset;
+            next_offset += rows::encoded_bytes(row) as u32;
+            if only_keyspace.is_some_and(|keyspace| keyspace != keyspace_of(row.0)) {
+                continue;
+            }
             let position = self.rows.len() as u32;
             let previous = match self.latest.get_mut(row.0) {
                 Some(latest) => Some(std::mem::replace(latest, position)),
@@ -152,7 +182,6 @@ impl BufferIndex {
             };
             self.keys_bytes += previous.map_or(row.0.len(), |_| 0);
             self.rows.push(IndexedRow { segment: self.segments.len() as u32, offset, previous });
-            offset += rows::encoded_bytes(row) as u32;
         }
         self.segments.push(segment);
     }
@@ -202,12 +231,43 @@ impl BufferIndex {
 /// Returns the last write of each key in the segments of a family, sorted by key.
 pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_>> {
     let writes = segments.iter().flat_map(|segment| EncodedRows(segment));
-    // Hashing is much cheaper than sorting, but the rows of a journal are unique, and nearly sorted already.
-    let mut writes: Vec<_> = if options::blocks_name(family).is_some() {
-        writes.collect()
+    // Hashing is much cheaper than sorting, but the rows of a journal are unique, and often sorted already. They are
+    // compared while they are in the CPU's cache.
+    let (mut previous, mut is_sorted) = (None, options::blocks_name(family).is_some());
+    let mut writes: Vec<_> = if is_sorted {
+        writes.inspect(|(key, _)| is_sorted = is_sorted && previous.replace(*key) < Some(*key)).collect()
     } else {
         writes.collect::<IndexMap<_, _, RandomState>>().into_iter().collect()
     };
-    rows::sort_and_keep_last(&mut writes);
+    if !is_sorted {
+        rows::sort_and_keep_last(&mut writes);
+    }
     writes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_storage::engine::WriteBatch;
+
+    #[test]
+    fn a_scan_finds_the_keys_of_its_range_and_indexes_no_other_keyspace() {
+        let keys: [&[u8]; 8] = [b"", b"\0a", b"\x01", b"\x01a", b"\x02", b"\x03", b"\x04a", b"\xff"];
+        let (buffer, mut end, mut batch) = (WriteBuffer::default(), [0; LANES], WriteBatch::new());
+        for key in keys {
+            batch.put(Family::Current, key, key);
+        }
+        buffer.append(batch.to_segments().expect("no range is deleted"), &mut end);
+        let scan = |first: usize, after: usize| {
+            let range = KeyRange::new(keys[first], keys.get(after).copied().map(Bytes::from));
+            let rows = lanes_of(Family::Current, &range)
+                .flat_map(|lane| buffer.scan(&end, lane, &range, Direction::Forward));
+            assert_eq!(rows.filter_map(|(_, value)| value).collect::<Vec<_>>(), keys[first..after]);
+        };
+        scan(0, 2);
+        assert_eq!(buffer.indexes.iter().map(|index| index.read().rows.len()).sum::<usize>(), 2);
+        for first in 0..keys.len() {
+            (first + 1..=keys.len()).for_each(|after| scan(first, after));
+        }
+    }
 }

@@ -247,8 +247,8 @@ impl View for BufferedView<'_> {
         let mut rows: RowIter<'_> =
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
         for BufferPrefix { buffer, end } in frozen.iter().filter(|_| *is_pending).chain([active]) {
-            if end[family as usize] > 0 {
-                rows = merge_rows(rows, buffer.scan(end, family, range, direction).map(Ok), direction);
+            for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > 0) {
+                rows = merge_rows(rows, buffer.scan(end, lane, range, direction).map(Ok), direction);
             }
         }
         rows

@@ -99,6 +99,8 @@ pub struct AppliedEntry {
 /// must stop.
 pub fn apply(state: &mut ShardState, batch: &mut WriteBatch, payload: &Bytes) -> Result<AppliedEntry> {
     let (head, used): (EntryHead<'_>, usize) = codec::decode_prefix(payload, "the entry")?;
+    // This loads the payload into the CPU's cache faster than checking its rows would.
+    let checksum = xxh3_64_with_seed(payload, state.checksum);
     let applied = match head {
         EntryHead::Writes(change) => {
             if change.base != state.version() && !bugs::on(Bug::EntryAppliedOnWrongState) {
@@ -115,7 +117,7 @@ pub fn apply(state: &mut ShardState, batch: &mut WriteBatch, payload: &Bytes) ->
             AppliedEntry::default()
         }
     };
-    state.checksum = xxh3_64_with_seed(payload, state.checksum);
+    state.checksum = checksum;
     Ok(applied)
 }
 

@@ -36,6 +36,8 @@ use kvorum_types::{BudgetExcess, BudgetKind, Error, Outcome, Refusal, Result, Ti
 const BATCH_SHARE_BYTES: usize = 4 * 1024 * 1024;
 /// Reading a row counts towards `BATCH_SHARE_BYTES` with this amount.
 const ROW_COST_BYTES: usize = 256;
+/// A batch allocates memory for at most this many keys in advance.
+const MAX_EXPECTED_KEYS: usize = 1024;
 /// The size of a changelog row without its key.
 const CHANGELOG_ROW_BYTES: usize = 48;
 
@@ -133,8 +135,9 @@ impl Evaluator {
             .unwrap_or_else(|| RecentRequests::new(base.descriptor.id, base.closed));
         let filtered = requests.filter(&layered);
         let meter = CommandMeter::new(&filtered);
+        let keys: usize = commands.iter().map(|command| command.operation.key_count()).sum();
         let mut batch = BatchEvaluation {
-            overlay: Overlay::new(&meter),
+            overlay: Overlay::new(&meter).with_capacity(keys.min(MAX_EXPECTED_KEYS)),
             meter: &meter,
             state: base.clone(),
             shards: ShardChanges::default(),

@@ -37,6 +37,8 @@ pub struct RowSegment {
     pub rows: Bytes,
     pub count: usize,
     pub has_deletions: bool,
+    /// Whether there are keys of each [keyspace](rows::keyspace_of).
+    pub keyspaces: [bool; rows::KEYSPACES],
 }
 
 impl RowSegment {
@@ -45,11 +47,19 @@ impl RowSegment {
         let family = *Family::ALL.get(usize::from(encoded.try_get_u8().ok()?))?;
         let length = encoded.try_get_u32_le().ok()? as usize;
         let (mut rest, mut count, mut has_deletions) = (EncodedRows(encoded.get(..length)?), 0, false);
-        for (_, value) in &mut rest {
+        let mut keyspaces = [false; rows::KEYSPACES];
+        for (key, value) in &mut rest {
+            keyspaces[rows::keyspace_of(key)] = true;
             count += 1;
             has_deletions |= value.is_none();
         }
-        rest.0.is_empty().then(|| Self { family, rows: encoded.split_to(length), count, has_deletions })
+        rest.0.is_empty().then(|| Self {
+            family,
+            rows: encoded.split_to(length),
+            count,
+            has_deletions,
+            keyspaces,
+        })
     }
 
     fn entries(&self) -> impl Iterator<Item = BatchEntry> {
@@ -72,6 +82,11 @@ pub struct WriteBatch {
 impl WriteBatch {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Allocates memory for this number of further writes.
+    pub fn reserve(&mut self, writes: usize) {
+        self.entries.reserve(writes);
     }
 
     pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {

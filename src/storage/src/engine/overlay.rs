@@ -96,6 +96,17 @@ impl<'v> Overlay<'v> {
         Self { base, written: WrittenRows::default(), batch: WriteBatch::new() }
     }
 
+    /// Allocates memory for replacing this number of versions, so that the tables don't have to grow in steps.
+    pub fn with_capacity(mut self, versions: usize) -> Self {
+        let families = [Family::Current, Family::History, Family::Request];
+        for family in families {
+            self.written.0[family as usize].values.reserve(versions);
+        }
+        // The changelog has a row for each version, too.
+        self.batch.reserve(versions * (families.len() + 1));
+        self
+    }
+
     pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let (key, value) = (key.into(), value.into());
         self.written.insert(family, key.clone(), Some(value.clone()));

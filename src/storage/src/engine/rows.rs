@@ -7,6 +7,15 @@
 const DELETED: u32 = u32::MAX;
 const HEADER_BYTES: usize = 8;
 
+pub const KEYSPACES: usize = 4;
+
+/// Returns the number of the keyspace for a key of the family `current`. The numbers increase with the keys. All
+/// keyspaces after those of the system, the users and the indexes count as one.
+#[inline]
+pub fn keyspace_of(key: &[u8]) -> usize {
+    key.first().map_or(0, |first| usize::from(*first).min(KEYSPACES - 1))
+}
+
 /// A key and its value. A deletion has no value.
 pub type RowWrite<'a> = (&'a [u8], Option<&'a [u8]>);
 
