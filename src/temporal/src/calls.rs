@@ -47,7 +47,7 @@ pub enum ShardCall {
     /// Contains the first partition to read. Returns a `ListPage`, and the next partition to read as `Option<u8>`.
     List(u8, Box<ListScan>),
     /// Contains the first partition to read. Returns a `CountProgress`.
-    CountRuns(u8, Box<ListScan>),
+    CountRuns(u8, Box<ListScan>, Timestamp),
     Endpoints(EndpointCall),
     Schedule(ObjectName, Box<ScheduleCall>),
     Batch(ObjectName, Box<BatchOperationCall>),
@@ -59,8 +59,6 @@ pub enum ShardCall {
     ReservePermits(QueueRate),
     /// Contains the name and the registration id of a namespace.
     Heartbeats((String, u128), HeartbeatCall),
-    /// Like `CountRuns`, which only older nodes send, but reads at a timestamp.
-    CountRunsAt(u8, Box<ListScan>, Timestamp),
 }
 
 impl ShardCall {
@@ -72,9 +70,7 @@ impl ShardCall {
             }
             Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => Some(0),
             Self::Endpoints(_) => Some(0),
-            Self::List(partition, _) | Self::CountRuns(partition, _) | Self::CountRunsAt(partition, ..) => {
-                Some(*partition)
-            }
+            Self::List(partition, _) | Self::CountRuns(partition, ..) => Some(*partition),
             _ => None,
         }
     }

@@ -107,7 +107,7 @@ impl EngineRouter {
         while let Some((partition, after)) = next {
             let scan = ListScan { after, ..ListScan::new(ListKind::of(kind), namespace, query) };
             let progress: CountProgress =
-                self.call(partition, &ShardCall::CountRunsAt(partition, Box::new(scan), at)).await?;
+                self.call(partition, &ShardCall::CountRuns(partition, Box::new(scan), at)).await?;
             counts.merge(progress.counts);
             next = progress.next;
         }

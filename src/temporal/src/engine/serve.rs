@@ -107,16 +107,7 @@ impl WorkflowEngine {
             ShardCall::List(partition, scan) => {
                 encode(cancelled.run_until_cancelled(self.list(partition, &scan)).await.ok_or_else(stopped)?)
             }
-            ShardCall::CountRuns(partition, scan) => {
-                let at = self.store.now().await?;
-                encode(
-                    cancelled
-                        .run_until_cancelled(self.count_runs(partition, &scan, at))
-                        .await
-                        .ok_or_else(stopped)?,
-                )
-            }
-            ShardCall::CountRunsAt(partition, scan, at) => encode(
+            ShardCall::CountRuns(partition, scan, at) => encode(
                 cancelled
                     .run_until_cancelled(self.count_runs(partition, &scan, at))
                     .await
