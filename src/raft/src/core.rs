@@ -23,6 +23,7 @@ use super::log::reader::Log;
 use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
 use super::log::writer::LogWriter;
 use super::net::network::NetworkFactory;
+use super::net::send_times::LogPositions;
 use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::absorbed::AbsorbedReplicas;
 use super::replica::new_shards::NewShards;
@@ -156,7 +157,11 @@ impl RaftCore {
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
                 node_id: env.node_id,
-                last_index: log_store.watch_last_index(),
+                positions: LogPositions {
+                    last_index: log_store.watch_last_index(),
+                    applied: replica.watch(),
+                    needed_index: replica.needed_index.watch(),
+                },
             };
             let config = env.timing.raft_config(vote_guard.until().is_none(), tick)?;
             let raft =

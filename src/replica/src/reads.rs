@@ -27,6 +27,9 @@ use kvorum_types::{
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Reading this many keys from memory costs less than switching to another thread.
+const MAX_SHORT_READ_KEYS: usize = 4;
+
 /// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
 static COLD_GETS: BlockingReads = BlockingReads::new(16);
 
@@ -134,6 +137,7 @@ impl Replica {
         // Determine the index after the wait, so that it includes the batches that were waited for.
         let point = self.group.read_point_in_background().await.map_err(|error| self.with_hint(error))?;
         self.check_same_term(token, &point)?;
+        self.group.replica().needed_index.raise(point.index);
         Ok(point.index)
     }
 
@@ -282,7 +286,7 @@ impl Replica {
         let at = read_ts.at;
         let hold = self.gc_watermarks.protect(self.group.id(), at)?;
         let replica = self.group.replica();
-        let (is_short, keys, resolved) = (keys.len() == 1, keys.to_vec(), resolved.clone());
+        let (is_short, keys, resolved) = (keys.len() <= MAX_SHORT_READ_KEYS, keys.to_vec(), resolved.clone());
         let read = move |reach| {
             let _hold = &hold;
             read_keys(&replica, reach, &keys, at, &resolved)

@@ -13,7 +13,7 @@
 //!
 //! - While the newest entry is unacknowledged, it takes the next request from openraft only if the log has further
 //!   entries. A commit-only request would delay the response to this entry (see below) by up to a round trip.
-//! - It holds a commit-only request for up to [`COMMIT_HOLD`]. Under write load, the next request with
+//! - It holds a commit-only request [for a short time](super::send_times). Under write load, the next request with
 //!   entries also carries the commit index, which saves two messages per entry and follower.
 //! - It suppresses the response to an entry while a commit-only request for the same log id is held or in
 //!   flight. Otherwise openraft would take the response as an acknowledgement of the commit-only request,
@@ -40,6 +40,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::send_times::{LogPositions, SentPosition};
 use crate::TypeConfig;
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
 use crate::transport::{self, AppendCall, CallError};
@@ -48,9 +49,6 @@ use kvorum_types::codec;
 
 /// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
 const WINDOW_BYTES: usize = 8 * 1024 * 1024;
-/// How long to hold a request that only advances the commit index, so that the next request with entries can
-/// replace it. This delays only follower reads that need the newly committed entry.
-const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 pub(crate) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
@@ -70,9 +68,14 @@ struct AppendWindow {
     /// Whether the follower has accepted a request of this stream. If so, its log is known to match the
     /// leader's log.
     matched: bool,
+    sent: SentPosition,
 }
 
 impl AppendWindow {
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.held.is_none()
+    }
+
     fn has_room(&self) -> bool {
         self.in_flight.len() < transport::APPEND_WINDOW && self.in_flight_bytes < WINDOW_BYTES
     }
@@ -102,6 +105,9 @@ impl AppendWindow {
         let (last, has_entries) = (last_log_id(request), !request.entries.is_empty());
         self.in_flight.push_back(InFlightRequest { size_bytes, last, has_entries, _permit: permit });
         self.in_flight_bytes += size_bytes;
+        let [last_index, commit_index] =
+            [last, request.leader_commit.min(last)].map(|id| id.map_or(0, |id| id.index));
+        self.sent = SentPosition { last_index, commit_index };
     }
 
     /// Records a successful response to the oldest request. Returns whether to report the response to
@@ -158,7 +164,7 @@ async fn next_request(
 pub(crate) fn stream_appends<S>(
     mut call: AppendCall,
     mut input: S,
-    mut last_index: watch::Receiver<u64>,
+    positions: LogPositions,
     large_appends: ByteSemaphore,
     stall: Duration,
 ) -> impl Stream<Item = AppendResult> + Send
@@ -169,10 +175,13 @@ where
         let mut window = AppendWindow::default();
         let mut input_ended = false;
         let mut deadline = Instant::now() + stall;
-        let mut hold_until = Instant::now();
+        let (mut held_since, mut batch_at, mut last_index) = (Instant::now(), None, positions.last_index.clone());
         // Responses must be received while a large request waits, because they return the permits that it needs.
         let mut waiting = std::pin::pin!(Fuse::terminated());
-        while !(input_ended && window.in_flight.is_empty() && window.held.is_none()) {
+        while !(input_ended && window.is_idle()) {
+            if let Some(due) = batch_at.take().filter(|_| window.is_idle() && waiting.is_terminated()) {
+                positions.end_of_batch(due, window.sent).await;
+            }
             let mut permit = None;
             let takes_input = window.has_room() && !input_ended && waiting.is_terminated();
             let to_send = tokio::select! {
@@ -181,6 +190,9 @@ where
                     deadline = Instant::now() + stall;
                     let answer = decode_result(answer);
                     let ended = !matches!(answer, Ok(Ok(_)));
+                    // All followers answer a request without entries after its commit.
+                    let has_entries = window.in_flight.front().is_some_and(|answered| answered.has_entries);
+                    batch_at = positions.next_batch_at(window.sent).filter(|_| has_entries);
                     if ended || window.record_acknowledged() {
                         yield answer;
                     }
@@ -196,7 +208,7 @@ where
                 request = next_request(&mut input, &mut last_index, window.awaited_index()), if takes_input => match request {
                     Some(request) => {
                         let now = window.offer(request);
-                        hold_until = Instant::now() + COMMIT_HOLD;
+                        held_since = Instant::now();
                         now
                     }
                     None => {
@@ -204,7 +216,7 @@ where
                         window.held.take()
                     }
                 },
-                () = tokio::time::sleep_until(hold_until), if window.held.is_some() => window.held.take(),
+                () = positions.end_of_hold(held_since, window.sent), if window.held.is_some() => window.held.take(),
                 () = tokio::time::sleep_until(deadline), if !window.in_flight.is_empty() => {
                     yield Err(unreachable(format!("no response to an append request within {stall:?}")));
                     return;

@@ -5,5 +5,6 @@ pub(super) mod impostors;
 pub(super) mod inbound;
 pub(super) mod network;
 pub(super) mod peers;
+pub(super) mod send_times;
 pub(crate) mod snapshot_server;
 pub(super) mod snapshot_transfer;

@@ -21,9 +21,9 @@ use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{RPCTypes, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
 
 use super::append_stream::{AppendResult, stream_appends, unreachable};
+use super::send_times::LogPositions;
 use super::snapshot_transfer::SnapshotSender;
 use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
 use crate::{LogId, SnapshotData, TypeConfig};
@@ -40,8 +40,7 @@ pub(crate) struct NetworkFactory {
     pub snapshot_sender: Arc<SnapshotSender>,
     pub group: ShardId,
     pub node_id: NodeId,
-    /// The index of the last entry that was appended to the local log.
-    pub last_index: watch::Receiver<u64>,
+    pub positions: LogPositions,
 }
 
 impl NetworkFactory {
@@ -155,7 +154,7 @@ impl PeerNetwork {
             };
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
-            let answers = stream_appends(call, input, self.local.last_index.clone(), self.link.large_appends(), stall);
+            let answers = stream_appends(call, input, self.local.positions.clone(), self.link.large_appends(), stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;

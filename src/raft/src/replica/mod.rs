@@ -3,6 +3,7 @@
 pub(super) mod absorbed;
 pub(super) mod bootstrap;
 pub(super) mod key_subscribers;
+mod needed_index;
 pub(super) mod new_shards;
 pub(super) mod records;
 pub(super) mod removed_replicas;

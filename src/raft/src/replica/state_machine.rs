@@ -17,6 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::absorbed::{AbsorbedReplicas, ReplicaFence};
 use super::bootstrap;
 use super::key_subscribers::{KeyChange, KeySubscribers};
+use super::needed_index::NeededIndex;
 use super::new_shards::{NewShard, NewShards};
 use super::records::{self, AppliedRecord, SnapshotMeta, SnapshotRecord, StoredMembership};
 use super::row_deletion::delete_unshared_journals;
@@ -67,6 +68,7 @@ pub struct ReplicaData {
     write_timer: WriteTimer,
     subscribers: KeySubscribers,
     deleted_spans: DeletedSpans,
+    pub needed_index: NeededIndex,
 }
 
 impl ReplicaData {
@@ -87,6 +89,7 @@ impl ReplicaData {
             has_diverged: AtomicBool::new(diverged.is_some()),
             write_timer: WriteTimer::default(),
             subscribers: KeySubscribers::default(),
+            needed_index: NeededIndex::default(),
         }))
     }
 
@@ -360,6 +363,7 @@ impl ReplicaStateMachine {
         for new in new_shards {
             self.new_shards.add(new);
         }
+        self.replica.needed_index.note_applied(&current, &applied);
         self.replica.publish(applied);
         drop((announced, applying, permission));
         self.absorbed.complete(&absorbed);

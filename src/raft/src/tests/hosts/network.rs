@@ -11,6 +11,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 
 use super::*;
 use crate::net::network::{NetworkFactory, PeerNetwork};
+use crate::net::send_times::LogPositions;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_rpc::internal::v1::{Frame, Frames, Hello, SnapshotChunk, SnapshotHead};
 use kvorum_types::{Error, ErrorKind, Result as KvResult};
@@ -102,8 +103,10 @@ async fn sender_to(host: &Host, target: NodeId) -> PeerNetwork {
     let env = &host.env;
     let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
     let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
+    let (_, applied) = tokio::sync::watch::channel(crate::ApplyProgress::default());
+    let positions = LogPositions { applied, needed_index: last_index.clone(), last_index };
     let mut factory =
-        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: env.node_id, last_index };
+        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: env.node_id, positions };
     factory.new_client(target, &EmptyNode {}).await
 }
 
@@ -169,7 +172,7 @@ async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::C
 
 fn hello() -> Hello {
     Hello {
-        protocol_version: 8,
+        protocol_version: 9,
         cluster_id: CLUSTER.to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
@@ -217,7 +220,7 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
         (Hello { cluster_id: "x".into(), ..hello() }, tonic::Code::FailedPrecondition, "not a cluster id"),
         (Hello { from_store: StoreId(9).to_string(), ..hello() }, tonic::Code::PermissionDenied, "was wiped"),
         (Hello { from_node: 1, ..hello() }, tonic::Code::PermissionDenied, "this node's own id"),
-        (Hello { protocol_version: 9, ..hello() }, tonic::Code::FailedPrecondition, "protocol version 9"),
+        (Hello { protocol_version: 99, ..hello() }, tonic::Code::FailedPrecondition, "protocol version 99"),
         (
             Hello { cluster_version: 9, max_cluster_version: 9, ..hello() },
             tonic::Code::PermissionDenied,
