@@ -43,7 +43,7 @@ impl ProcessEngine for WorkflowEngine {
     const ROWS: ProcessRows = WORKFLOW_ROWS;
     const RECORD_KINDS: &[u8] = &[WORKFLOW_SCHEDULE, WORKFLOW_BATCH, WORKFLOW_NAMESPACE];
     // Each poll takes one task from a backlog per commit, so a longer delay lowers the throughput of workers.
-    const MAX_COMMIT_DELAY: Duration = Duration::from_millis(5);
+    const MAX_COMMIT_DELAY: Duration = Duration::from_millis(8);
     const HAS_FAIRNESS: bool = true;
     const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
