@@ -509,6 +509,8 @@ impl Group {
             if !leads {
                 break vote;
             }
+            // Writes pause until the new leader has the last entry.
+            core.replica.needed_index.raise(core.log.bounds().map_or(0, |(_, last)| last));
             tokio::time::sleep(self.env.timing.heartbeat / 10).await;
         };
         // Wait until the published metrics show the transfer too, because reads rely on these metrics.

@@ -259,7 +259,7 @@ impl Replica {
             let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
             shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
         };
-        let seen = match read_rows(true, read).await? {
+        let seen = match read_rows(1, read).await? {
             KeyRead::Value(record) => ReadAttempt::Read(record),
             KeyRead::Locked(lock) => ReadAttempt::Locked(vec![lock]),
         };
@@ -286,12 +286,12 @@ impl Replica {
         let at = read_ts.at;
         let hold = self.gc_watermarks.protect(self.group.id(), at)?;
         let replica = self.group.replica();
-        let (is_short, keys, resolved) = (keys.len() <= MAX_SHORT_READ_KEYS, keys.to_vec(), resolved.clone());
+        let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
         let read = move |reach| {
             let _hold = &hold;
             read_keys(&replica, reach, &keys, at, &resolved)
         };
-        Ok((read_rows(is_short, read).await?, ready))
+        Ok((read_rows(key_count, read).await?, ready))
     }
 
     /// Reads one page of rows at `request.at`.
@@ -364,18 +364,20 @@ impl Replica {
     }
 }
 
-/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory, or [`COLD_GETS`] is used up.
+/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory. A single key also stays on
+/// this thread if [`COLD_GETS`] is used up.
 async fn read_rows<T: Send + 'static>(
-    is_short: bool,
+    key_count: usize,
     read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    if !is_short {
-        return PAGE_READS.run(move || read(ViewReach::Disk)).await;
+    if key_count <= MAX_SHORT_READ_KEYS {
+        match read(ViewReach::Memory) {
+            Err(error) if is_not_cached(&error) => {}
+            result => return result,
+        }
     }
-    match read(ViewReach::Memory) {
-        Err(error) if is_not_cached(&error) => COLD_GETS.run_now(move || read(ViewReach::Disk)).await,
-        result => result,
-    }
+    let read = move || read(ViewReach::Disk);
+    if key_count == 1 { COLD_GETS.run_now(read).await } else { PAGE_READS.run(read).await }
 }
 
 /// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks

@@ -72,6 +72,14 @@ struct AppendWindow {
 }
 
 impl AppendWindow {
+    /// Whether the response to the oldest request can show that the follower is spare. Probes and commits are always answered
+    /// after their entries were applied, and large entries gain nothing from a batch.
+    fn may_be_spare(&self) -> bool {
+        let has_small_entries =
+            |it: &InFlightRequest| it.has_entries && (it.size_bytes as u64) < LARGE_ENTRIES_BYTES;
+        self.matched && self.in_flight.front().is_some_and(has_small_entries)
+    }
+
     fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.held.is_none()
     }
@@ -190,9 +198,7 @@ where
                     deadline = Instant::now() + stall;
                     let answer = decode_result(answer);
                     let ended = !matches!(answer, Ok(Ok(_)));
-                    // All followers answer a request without entries after its commit.
-                    let has_entries = window.in_flight.front().is_some_and(|answered| answered.has_entries);
-                    batch_at = positions.next_batch_at(window.sent).filter(|_| has_entries);
+                    batch_at = positions.next_batch_at(window.sent).filter(|_| window.may_be_spare());
                     if ended || window.record_acknowledged() {
                         yield answer;
                     }
@@ -313,6 +319,21 @@ mod tests {
         assert!(takes_request(&window, 4));
         assert!(window.record_acknowledged());
         assert!(takes_request(&window, 3));
+    }
+
+    #[test]
+    fn only_small_entries_after_a_match_can_make_a_follower_spare() {
+        let cases = [
+            (matched(), 1, 10),
+            (AppendWindow::default(), 1, 10),
+            (matched(), 0, 10),
+            (matched(), 1, 1 << 20),
+        ];
+        let may_be_spare = cases.map(|(mut window, entries, size_bytes)| {
+            window.record_sent(&request(1, entries, 1), size_bytes, None);
+            window.may_be_spare()
+        });
+        assert_eq!(may_be_spare, [true, false, false, false]);
     }
 
     #[test]

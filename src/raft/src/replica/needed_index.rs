@@ -22,7 +22,8 @@ impl NeededIndex {
         let (old, new) = (&before.state, &after.state);
         let is_visible = old.changes != new.changes
             || old.counts.locks != new.counts.locks
-            || old.descriptor != new.descriptor;
+            || old.descriptor != new.descriptor
+            || before.membership != after.membership;
         // Raft's own entries close no timestamp.
         if is_visible || old.closed == new.closed {
             self.raise(after.index());
