@@ -103,6 +103,25 @@ impl Database {
         self.change("write", || self.empty_ranges.while_adding(|| self.db.write_opt(batch, &options)))
     }
 
+    /// Whether a flush is queued or in progress.
+    pub fn is_flushing(&self) -> Result<bool> {
+        for table in self.all_tables()? {
+            let memtables = self.db.property_int_value_cf(table, "rocksdb.num-immutable-mem-table");
+            match memtables.map_err(|error| engine_error("flush", &error))? {
+                Some(0) => {}
+                Some(_) => return Ok(true),
+                None => {
+                    return Err(Error::unavailable(
+                        "this RocksDB doesn't report its flushes: use the bundled version",
+                    ));
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Starts a flush of all tables. RocksDB 11.8 can return as soon as an earlier flush has ended (see
+    /// findings/rocksdb-atomic-flush-returns-early.sh), so check [`is_flushing`](Self::is_flushing) afterwards.
     pub fn flush(&self) -> Result<()> {
         let tables = self.all_tables()?;
         let _one_at_a_time = self.flushing.lock();

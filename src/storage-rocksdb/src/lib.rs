@@ -72,7 +72,7 @@ impl RocksEngine {
         let write_back = move || {
             let written = woken.iter().try_for_each(|()| buffered.write_frozen());
             // The next write returns this error, too.
-            if let Err(error) = written.and_then(|()| buffered.write_all()) {
+            if let Err(error) = written.and_then(|()| buffered.flush()) {
                 tracing::error!(%error, "can't write recent rows to the store; they remain in the Raft log");
             }
         };
@@ -259,7 +259,6 @@ impl Engine for RocksEngine {
     }
 
     fn flush(&self) -> Result<()> {
-        self.buffered.write_all()?;
-        self.database().flush()
+        self.buffered.flush()
     }
 }

@@ -113,9 +113,18 @@ impl BufferedDatabase {
         self.database.write(batch)
     }
 
-    /// Writes all batches so far to RocksDB.
-    pub fn write_all(&self) -> Result<()> {
-        self.write_both(&self.writing.lock())
+    /// Returns when all batches so far are on disk.
+    pub fn flush(&self) -> Result<()> {
+        self.write_both(&self.writing.lock())?;
+        self.database.flush()?;
+        if self.database.is_flushing()? {
+            // Without further writes, each call completes at least one of the few queued flushes.
+            let _writing = self.writing.lock();
+            while self.database.is_flushing()? {
+                self.database.flush()?;
+            }
+        }
+        Ok(())
     }
 
     pub fn write_frozen(&self) -> Result<()> {
@@ -252,5 +261,36 @@ impl View for BufferedView<'_> {
             }
         }
         rows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::RocksOptions;
+
+    #[test]
+    fn a_flush_behind_another_one_waits_for_its_own_rows() {
+        let (dir, options) = (tempfile::tempdir().expect("a directory"), RocksOptions::default());
+        let buffered = BufferedDatabase::new(Database::open(dir.path(), &options).expect("opens"), 0);
+        let write = |family, rows: u32| {
+            let mut batch = WriteBatch::new();
+            (0..rows).for_each(|row| batch.put(family, row.to_be_bytes().to_vec(), "value"));
+            buffered.write_through(batch).expect("writes");
+        };
+        // RocksDB confuses the numbers of the two families' memtables, so these must differ.
+        for _ in 0..3 {
+            write(Family::Current, 1);
+            buffered.flush().expect("flushes");
+        }
+        write(Family::Current, 100_000);
+        write(Family::Value, 100_000);
+        let (database, mut in_background) = (&buffered.database, rocksdb::FlushOptions::default());
+        in_background.set_wait(false);
+        let (values, _) = database.tables(Family::Value).expect("exists");
+        database.db.flush_cf_opt(values, &in_background).expect("starts");
+        buffered.flush().expect("flushes");
+        let files = database.db.live_files().expect("lists");
+        assert!(files.iter().any(|file| file.column_family_name == "current" && file.num_entries == 100_000));
     }
 }

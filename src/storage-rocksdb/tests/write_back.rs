@@ -70,6 +70,7 @@ fn batch_of(edits: &[Edit]) -> WriteBatch {
     batch
 }
 
+#[track_caller]
 fn assert_equal(view: &dyn View, model: &dyn View, part: &KeyRange) {
     for family in FAMILIES {
         for key in (0..KEYS).step_by(3).map(key) {
