@@ -310,6 +310,13 @@ proptest! {
             let view = engine.view();
             let mut overlay = Overlay::new(view.as_ref());
             for (number, value) in &over {
+                // The reads build the overlay's indexes. Later writes must update them, also after a rollback.
+                if number % 2 == 0 {
+                    let length = overlay.batch().entries().len();
+                    overlay.put(Family::Current, key(*number), "undone");
+                    overlay.roll_back(length);
+                    agree(&overlay, &model, &ranges);
+                }
                 match value {
                     Some(value) => overlay.put(Family::Current, key(*number), vec![*value]),
                     None => overlay.delete(Family::Current, key(*number)),

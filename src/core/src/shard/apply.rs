@@ -4,6 +4,7 @@
 //! executes no commands. The work therefore depends only on the size of the entry, and no request can make it fail.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,17 +12,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{GarbageTotals, ShardState, StateVersion, TxnCounts};
 use kvorum_storage::changelog_row::ChangelogTotals;
-use kvorum_storage::engine::WriteBatch;
+use kvorum_storage::engine::{WriteBatch, WrittenRows};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, RequestId, Result, ShardId, Timestamp};
 
 /// The payload of a Raft log entry.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub enum ShardEntry {
-    /// The effects of a batch of commands.
-    Writes(Box<StateChange>, WriteBatch),
+    /// The effects of a batch of commands. The evaluator shares the rows while the entry is pending.
+    Writes(Box<StateChange>, Arc<WrittenRows>),
     /// Raises the highest timestamp that the oracle may allocate. Only the system shard stores this ceiling.
     /// The entry itself has no timestamp, and does not pass through the sequencer.
     RaiseCeiling {
@@ -67,7 +68,7 @@ impl ShardEntry {
         match self {
             Self::Writes(change, rows) => {
                 let mut buffer = codec::encode(&EntryHead::Writes(Cow::Borrowed(change)));
-                rows.encode_into(&mut buffer);
+                rows.batch().encode_into(&mut buffer);
                 buffer.into()
             }
             Self::RaiseCeiling { ceiling } => codec::encode(&EntryHead::RaiseCeiling(*ceiling)).into(),

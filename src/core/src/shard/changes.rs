@@ -56,7 +56,7 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
         // This conversion never fails, because a value is much shorter than 4 GiB.
         let value_bytes = u32::try_from(version.value_bytes).unwrap_or(u32::MAX);
         ChangelogValue { totals: state.changes, value_bytes }.encode_into(&mut buffer);
-        overlay.put_unread(Family::Changelog, row, buffer.split().freeze());
+        overlay.put(Family::Changelog, row, buffer.split().freeze());
     }
     Ok(())
 }

@@ -18,7 +18,9 @@
 //!   If a batch has no entry, it also confirms that it still leads.
 //! - If an entry is not applied, it waits until no later one is in flight, and then calls [`Evaluator::reset`].
 
+use std::borrow::Borrow;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use super::budget::{CommandMeter, Interruption};
 use super::command::{self, ShardChanges, ShardCommand};
@@ -79,7 +81,7 @@ pub type CommandGuard<'a> = &'a dyn Fn(usize, &mut dyn FnMut() -> Result<Outcome
 pub struct Evaluator {
     term: u64,
     /// The rows of the entries that may not have been applied yet, with their closed timestamps. Oldest first.
-    pending: VecDeque<(Timestamp, WrittenRows)>,
+    pending: VecDeque<(Timestamp, Arc<WrittenRows>)>,
     /// The state after the last entry.
     head: Option<ShardState>,
     caches: LeaderCaches,
@@ -118,16 +120,17 @@ impl Evaluator {
         &mut self,
         term: u64,
         (applied, view): (&ShardState, &dyn View),
-        commands: &[ShardCommand],
+        commands: &[impl Borrow<ShardCommand>],
         guard: CommandGuard<'_>,
     ) -> Result<EvaluatedBatch> {
+        let commands: Vec<&ShardCommand> = commands.iter().map(Borrow::borrow).collect();
         let base = self.base_state(term, applied);
-        let Some(closed) = last_timestamp(&base, commands) else {
+        let Some(closed) = last_timestamp(&base, &commands) else {
             let refused = Outcome::Refused(Refusal::StaleTimestamp { closed: base.closed });
             let results = vec![CommandResult::Outcome(refused); commands.len()];
             return Ok(EvaluatedBatch { entry: None, results, read_rows: 0, engine_error: None });
         };
-        let layered = Layered { base: view, layers: self.pending.iter().map(|(_, rows)| rows).collect() };
+        let layered = Layered { base: view, layers: self.pending.iter().map(|(_, rows)| &**rows).collect() };
         let mut requests = self
             .caches
             .requests
@@ -146,7 +149,7 @@ impl Evaluator {
             read_rows: 0,
         };
         let run = |(position, command)| batch.run(command, &|execute| guard(position, execute));
-        let results = commands.iter().enumerate().map(run).collect();
+        let results = commands.into_iter().enumerate().map(run).collect();
         let BatchEvaluation { mut overlay, mut state, mut shards, read_rows, .. } = batch;
         let counted = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
@@ -154,15 +157,15 @@ impl Evaluator {
             child.garbage.inherit(state.garbage.since(counted), child.closed);
         }
         changes::write_rows(&mut state, &mut overlay)?;
-        let (rows, written) = overlay.into_parts();
+        let rows = Arc::new(overlay.into_rows());
         let engine_error = meter.engine_error.take();
         drop(filtered);
-        requests.record(&rows, closed);
+        requests.record(rows.batch(), closed);
         self.caches.requests = Some(requests);
-        let entry = (!rows.is_empty() || state != base).then(|| {
+        let entry = (!rows.batch().is_empty() || state != base).then(|| {
             state.closed = closed;
             let change = state_change(&base, &state, shards);
-            self.pending.push_back((closed, written));
+            self.pending.push_back((closed, rows.clone()));
             self.head = Some(state);
             ShardEntry::Writes(Box::new(change), rows)
         });
@@ -187,9 +190,9 @@ impl Evaluator {
 
 /// Returns the timestamp of the last command, or `None` if a timestamp is not above the previous one. All timestamps
 /// of a batch are assigned together, so if one of them is wrong, none can be trusted.
-fn last_timestamp(state: &ShardState, commands: &[ShardCommand]) -> Option<Timestamp> {
+fn last_timestamp(state: &ShardState, commands: &[&ShardCommand]) -> Option<Timestamp> {
     let next = |last, command: &ShardCommand| (command.timestamp > last).then_some(command.timestamp);
-    commands.iter().try_fold(state.closed, next)
+    commands.iter().copied().try_fold(state.closed, next)
 }
 
 fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> StateChange {

@@ -55,7 +55,7 @@ impl StoppedReplica {
         let last_entry = (last.leader_id.term, last.leader_id.node_id, last.index);
         let copy = |(range, owned)| RangeCopy { shard, range, owned, last_entry, has_diverged };
         let copies = ranges.into_iter().map(copy).collect();
-        Ok(Some(Self { applied_index, last_index: last.index, state, rows: rows.into_parts().1, copies }))
+        Ok(Some(Self { applied_index, last_index: last.index, state, rows: rows.into_rows(), copies }))
     }
 }
 

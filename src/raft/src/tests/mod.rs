@@ -56,7 +56,10 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
         new_shards: Vec::new(),
         absorbed: Vec::new(),
     };
-    let payload = Payload(ShardEntry::Writes(Box::new(change), rows).encode());
+    // The rows follow the head of an entry.
+    let mut encoded = Vec::from(ShardEntry::Writes(Box::new(change), Arc::default()).encode());
+    rows.encode_into(&mut encoded);
+    let payload = Payload(encoded.into());
     LogEntry { log_id: log_id(term, index), payload: EntryPayload::Normal(payload) }
 }
 

@@ -186,6 +186,7 @@ impl WriteBatch {
     /// # Panics
     ///
     /// If the batch has [encoded](Self::append_encoded) writes. Use [`puts`](Self::puts) or `into_iter` then.
+    #[inline]
     pub fn entries(&self) -> &[BatchEntry] {
         assert!(self.segments.is_empty(), "the batch has encoded writes");
         &self.entries

@@ -2,36 +2,87 @@
 //! each command sees the writes of the commands before it.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use std::sync::OnceLock;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
 
 use super::{BatchEntry, Family, RowIter, View, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
-/// The rows that an [`Overlay`] has written. A deleted row has no value.
-#[derive(Default)]
-pub struct WrittenRows([FamilyRows; Family::ALL.len()]);
+/// Replacing a version writes a row to each of `current`, `history`, `request` and `changelog`.
+const ROWS_PER_VERSION: usize = 4;
+/// An allocation for a key or value has up to this much room for further ones.
+const MAX_SPARE_BYTES: usize = 8 * 1024;
 
-#[derive(Default)]
-struct FamilyRows {
-    values: HashMap<Bytes, Option<Bytes>, foldhash::fast::RandomState>,
-    /// Built by the first scan, because most batches have none.
-    sorted_keys: OnceLock<BTreeSet<Bytes>>,
+/// The rows that an [`Overlay`] has written. Its batch contains only puts and deletions of single rows.
+#[derive(Default, Debug)]
+pub struct WrittenRows {
+    batch: WriteBatch,
+    indexes: [FamilyIndex; Family::ALL.len()],
+    hasher: RandomState,
+    /// The initial capacity of each hash table.
+    expected_keys: usize,
+}
+
+/// The position in the batch of each key's last write. Most families are never read, so the first get builds the hash
+/// table, and the first scan builds the sorted map.
+#[derive(Default, Debug)]
+struct FamilyIndex {
+    hashed: OnceLock<HashTable<usize>>,
+    sorted: OnceLock<BTreeMap<Bytes, usize>>,
+}
+
+/// Returns the family, the key and the value of a write. A deletion has no value.
+fn write_at(batch: &WriteBatch, position: usize) -> (Family, &Bytes, Option<&Bytes>) {
+    match &batch.entries()[position] {
+        BatchEntry::Put(family, key, value) => (*family, key, Some(value)),
+        BatchEntry::Delete(family, key) => (*family, key, None),
+        BatchEntry::DeleteRange(..) => unreachable!("an overlay has no method that deletes a range"),
+    }
+}
+
+fn insert_position(table: &mut HashTable<usize>, hasher: &RandomState, batch: &WriteBatch, position: usize) {
+    let key = |position: &usize| &write_at(batch, *position).1[..];
+    let hash = |position: &usize| hasher.hash_one(key(position));
+    table.entry(hash(&position), |other| key(other) == key(&position), hash).insert(position);
 }
 
 impl WrittenRows {
-    fn insert(&mut self, family: Family, key: Bytes, value: Option<Bytes>) {
-        let rows = &mut self.0[family as usize];
-        if let Some(sorted_keys) = rows.sorted_keys.get_mut() {
-            sorted_keys.insert(key.clone());
-        }
-        rows.values.insert(key, value);
+    pub fn batch(&self) -> &WriteBatch {
+        &self.batch
     }
 
-    fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.0[family as usize].values.get(key)
+    /// Adds the last write of the batch to the indexes that exist.
+    fn index_last_write(&mut self, family: Family) {
+        let (index, position) = (&mut self.indexes[family as usize], self.batch.entries().len() - 1);
+        if let Some(table) = index.hashed.get_mut() {
+            insert_position(table, &self.hasher, &self.batch, position);
+        }
+        if let Some(sorted) = index.sorted.get_mut() {
+            sorted.insert(write_at(&self.batch, position).1.clone(), position);
+        }
+    }
+
+    fn positions(&self, family: Family) -> impl Iterator<Item = usize> {
+        (0..self.batch.entries().len()).filter(move |position| write_at(&self.batch, *position).0 == family)
+    }
+
+    /// Returns the last write of a key: `Some(None)` for a deletion, `None` if there is no write.
+    fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+        let table = self.indexes[family as usize].hashed.get_or_init(|| {
+            let mut table = HashTable::with_capacity(self.expected_keys);
+            for position in self.positions(family) {
+                insert_position(&mut table, &self.hasher, &self.batch, position);
+            }
+            table
+        });
+        let position =
+            table.find(self.hasher.hash_one(key), |position| write_at(&self.batch, *position).1 == key)?;
+        Some(write_at(&self.batch, *position).2.cloned())
     }
 
     /// Merges the written rows of a range into `base`, which is a scan of this range.
@@ -42,10 +93,15 @@ impl WrittenRows {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'a> {
-        let FamilyRows { values, sorted_keys } = &self.0[family as usize];
-        let keys = sorted_keys.get_or_init(|| values.keys().cloned().collect()).range(range.start.clone()..);
-        let keys = keys.take_while(|key| range.contains(key));
-        let mut written: Vec<_> = keys.map(|key| (key.clone(), values[key].clone())).collect();
+        let sorted = self.indexes[family as usize].sorted.get_or_init(|| {
+            // Unlike `collect`, `extend` is certain to keep the last position of a key.
+            let mut sorted = BTreeMap::new();
+            sorted.extend(self.positions(family).map(|at| (write_at(&self.batch, at).1.clone(), at)));
+            sorted
+        });
+        let rows = sorted.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
+        let mut written: Vec<_> =
+            rows.map(|(key, at)| (key.clone(), write_at(&self.batch, *at).2.cloned())).collect();
         if written.is_empty() {
             return base;
         }
@@ -66,7 +122,7 @@ pub struct Layered<'v> {
 impl View for Layered<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         match self.layers.iter().rev().find_map(|layer| layer.get(family, key)) {
-            Some(written) => Ok(written.clone()),
+            Some(written) => Ok(written),
             None => self.base.get(family, key),
         }
     }
@@ -88,78 +144,68 @@ impl View for Layered<'_> {
 pub struct Overlay<'v> {
     base: &'v dyn View,
     written: WrittenRows,
-    batch: WriteBatch,
+    /// The unused part of the newest shared allocation.
+    spare: BytesMut,
 }
 
 impl<'v> Overlay<'v> {
     pub fn new(base: &'v dyn View) -> Self {
-        Self { base, written: WrittenRows::default(), batch: WriteBatch::new() }
+        Self { base, written: WrittenRows::default(), spare: BytesMut::new() }
     }
 
     /// Allocates memory for replacing this number of versions, so that the tables don't have to grow in steps.
     pub fn with_capacity(mut self, versions: usize) -> Self {
-        let families = [Family::Current, Family::History, Family::Request];
-        for family in families {
-            self.written.0[family as usize].values.reserve(versions);
-        }
-        // The changelog has a row for each version, too.
-        self.batch.reserve(versions * (families.len() + 1));
+        self.written.expected_keys = versions;
+        self.written.batch.reserve(versions * ROWS_PER_VERSION);
         self
     }
 
-    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let (key, value) = (key.into(), value.into());
-        self.written.insert(family, key.clone(), Some(value.clone()));
-        self.batch.put(family, key, value);
+    /// Returns the key or value that `encode` appends to an empty buffer with room for `max_bytes`. This is much cheaper
+    /// than a separate allocation.
+    pub fn allocate(&mut self, max_bytes: usize, encode: impl FnOnce(&mut BytesMut)) -> Bytes {
+        if self.spare.capacity() < max_bytes {
+            // The allocations grow with the batch, so that a small batch stays small.
+            self.spare = BytesMut::with_capacity(max_bytes + self.batch().size_bytes().min(MAX_SPARE_BYTES));
+        }
+        encode(&mut self.spare);
+        self.spare.split().freeze()
     }
 
-    /// Adds a row that is never read through this overlay. This is cheaper than [`put`](Self::put).
-    pub fn put_unread(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.batch.put(family, key, value);
+    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.written.batch.put(family, key, value);
+        self.written.index_last_write(family);
     }
 
     pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
-        let key = key.into();
-        self.written.insert(family, key.clone(), None);
-        self.batch.delete(family, key);
+        self.written.batch.delete(family, key);
+        self.written.index_last_write(family);
     }
 
     /// Undoes all writes except for the first `length`.
     pub fn roll_back(&mut self, length: usize) {
-        if length >= self.batch.entries().len() {
-            return;
-        }
-        self.batch.truncate(length);
-        self.written = WrittenRows::default();
-        for entry in self.batch.entries() {
-            match entry {
-                BatchEntry::Put(family, key, value) => {
-                    self.written.insert(*family, key.clone(), Some(value.clone()));
-                }
-                BatchEntry::Delete(family, key) => self.written.insert(*family, key.clone(), None),
-                // An overlay has no method that deletes a range.
-                BatchEntry::DeleteRange(..) => {}
-            }
+        if length < self.batch().entries().len() {
+            self.written.batch.truncate(length);
+            self.written.indexes = Default::default();
         }
     }
 
     pub fn batch(&self) -> &WriteBatch {
-        &self.batch
+        &self.written.batch
     }
 
     pub fn into_batch(self) -> WriteBatch {
-        self.batch
+        self.written.batch
     }
 
-    pub fn into_parts(self) -> (WriteBatch, WrittenRows) {
-        (self.batch, self.written)
+    pub fn into_rows(self) -> WrittenRows {
+        self.written
     }
 }
 
 impl View for Overlay<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         match self.written.get(family, key) {
-            Some(written) => Ok(written.clone()),
+            Some(written) => Ok(written),
             None => self.base.get(family, key),
         }
     }

@@ -17,7 +17,7 @@
 //! | 8 | original commit timestamp, only in a restored version |
 //! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::family::value_key;
 use crate::engine::{Family, View};
@@ -121,11 +121,22 @@ impl Version {
         self.value.as_ref().filter(|value| value.len() > limits::MAX_INLINE_VALUE_BYTES)
     }
 
+    pub(super) fn max_encoded_bytes(&self) -> usize {
+        let value_bytes = self.value.as_ref().map_or(0, Bytes::len);
+        MAX_HEADER_BYTES + if self.separate_value().is_some() { size_of::<u32>() } else { value_bytes }
+    }
+
     pub(super) fn encode(&self, shard: ShardId, skip: SkipPointer) -> Bytes {
+        let mut buffer = BytesMut::with_capacity(self.max_encoded_bytes());
+        self.encode_into(&mut buffer, shard, skip);
+        buffer.freeze()
+    }
+
+    /// Writes the row to an empty buffer.
+    pub(super) fn encode_into(&self, buffer: &mut BytesMut, shard: ShardId, skip: SkipPointer) {
         // Values are much shorter than 4 GiB.
         let size = self.separate_value().map(|value| (value.len() as u32).to_be_bytes());
         let value = size.as_ref().map_or(self.value.as_deref().unwrap_or_default(), |size| size);
-        let mut buffer: Vec<u8> = Vec::with_capacity(MAX_HEADER_BYTES + value.len());
         buffer.put_u8(FORMAT);
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
         let separate = if size.is_some() { SEPARATE } else { 0 };
@@ -134,14 +145,14 @@ impl Version {
         buffer.put_u64(self.commit_ts.0);
         buffer.put_u8(0);
         let age = |ts: Timestamp| self.commit_ts.0.wrapping_sub(ts.0);
-        varint::put(&mut buffer, age(self.id.seen_ts));
+        varint::put(buffer, age(self.id.seen_ts));
         buffer.put_u128(self.id.unique);
-        varint::put(&mut buffer, if self.value.is_some() { age(self.create_ts) } else { self.create_ts.0 });
-        varint::put(&mut buffer, self.number);
-        varint::put(&mut buffer, shard.0);
+        varint::put(buffer, if self.value.is_some() { age(self.create_ts) } else { self.create_ts.0 });
+        varint::put(buffer, self.number);
+        varint::put(buffer, shard.0);
         buffer.put_u8(skip.steps);
         if skip.steps > 0 {
-            varint::put(&mut buffer, age(skip.to));
+            varint::put(buffer, age(skip.to));
         }
         if let Some(lease) = self.lease {
             buffer.put_u64(lease);
@@ -151,7 +162,6 @@ impl Version {
         }
         buffer[HEADER_SIZE_AT] = buffer.len() as u8;
         buffer.put_slice(value);
-        buffer.into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Writes versions of keys.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::family::{REQUEST_PREFIX_BYTES, put_request_key, put_ts, value_key};
 use super::row::SkipPointer;
@@ -39,27 +39,28 @@ pub fn write(
     if let Some(value) = version.separate_value() {
         overlay.put(Family::Value, value_key(key, version.commit_ts), value.clone());
     }
-    overlay.put(Family::Current, key.clone(), version.encode(shard, skip));
+    let row =
+        overlay.allocate(version.max_encoded_bytes(), |buffer| version.encode_into(buffer, shard, skip));
+    overlay.put(Family::Current, key.clone(), row);
     Ok(())
 }
 
 /// Moves a version to the history. `at` is the commit timestamp of the next version.
 fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: VersionRow, at: Timestamp) {
     let Version { id, commit_ts, value, .. } = row.version;
-    // The new keys and values share one buffer.
-    let mut buffer = BytesMut::with_capacity(2 * (REQUEST_PREFIX_BYTES + key.len() + varint::MAX_BYTES));
-    journal::put_key(&mut buffer, shard, at, key);
-    let history_row = buffer.split().freeze();
+    let history_row = overlay
+        .allocate(journal::PREFIX_BYTES + key.len(), |buffer| journal::put_key(buffer, shard, at, key));
     // An older request can't be retried any more (rule R7).
     if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
-        put_request_key(&mut buffer, shard, key, id);
-        let request_row = buffer.split().freeze();
-        put_ts(&mut buffer, at, id.seen_ts);
-        overlay.put(Family::Request, request_row, buffer.split().freeze());
+        let request_row = overlay
+            .allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| put_request_key(buffer, shard, key, id));
+        let superseded_at = overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, at, id.seen_ts));
+        overlay.put(Family::Request, request_row, superseded_at);
     }
     if matches!(value, Some(StoredValue::Separate { .. })) {
-        put_ts(&mut buffer, commit_ts, Timestamp::ZERO);
-        overlay.put_unread(Family::Garbage, history_row.clone(), buffer.freeze());
+        let written_at =
+            overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, commit_ts, Timestamp::ZERO));
+        overlay.put(Family::Garbage, history_row.clone(), written_at);
     }
     overlay.put(Family::History, history_row, row.raw);
 }

@@ -181,7 +181,7 @@ fn write_committed(
             }
         }
     }
-    Ok(overlay.into_parts().1)
+    Ok(overlay.into_rows())
 }
 
 #[cfg(test)]
