@@ -13,12 +13,15 @@
 //! batch 3   a=2            a view of two batches reads a=1, and that b is deleted
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry;
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -44,18 +47,25 @@ pub(super) struct WriteBuffer {
     segments: [Mutex<Vec<Bytes>>; LANES],
     indexes: [RwLock<BufferIndex>; LANES],
     size_bytes: AtomicUsize,
+    /// RocksDB has the batches before this position.
+    written: Mutex<BufferPosition>,
 }
 
 #[derive(Default)]
 struct BufferIndex {
-    /// The segments whose rows are in `rows` and `latest`.
+    /// The segments whose rows are indexed.
     segments: Vec<Bytes>,
-    rows: Vec<IndexedRow>,
-    /// The position in `rows` of each key's last write.
-    latest: IndexMap<Bytes, u32, RandomState>,
-    /// The first keys of `latest`, with their positions there.
-    sorted: BTreeMap<Bytes, u32>,
-    keys_bytes: usize,
+    /// The last write of each key, with the hash of the key. The keys themselves stay in the segments, so that a get
+    /// causes few cache misses.
+    latest: HashTable<(u32, IndexedRow)>,
+    hasher: RandomState,
+    /// The earlier writes.
+    replaced: Vec<IndexedRow>,
+    /// Copies of the keys. They are close to each other in memory, so comparing them causes fewer cache misses.
+    sorted: BTreeSet<Bytes>,
+    /// The first write of each key that is not in `sorted` yet.
+    unsorted: Vec<IndexedRow>,
+    sorted_bytes: usize,
 }
 
 /// A buffer is much smaller than 4 GiB, so its positions have 32 bits.
@@ -63,8 +73,20 @@ struct BufferIndex {
 struct IndexedRow {
     segment: u32,
     offset: u32,
-    /// The previous write of the same key.
-    previous: Option<u32>,
+    /// The position in `replaced` of the key's previous write, or `u32::MAX`.
+    previous: u32,
+}
+
+impl IndexedRow {
+    fn read(self, segments: &[Bytes]) -> RowWrite<'_> {
+        let mut rest = EncodedRows(&segments[self.segment as usize][self.offset as usize..]);
+        rest.next().expect("only complete rows are indexed")
+    }
+}
+
+/// A hash table uses both the lowest and the highest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
 }
 
 /// Returns the lane whose indexes have a key.
@@ -104,8 +126,15 @@ impl WriteBuffer {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn segments(&self, family: Family) -> Vec<Bytes> {
-        self.segments[family as usize].lock().clone()
+    /// Returns the segments of a family from the last [written](Self::mark_written) position to `end`.
+    pub fn unwritten(&self, end: &BufferPosition, family: Family) -> Vec<Bytes> {
+        let lane = family as usize;
+        let first = self.written.lock()[lane];
+        self.segments[lane].lock()[first..end[lane]].to_vec()
+    }
+
+    pub fn mark_written(&self, end: &BufferPosition) {
+        *self.written.lock() = *end;
     }
 
     /// Returns the last write of a key before `end`: `Some(None)` for a deletion, `None` if there is no write.
@@ -113,7 +142,7 @@ impl WriteBuffer {
         let lane = lane_of(family, key);
         let end = Some(end[lane]).filter(|end| *end > 0)?;
         let index = self.index(lane, end, false);
-        let (_, value) = index.visible(*index.latest.get(key)?, end)?;
+        let (_, value) = index.visible(key, end)?;
         Some(value.map(Bytes::copy_from_slice))
     }
 
@@ -143,7 +172,7 @@ impl WriteBuffer {
     fn index(&self, lane: usize, end: usize, needs_order: bool) -> RwLockReadGuard<'_, BufferIndex> {
         let lock = &self.indexes[lane];
         let index = lock.read();
-        if index.segments.len() >= end && (!needs_order || index.sorted.len() == index.latest.len()) {
+        if index.segments.len() >= end && (!needs_order || index.unsorted.is_empty()) {
             return index;
         }
         drop(index);
@@ -163,47 +192,58 @@ impl WriteBuffer {
 
 impl BufferIndex {
     fn size_bytes(&self) -> usize {
-        (self.latest.len() + self.sorted.len()) * ENTRY_OVERHEAD_BYTES + self.keys_bytes
+        (self.latest.len() + self.sorted.len()) * ENTRY_OVERHEAD_BYTES + self.sorted_bytes
     }
 
     fn add(&mut self, segment: Bytes, only_keyspace: Option<usize>) {
-        let mut next_offset = 0;
-        for row in EncodedRows(&segment) {
+        let (number, mut next_offset) = (self.segments.len(), 0);
+        self.segments.push(segment);
+        for row in EncodedRows(&self.segments[number]) {
             let offset = next_offset;
             next_offset += rows::encoded_bytes(row) as u32;
             if only_keyspace.is_some_and(|keyspace| keyspace != keyspace_of(row.0)) {
                 continue;
             }
-            let position = self.rows.len() as u32;
-            let previous = match self.latest.get_mut(row.0) {
-                Some(latest) => Some(std::mem::replace(latest, position)),
-                // Copies are close to each other in memory, so comparing them causes fewer cache misses.
-                None => self.latest.insert(Bytes::copy_from_slice(row.0), position),
-            };
-            self.keys_bytes += previous.map_or(row.0.len(), |_| 0);
-            self.rows.push(IndexedRow { segment: self.segments.len() as u32, offset, previous });
+            let (hash, write) =
+                (self.hash(row.0), IndexedRow { segment: number as u32, offset, previous: u32::MAX });
+            let has_key =
+                |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == row.0;
+            match self.latest.entry(widen(hash), has_key, |other| widen(other.0)) {
+                Entry::Occupied(latest) => {
+                    let write = IndexedRow { previous: self.replaced.len() as u32, ..write };
+                    self.replaced.push(std::mem::replace(&mut latest.into_mut().1, write));
+                }
+                Entry::Vacant(place) => {
+                    place.insert((hash, write));
+                    self.unsorted.push(write);
+                }
+            }
         }
-        self.segments.push(segment);
+    }
+
+    fn hash(&self, key: &[u8]) -> u32 {
+        self.hasher.hash_one(key) as u32
     }
 
     fn sort(&mut self) {
-        let first = self.sorted.len();
-        let missing = self.latest[first..].keys().cloned().zip(first as u32..);
-        if first == 0 {
+        let missing = self.unsorted.drain(..).map(|row| Bytes::copy_from_slice(row.read(&self.segments).0));
+        let missing = missing.inspect(|key| self.sorted_bytes += key.len());
+        if self.sorted.is_empty() {
             self.sorted = missing.collect();
         } else {
             self.sorted.extend(missing);
         }
     }
 
-    /// Goes back from a write to the last one in the first `end` segments. Returns its segment and value.
-    fn visible(&self, latest: u32, end: usize) -> Option<(&Bytes, Option<&[u8]>)> {
-        let mut row = self.rows[latest as usize];
+    /// Finds the last write of a key in the first `end` segments. Returns its segment and value.
+    fn visible(&self, key: &[u8], end: usize) -> Option<(&Bytes, Option<&[u8]>)> {
+        let hash = self.hash(key);
+        let has_key = |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == key;
+        let (_, mut row) = *self.latest.find(widen(hash), has_key)?;
         while row.segment as usize >= end {
-            row = self.rows[row.previous? as usize];
+            row = *self.replaced.get(row.previous as usize)?;
         }
-        let segment = &self.segments[row.segment as usize];
-        EncodedRows(&segment[row.offset as usize..]).next().map(|(_, value)| (segment, value))
+        Some((&self.segments[row.segment as usize], row.read(&self.segments).1))
     }
 
     /// Reads the next `count` keys, and removes them from `rest`. Returns `None` if there are none.
@@ -215,13 +255,13 @@ impl BufferIndex {
         end: usize,
     ) -> Option<Vec<(Bytes, Option<Bytes>)>> {
         let keys = self.sorted.range(rest.clone());
-        let (keys, bound): (Vec<_>, _) = match direction {
+        let (keys, bound): (Vec<&Bytes>, _) = match direction {
             Direction::Forward => (keys.take(count).collect(), &mut rest.0),
             Direction::Reverse => (keys.rev().take(count).collect(), &mut rest.1),
         };
-        *bound = Bound::Excluded(keys.last()?.0.clone());
-        let rows = keys.into_iter().filter_map(|(key, position)| {
-            let (segment, value) = self.visible(self.latest[*position as usize], end)?;
+        *bound = Bound::Excluded(Bytes::clone(keys.last()?));
+        let rows = keys.into_iter().filter_map(|key| {
+            let (segment, value) = self.visible(key, end)?;
             Some((key.clone(), value.map(|value| segment.slice_ref(value))))
         });
         Some(rows.collect())
@@ -265,7 +305,7 @@ mod tests {
             assert_eq!(rows.filter_map(|(_, value)| value).collect::<Vec<_>>(), keys[first..after]);
         };
         scan(0, 2);
-        assert_eq!(buffer.indexes.iter().map(|index| index.read().rows.len()).sum::<usize>(), 2);
+        assert_eq!(buffer.indexes.iter().map(|index| index.read().latest.len()).sum::<usize>(), 2);
         for first in 0..keys.len() {
             (first + 1..=keys.len()).for_each(|after| scan(first, after));
         }

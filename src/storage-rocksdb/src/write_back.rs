@@ -1,11 +1,13 @@
 //! Moves batches from the write buffers to RocksDB, and reads both together.
 //!
 //! ```text
-//! active buffer ──full, or a sync──▶ frozen buffer ──one sorted batch──▶ RocksDB ──atomic flush──▶ files
+//! active buffer ──full──▶ frozen buffer ──one sorted batch──▶ RocksDB ──atomic flush──▶ files
 //! ```
 //!
 //! Only the last write of each key is written back. A buffer that has been written back still serves gets until the
 //! next one is frozen. If the active buffer fills before the frozen one has been written back, writes wait.
+//!
+//! A sync usually writes the active buffer back without freezing it. Otherwise, a few new rows would displace all others.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -23,6 +25,9 @@ use kvorum_storage::engine::{
 };
 use kvorum_types::{Direction, KeyRange, Result};
 
+/// A sync freezes a buffer in which more batches have deleted rows, such as locks, because every scan steps over them.
+const MAX_KEPT_DELETING_BATCHES: usize = 16;
+
 /// The batches of a buffer up to a position.
 #[derive(Clone, Default)]
 struct BufferPrefix {
@@ -36,13 +41,17 @@ struct RecentWrites {
     frozen: Option<BufferPrefix>,
     /// Whether RocksDB lacks the rows of the frozen buffer.
     is_pending: bool,
+    /// Whether RocksDB lacks rows of the active buffer.
+    is_active_pending: bool,
+    /// The number of batches with deletions in the active buffer.
+    deleting_batches: usize,
 }
 
 impl RecentWrites {
     /// Returns the previous frozen buffer, so that the caller can free it without holding the lock.
     #[must_use]
     fn freeze(&mut self) -> Option<BufferPrefix> {
-        self.is_pending = true;
+        (self.is_pending, self.is_active_pending, self.deleting_batches) = (true, false, 0);
         self.frozen.replace(std::mem::take(&mut self.active))
     }
 }
@@ -84,6 +93,8 @@ impl BufferedDatabase {
             MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
         }
         let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
+        recent.is_active_pending = true;
+        recent.deleting_batches += usize::from(batch.iter().any(|segment| segment.has_deletions));
         let BufferPrefix { buffer, end } = &mut recent.active;
         buffer.append(batch, end);
         drop(recent);
@@ -115,7 +126,7 @@ impl BufferedDatabase {
 
     /// Returns when all batches so far are on disk.
     pub fn flush(&self) -> Result<()> {
-        self.write_both(&self.writing.lock())?;
+        self.write_all(&self.writing.lock())?;
         self.database.flush()?;
         if self.database.is_flushing()? {
             // Without further writes, each call completes at least one of the few queued flushes.
@@ -140,17 +151,47 @@ impl BufferedDatabase {
         self.write_pending(writing)
     }
 
-    fn write_pending(&self, _writing: &MutexGuard<'_, ()>) -> Result<()> {
+    fn write_pending(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.database.check_writable()?;
         let RecentWrites { frozen: Some(frozen), is_pending: true, .. } = self.recent.lock().clone() else {
             return Ok(());
         };
-        let segments = Family::ALL.map(|family| frozen.buffer.segments(family));
+        self.write_back(&frozen, writing)?;
+        self.recent.lock().is_pending = false;
+        Ok(())
+    }
+
+    /// Writes all batches so far to RocksDB.
+    fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
+        self.write_pending(writing)?;
+        let RecentWrites { active, is_pending, deleting_batches, .. } = self.recent.lock().clone();
+        // A concurrent write may have frozen the buffer with the remaining batches.
+        if is_pending {
+            return self.write_pending(writing);
+        }
+        if deleting_batches > MAX_KEPT_DELETING_BATCHES {
+            return self.write_both(writing);
+        }
+        self.write_back(&active, writing)?;
+        let mut recent = self.recent.lock();
+        if !recent.is_pending && recent.active.end == active.end {
+            recent.is_active_pending = false;
+        }
+        Ok(())
+    }
+
+    /// Writes the batches of a buffer that RocksDB lacks. It must have all batches of earlier buffers.
+    fn write_back(
+        &self,
+        BufferPrefix { buffer, end }: &BufferPrefix,
+        _writing: &MutexGuard<'_, ()>,
+    ) -> Result<()> {
+        let segments = Family::ALL.map(|family| buffer.unwritten(end, family));
         self.write_families(&Family::ALL.map(|family| FamilyWrites {
             deleted: Vec::new(),
             rows: buffer::last_writes(family, &segments[family as usize]),
         }))?;
-        self.recent.lock().is_pending = false;
+        buffer.mark_written(end);
         Ok(())
     }
 
@@ -251,11 +292,13 @@ impl View for BufferedView<'_> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let RecentWrites { active, frozen, is_pending } = &self.recent;
+        let RecentWrites { active, frozen, is_pending, is_active_pending, .. } = &self.recent;
         let stored = self.scan_stored(family, range, direction);
         let mut rows: RowIter<'_> =
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
-        for BufferPrefix { buffer, end } in frozen.iter().filter(|_| *is_pending).chain([active]) {
+        for BufferPrefix { buffer, end } in
+            frozen.iter().filter(|_| *is_pending).chain(is_active_pending.then_some(active))
+        {
             for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > 0) {
                 rows = merge_rows(rows, buffer.scan(end, lane, range, direction).map(Ok), direction);
             }

@@ -95,7 +95,8 @@ proptest! {
         let dir = tempfile::tempdir().expect("a directory");
         let (engine, model, mut views) = (open(dir.path()), MemoryEngine::new(), Vec::new());
         for (edits, start, length) in batches {
-            engine.write(batch_of(&edits), Durability::Buffered).expect("writes");
+            let durability = if length % 5 == 0 { Durability::Synced } else { Durability::Buffered };
+            engine.write(batch_of(&edits), durability).expect("writes");
             model.write(batch_of(&edits), Durability::Buffered).expect("writes");
             let part = range(start, Some(start + length));
             if length % 2 == 0 {
@@ -147,7 +148,9 @@ fn concurrent_writers_see_their_own_batches_and_only_whole_ones_of_others() {
                 for rows in (0..150).map(|batch| batch * BATCH_ROWS) {
                     assert_eq!(counted_rows(&*engine.view(), writer), rows);
                     counted_rows(&*engine.view(), (writer + 1) % 3);
-                    engine.write(counting_batch(writer, rows), Durability::Buffered).expect("writes");
+                    let durability =
+                        if rows % 500 == 200 { Durability::Synced } else { Durability::Buffered };
+                    engine.write(counting_batch(writer, rows), durability).expect("writes");
                 }
             });
         }
@@ -247,4 +250,23 @@ fn a_cached_view_returns_the_right_row_or_a_miss() {
         assert!(value == Ok(Some(vec![7; 700].into())), "{family:?} {key:?}: {value:?}");
     }
     assert!(misses > 0);
+}
+
+#[test]
+fn syncs_keep_recent_rows_in_memory_unless_many_batches_have_deleted_rows() {
+    for (deleting_batches, is_kept) in [(1, true), (20, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = open(dir.path());
+        for first in 0..3 {
+            for number in 0..deleting_batches {
+                let mut batch = WriteBatch::new();
+                batch.delete(Family::Lock, key(number));
+                engine.write(batch, Durability::Buffered).expect("writes");
+            }
+            let batch = batch_of(&[Edit::Put { first, count: 1, step: 1, value: 7 }]);
+            engine.write(batch, Durability::Synced).expect("writes");
+        }
+        assert_eq!(engine.view_of(ViewReach::Memory).get(Family::Current, &key(0)).is_ok(), is_kept);
+        assert_eq!(engine.get(Family::Current, &key(0)), Ok(Some(vec![7; 700].into())));
+    }
 }
