@@ -73,7 +73,7 @@ impl LeaseKeeper {
         self.check_version(deadline).await?;
         let put = Operation::Put { key: keyspace::LEASE_KEEPER.into(), value: codec::encode(&epoch).into() };
         let id = RequestId { seen_ts: self.rows.now().await?, unique: epoch };
-        match self.system()?.execute(id, put, deadline).await {
+        match self.system()?.execute(id, &put, deadline).await {
             Ok(Outcome::Put { .. }) => {}
             // The caller's request has not had an effect, even if the outcome of this write is unknown.
             _ => return Err(not_keeper()),
@@ -162,7 +162,7 @@ impl KeeperCall<'_> {
             LeaseRecord { ttl_ms, owner: self.user.into(), grant: request_id.unique, is_ending: false };
         let (key, value) = (keyspace::lease_record(self.id), Some(codec::encode(&record).into()));
         let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value };
-        match self.keeper.system()?.execute(request_id, create, self.rows.deadline).await? {
+        match self.keeper.system()?.execute(request_id, &create, self.rows.deadline).await? {
             Outcome::Put { commit_ts, .. } => {
                 self.term.timers.lock().renew(self.id, &record, self.term.now_ms());
                 Ok(reply(Some(describe(self.id, &record, ttl_ms)), commit_ts))

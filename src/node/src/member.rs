@@ -93,7 +93,7 @@ impl Member {
             .and_then(|key| self.replicas.containing(key))
             .filter(|replica| replica.group().id() == ShardId::SYSTEM)
             .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
-        replica.execute(id, operation, Instant::now() + SYSTEM_OPERATION_TIMEOUT).await
+        replica.execute(id, &operation, Instant::now() + SYSTEM_OPERATION_TIMEOUT).await
     }
 
     /// Executes an operation on the system keyspace. If another node leads the system shard, sends the

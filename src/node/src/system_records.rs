@@ -149,7 +149,7 @@ impl SystemRecords<'_> {
     async fn swap(&self, key: &Bytes, expect: Expect, value: Option<Bytes>) -> Result<bool> {
         let id = RequestId { seen_ts: self.now().await?, unique: rand::random() };
         let operation = Operation::CompareAndSwap { key: key.clone(), expect, value };
-        match self.system.execute(id, operation, self.deadline).await? {
+        match self.system.execute(id, &operation, self.deadline).await? {
             Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(true),
             Outcome::NotMatched { .. } => Ok(false),
             Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),

@@ -20,8 +20,8 @@ use kvorum_core::shard;
 use kvorum_raft::{Group, LeaderToken, Leadership, ReadPoint};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
-    TxnCommand, TxnId, TxnOutcome, TxnStatus,
+    Error, ErrorKind, LeaderHint, Lock, Moved, NodeId, Operation, Outcome, Refusal, RequestId, Result,
+    Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,
 };
 
 /// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
@@ -126,14 +126,14 @@ impl Replica {
     /// # Errors
     ///
     /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
-    pub async fn execute(&self, id: RequestId, operation: Operation, deadline: Instant) -> Result<Outcome> {
+    pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
         // A claim never makes a single command fail: after half of its time, the command continues anyway.
         let _turn = if self.has_claims() {
-            Box::pin(self.wait_for_claims(id, &operation, deadline)).await
+            Box::pin(self.wait_for_claims(id, operation, deadline)).await
         } else {
             None
         };
-        match self.execute_unlocked(id, &operation, deadline, deadline).await? {
+        match self.execute_unlocked(id, operation, deadline, deadline).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
@@ -212,7 +212,6 @@ impl Replica {
         };
         self.recent_writes.record(|| operation.keys().first().copied());
         self.group.mark_used();
-        let _timer = WaitTimer::start(WaitCause::Replication);
         let result = self.sequencer.execute(id, operation, deadline).await;
         if let (Some(turn), Ok(outcome)) = (turn, &result) {
             turn.end(operation, outcome);
@@ -232,34 +231,47 @@ impl Replica {
         self.recent_writes.record(|| operation.keys().first().copied());
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
-        let mut turn = None;
-        if let Some(waiter) = self.locks.join_others(id, operation)
-            && let LockWait::Woken(woken) = Box::pin(self.wait_for_lock(waiter, lock_deadline)).await?
-        {
-            turn = Some(woken);
+        let wait = |waiter, lock| {
+            Box::pin(self.execute_after(waiter, lock, (id, operation), deadline, lock_deadline))
+        };
+        if let Some(waiting) = self.locks.join_others(id, operation).map(|waiter| wait(waiter, None)) {
+            return waiting.await;
         }
-        loop {
-            let timer = WaitTimer::start(WaitCause::Replication);
-            let outcome = self.sequencer.execute(id, operation, deadline).await?;
-            drop(timer);
-            match outcome {
-                Outcome::Refused(Refusal::Locked(lock)) => {
-                    let waiter = self.locks.join(id, operation, &lock);
-                    // Wake the commands behind this one, because they might not need the locked key.
-                    drop(turn.take());
-                    match Box::pin(self.wait_for_lock(waiter, lock_deadline)).await? {
-                        LockWait::Woken(woken) => turn = Some(woken),
-                        LockWait::Released => {}
-                        LockWait::TimedOut => return Ok(Outcome::Refused(Refusal::Locked(lock))),
-                    }
-                }
-                outcome => {
-                    if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(turn)) = (&outcome, turn) {
-                        turn.hold();
-                    }
-                    return Ok(outcome);
-                }
+        let waiting = match self.sequencer.execute(id, operation, deadline).await? {
+            Outcome::Refused(Refusal::Locked(lock)) => {
+                wait(self.locks.join(id, operation, &lock), Some(lock))
             }
+            outcome => return Ok(outcome),
+        };
+        waiting.await
+    }
+
+    /// Waits in the queue for locks, and then executes a command. `found` is the lock that has refused the command, or
+    /// `None` if the command has only joined other waiters.
+    async fn execute_after<'a>(
+        &'a self,
+        mut waiter: LockWaiter<'a>,
+        mut found: Option<Lock>,
+        (id, operation): (RequestId, &Operation),
+        deadline: Instant,
+        lock_deadline: Instant,
+    ) -> Result<Outcome> {
+        loop {
+            let turn = match (self.wait_for_lock(waiter, lock_deadline).await?, found) {
+                (LockWait::Woken(woken), _) => Some(woken),
+                (LockWait::TimedOut, Some(lock)) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+                (LockWait::Released | LockWait::TimedOut, _) => None,
+            };
+            let outcome = self.sequencer.execute(id, operation, deadline).await?;
+            let Outcome::Refused(Refusal::Locked(lock)) = outcome else {
+                if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(turn)) = (&outcome, turn) {
+                    turn.hold();
+                }
+                return Ok(outcome);
+            };
+            (waiter, found) = (self.locks.join(id, operation, &lock), Some(lock));
+            // Wake the commands behind this one, because they might not need the locked key.
+            drop(turn);
         }
     }
 

@@ -66,7 +66,7 @@ impl SingleReplica {
     pub async fn put(&self, key: &str) -> Timestamp {
         let id = RequestId { seen_ts: self.timestamp().await, unique: rand::random() };
         let put = Operation::Put { key: keyspace::user_key(key.as_bytes()), value: Bytes::from_static(b"1") };
-        let outcome = self.replica.execute(id, put, Instant::now() + Duration::from_secs(60)).await;
+        let outcome = self.replica.execute(id, &put, Instant::now() + Duration::from_secs(60)).await;
         match outcome.expect("an outcome") {
             Outcome::Put { commit_ts, .. } => commit_ts,
             other => panic!("unexpected outcome: {other:?}"),

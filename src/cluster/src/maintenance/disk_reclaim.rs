@@ -36,7 +36,7 @@ pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp))
     let replica = member.replica(shard)?;
     let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
     let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
-    replica.execute(id, advance, Instant::now() + CALL_TIMEOUT).await?;
+    replica.execute(id, &advance, Instant::now() + CALL_TIMEOUT).await?;
     Ok(replica.group().replica().applied().index())
 }
 

@@ -98,7 +98,7 @@ async fn advance_safe_points(
         let id = RequestId { seen_ts: now, unique: rand::random() };
         let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
         // If this fails, for example because the shard has no majority, continue with the other shards.
-        if let Err(error) = replica.execute(id, advance, Instant::now() + ADVANCE_TIMEOUT).await {
+        if let Err(error) = replica.execute(id, &advance, Instant::now() + ADVANCE_TIMEOUT).await {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
         }
     }

@@ -110,7 +110,7 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
 
 async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
     let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
-    match replica.execute(id, operation, Instant::now() + COMMAND_TIMEOUT).await? {
+    match replica.execute(id, &operation, Instant::now() + COMMAND_TIMEOUT).await? {
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         outcome => Ok(outcome),
     }

@@ -52,7 +52,7 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
     reached("shard_id_allocated");
     let request = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
     let operation = Operation::Split { at, child: id, by_operator };
-    let new = match replica.execute(request, operation, Instant::now() + SPLIT_TIMEOUT).await? {
+    let new = match replica.execute(request, &operation, Instant::now() + SPLIT_TIMEOUT).await? {
         Outcome::Split { child } => child,
         Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
         other => return Err(Error::corrupt(format!("unexpected outcome of a split: {other:?}"))),

@@ -59,16 +59,16 @@ impl Dispatcher {
     }
 
     /// Handles a request, without checking permissions.
-    pub fn call(&self, request: Request) -> BoxFuture<'_, Result<Reply>> {
+    pub fn call(&self, request: Box<Request>) -> BoxFuture<'_, Result<Reply>> {
         self.validate(request).unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
     }
 
-    fn validate(&self, request: Request) -> Result<BoxFuture<'_, Result<Reply>>> {
+    fn validate(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
         let header = convert::header_of(&request)?;
         header.check_cluster(self.member.cluster())?;
         self.member.check_no_rival()?;
         let deadline = Instant::now() + header.deadline;
-        let request = convert::validate_request(request)?;
+        let request = convert::validate_request(*request)?;
         let Some(at) = history::chosen_timestamp(&request) else {
             return Ok(self.handle(request, header.id, deadline));
         };
@@ -89,7 +89,7 @@ impl Dispatcher {
         use v1::backup_request::What;
         match request {
             ValidatedRequest::Write { kind, operation } => {
-                Box::pin(self.write(kind, operation, id, deadline))
+                Box::pin(async move { self.write(kind, &operation, id, deadline).await })
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
@@ -141,19 +141,19 @@ impl Dispatcher {
     async fn write(
         &self,
         kind: WriteKind,
-        operation: Operation,
+        operation: &Operation,
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Reply> {
         let replica = self.replica_for(&operation.keys())?;
-        if let Operation::Batch { conditions, then, otherwise } = &operation
+        if let Operation::Batch { conditions, then, otherwise } = operation
             && operation.is_read_only()
         {
             let (_guard, reads) =
                 (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
             return convert::write_reply(kind, Box::pin(reads.batch(conditions, then, otherwise)).await?);
         }
-        self.router.check_space(|| needs_of_command(&operation)).await?;
+        self.router.check_space(|| needs_of_command(operation)).await?;
         let id = match id {
             Some(id) => id,
             None => {
@@ -161,7 +161,7 @@ impl Dispatcher {
                 RequestId { seen_ts: seen, unique: rand::random() }
             }
         };
-        let outcome = if GuardedWrites::applies(&replica, &operation) {
+        let outcome = if GuardedWrites::applies(&replica, operation) {
             Box::pin(self.guarded.execute(&replica, id, operation, deadline)).await?
         } else {
             replica.execute(id, operation, deadline).await?

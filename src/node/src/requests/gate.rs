@@ -196,7 +196,7 @@ impl RequestGate {
         }
         loop {
             memory.reserve(forecast).await?;
-            let reply = self.dispatcher.call(*request).await.inspect_err(|_| memory.release())?;
+            let reply = self.dispatcher.call(request).await.inspect_err(|_| memory.release())?;
             match (memory.settle(forecast, reply), again.take()) {
                 (Err(_), Some(get)) => (request, forecast) = (get, ReplyForecast::PAGE),
                 (settled, _) => return settled,

@@ -61,7 +61,7 @@ impl GuardedWrites {
         &self,
         replica: &Replica,
         mut id: RequestId,
-        operation: Operation,
+        operation: &Operation,
         deadline: Instant,
     ) -> Result<Outcome> {
         let first = operation.keys().into_iter().find(|key| replica.group().state().guards.covers(key));
@@ -71,13 +71,13 @@ impl GuardedWrites {
         };
         let mut backoff = Backoff::from_millis(1, 25);
         while Instant::now() < deadline {
-            let _claims = self.claim(replica, id, &operation, deadline).await?;
-            let (at, succeeded) = match replica.execute(id, operation.clone(), deadline).await? {
+            let _claims = self.claim(replica, id, operation, deadline).await?;
+            let (at, succeeded) = match replica.execute(id, operation, deadline).await? {
                 Outcome::Refused(Refusal::Guarded { at, succeeded }) => (at, succeeded),
                 outcome => return Ok(outcome),
             };
             id.seen_ts = at;
-            match self.commit(id, &operation, succeeded, deadline).await {
+            match self.commit(id, operation, succeeded, deadline).await {
                 Err(Error { kind: ErrorKind::Conflict, conflict: Some(conflict), .. })
                     if conflict.is_final => {}
                 result => return result,

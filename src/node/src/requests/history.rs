@@ -126,7 +126,7 @@ pub async fn discard(
         return Ok(reply(state.descriptor.range.end.clone()));
     }
     let id = RequestId { seen_ts: rows.now().await?, unique: rand::random() };
-    match replica.execute(id, Operation::DiscardHistory, deadline).await? {
+    match replica.execute(id, &Operation::DiscardHistory, deadline).await? {
         Outcome::HistoryDiscarded { range } if range.contains(&key) => Ok(reply(range.end)),
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         // The shard was split in the meantime.

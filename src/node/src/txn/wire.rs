@@ -174,7 +174,7 @@ pub async fn serve(replicas: &LocalReplicas, call: TxnMessage, deadline: Instant
             Ok(TxnReply::Guards(state.guards.clone()))
         }
         TxnRequest::SetGuard(guard) => {
-            Box::pin(replica.execute(call.txn, Operation::SetGuard(guard), deadline))
+            Box::pin(replica.execute(call.txn, &Operation::SetGuard(guard), deadline))
                 .await
                 .map(TxnReply::Outcome)
         }

@@ -129,7 +129,8 @@ impl Impostors {
 
     /// Returns the callers from the other cluster that has the most callers.
     pub(crate) fn foreign_callers(&self) -> Option<ForeignCallers> {
-        let mut callers = self.callers.lock();
+        // Every request calls this, and there are hardly ever such callers.
+        let mut callers = Some(self.callers.lock()).filter(|callers| !callers.is_empty())?;
         callers.retain(|_, caller| caller.expires.is_none_or(|expires| Instant::now() < expires));
         let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
         for ((cluster, _), caller) in callers.iter() {

@@ -35,6 +35,7 @@ use crate::barrier::Barrier;
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
+use crate::wait_times::{WaitCause, WaitTimer};
 pub use claims::{ClaimResult, ClaimTurn, KeyClaims};
 pub use deadlocks::WaitGraph;
 use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
@@ -123,11 +124,27 @@ impl Sequencer {
     /// it certainly has no effect; `Undetermined` if it was proposed but its outcome is unknown; `Corrupt` if its
     /// evaluation has failed.
     pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
+        let _timer = WaitTimer::start(WaitCause::Replication);
+        // Most commands need one attempt. The future of further attempts is large, so it is boxed.
+        let further = match self.attempt(id, operation, (initial_budget(operation), None), deadline).await? {
+            CommandResult::Outcome(outcome) => return Ok(outcome),
+            result => Box::pin(self.attempt_again(id, operation, result, deadline)),
+        };
+        further.await
+    }
+
+    /// Continues a command after the `result` of its first attempt.
+    async fn attempt_again(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        mut result: CommandResult,
+        deadline: Instant,
+    ) -> Result<Outcome> {
         let mut budget = initial_budget(operation);
         let mut turn: Option<SearchTurn> = None;
         loop {
-            let search = turn.as_ref().map(SearchTurn::search);
-            match self.attempt(id, operation, (budget, search), deadline).await? {
+            match result {
                 CommandResult::Outcome(outcome) => {
                     turn.into_iter().for_each(SearchTurn::end);
                     return Ok(outcome);
@@ -135,12 +152,13 @@ impl Sequencer {
                 CommandResult::Failed(error) => return Err(error),
                 CommandResult::Deferred => {}
                 CommandResult::NeedsLargerBudget => budget = budget.larger(),
-                // Boxed because these futures are large and rarely needed.
                 CommandResult::NeedsSearch => match &turn {
-                    None => turn = Some(Box::pin(self.searches.begin(id, operation, deadline)).await?),
-                    Some(turn) => Box::pin(self.searches.read_all(turn, deadline)).await?,
+                    None => turn = Some(self.searches.begin(id, operation, deadline).await?),
+                    Some(turn) => self.searches.read_all(turn, deadline).await?,
                 },
             }
+            let search = turn.as_ref().map(SearchTurn::search);
+            result = self.attempt(id, operation, (budget, search), deadline).await?;
         }
     }
 

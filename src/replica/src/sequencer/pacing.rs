@@ -18,6 +18,8 @@ use super::in_flight::Pipeline;
 /// A batch with this many commands doesn't wait for more. Many clients then form several groups, and the replicas work on
 /// one group while the clients of another one prepare their next commands.
 const ENOUGH_COMMANDS: usize = 128;
+/// This many commands that arrive together are such a group already. Waiting would merge it with the next one.
+pub const BURST_COMMANDS: usize = 64;
 /// No further batch begins while the entries in flight have this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
 /// If no batch is in flight, the next one waits for more commands. The clients of a large batch need longer to send
@@ -50,6 +52,8 @@ pub enum BatchWait {
     Commands(usize),
     /// The newest batch in flight began at this time.
     Spacing(Instant),
+    /// At least [`BURST_COMMANDS`] have just arrived.
+    Nothing,
 }
 
 impl BatchPacing {
@@ -91,6 +95,7 @@ impl BatchPacing {
         }
         let work = last.duration.saturating_sub(self.network_delay);
         Some(match wait {
+            BatchWait::Nothing => now,
             BatchWait::Spacing(began) => began + self.min_spacing.max(work / 2),
             // The clients of the last batch often send their next commands immediately. Without the wait, the first of
             // these commands would form one batch, and the rest another batch.
@@ -130,6 +135,16 @@ mod tests {
         assert_eq!(in_flight.map(|batches| wait_ms(0, 33, batches, 20)), [Some(5), Some(16), None, None]);
         assert_eq!(in_flight.map(|batches| wait_ms(32, 33, batches, 20)), [Some(0), Some(2), Some(2), None]);
         assert_eq!(wait_ms(32, 72, 1, 20), Some(20), "distant replicas can be busy too");
+    }
+
+    #[test]
+    fn a_burst_waits_only_for_a_full_pipeline() {
+        let now = Instant::now();
+        let start = |batches| {
+            let pipeline = Pipeline { batches, ..Pipeline::default() };
+            BatchPacing::NEAR.start_time(&pipeline, BURST_COMMANDS, BatchWait::Nothing, now)
+        };
+        assert_eq!([3, 4].map(start), [Some(now), None]);
     }
 
     #[test]

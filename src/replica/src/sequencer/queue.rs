@@ -19,8 +19,11 @@ const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
 /// A batch takes no more large commands once their budgets for written rows have this size.
 const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
 
+/// A command is large, and passes through three queues.
+pub type BoxedCommand = Box<ShardCommand>;
+
 pub struct QueuedCommand {
-    pub command: ShardCommand,
+    pub command: BoxedCommand,
     pub caller: CommandCaller,
 }
 
@@ -43,7 +46,7 @@ impl QueuedCommand {
         claimed: Arc<AtomicBool>,
         rows: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { command, caller: CommandCaller { deadline, result, claimed, _rows: rows } }
+        Self { command: Box::new(command), caller: CommandCaller { deadline, result, claimed, _rows: rows } }
     }
 }
 
@@ -106,7 +109,7 @@ impl WaitingCommands {
     }
 
     /// Removes and claims the commands for the next batch.
-    pub fn take_batch(&mut self, now: Instant) -> (Vec<ShardCommand>, Vec<CommandCaller>) {
+    pub fn take_batch(&mut self, now: Instant) -> (Vec<BoxedCommand>, Vec<CommandCaller>) {
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
         let (mut commands, mut callers) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
         for queue in [&mut self.small, &mut self.large] {

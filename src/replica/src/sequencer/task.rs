@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep_until};
 use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, quorum_error,
 };
-use super::pacing::{BatchPacing, BatchWait};
-use super::queue::{CommandCaller, QueuedCommand, WaitingCommands, fail_all};
+use super::pacing::{BURST_COMMANDS, BatchPacing, BatchWait};
+use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, fail_all};
 use crate::barrier::{Barrier, TouchedKeys};
 use crate::failpoint;
 use crate::lock_queue::LockQueue;
@@ -27,8 +27,10 @@ use kvorum_types::{
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 512;
-/// After a batch needed a row from the disk, this many batches are evaluated on a thread for blocking work.
-const COLD_BATCHES: u32 = 256;
+/// After a command needed a row from the disk, this many more batches are evaluated on a thread for blocking work. So a
+/// single miss has little effect, and a shard with mostly cold rows rarely evaluates a command twice.
+const COLD_BATCHES_PER_MISS: u32 = 16;
+const MAX_COLD_BATCHES: u32 = 256;
 
 type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
 
@@ -52,7 +54,7 @@ pub struct SequencerTask {
 
 /// A batch with its results, and its encoded entry if it has one.
 struct Evaluation {
-    commands: Vec<ShardCommand>,
+    commands: Vec<BoxedCommand>,
     batch: EvaluatedBatch,
     payload: Option<Bytes>,
 }
@@ -102,6 +104,7 @@ impl SequencerTask {
         let (mut quorum_check, mut check_at) = (QuorumCheck::default(), None);
         // The number of commands for which the batch lingers.
         let mut expected = None;
+        let mut waiting_before = self.waiting.len();
         loop {
             while let Ok(next) = queue.try_recv() {
                 self.waiting.push(next);
@@ -113,7 +116,12 @@ impl SequencerTask {
                 continue;
             }
             let began = self.previous.as_ref().map_or(now, |(_, began)| *began);
-            let wait = expected.map_or(BatchWait::Spacing(began), BatchWait::Commands);
+            let wait = if self.waiting.len() >= waiting_before + BURST_COMMANDS {
+                BatchWait::Nothing
+            } else {
+                expected.map_or(BatchWait::Spacing(began), BatchWait::Commands)
+            };
+            waiting_before = self.waiting.len();
             let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), wait, now);
             let start_at = start_at.filter(|_| !self.waiting.is_empty());
             if start_at.is_some_and(|start_at| start_at <= now) {
@@ -128,7 +136,7 @@ impl SequencerTask {
                     self.waiting.push(next?);
                     // Tokio runs a woken task before all others. Without this, the first command of a burst would
                     // get a log entry of its own.
-                    if is_idle && pipeline.batches == 0 {
+                    if is_idle && pipeline.batches == 0 && queue.len() + 1 < BURST_COMMANDS {
                         tokio::task::yield_now().await;
                     }
                 }
@@ -215,7 +223,7 @@ impl SequencerTask {
         }
     }
 
-    async fn evaluate(&mut self, token: LeaderToken, commands: Vec<ShardCommand>) -> Result<Evaluation> {
+    async fn evaluate(&mut self, token: LeaderToken, commands: Vec<BoxedCommand>) -> Result<Evaluation> {
         self.cold_batches = self.cold_batches.saturating_sub(1);
         let is_short = self.cold_batches == 0
             && commands.iter().all(|command| command.budget.is_small())
@@ -256,7 +264,7 @@ impl SequencerTask {
     /// Handles the results that don't depend on other commands, and returns the others.
     fn sort_results(
         &mut self,
-        commands: Vec<ShardCommand>,
+        commands: Vec<BoxedCommand>,
         callers: Vec<CommandCaller>,
         results: Vec<CommandResult>,
     ) -> Vec<(CommandCaller, CommandResult)> {
@@ -265,7 +273,7 @@ impl SequencerTask {
             match result {
                 CommandResult::Outcome(_) | CommandResult::NeedsSearch => held.push((caller, result)),
                 CommandResult::Failed(ref error) if is_not_cached(error) => {
-                    self.cold_batches = COLD_BATCHES;
+                    self.cold_batches = MAX_COLD_BATCHES.min(self.cold_batches + COLD_BATCHES_PER_MISS);
                     deferred.push(QueuedCommand { command, caller });
                 }
                 CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => caller.reply(Ok(result)),
@@ -306,7 +314,7 @@ fn contain_panic(command: &ShardCommand, execute: &mut dyn FnMut() -> Result<Out
 }
 
 /// Returns the transactions that a batch ends in its shard, and whether it aborts them.
-fn ended_txns(commands: &[ShardCommand], results: &[CommandResult]) -> Vec<(TxnId, bool)> {
+fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<(TxnId, bool)> {
     use TxnCommand::{Abort, Finish};
     let executed =
         commands.iter().zip(results).filter(|(_, result)| matches!(result, CommandResult::Outcome(_)));
