@@ -39,10 +39,14 @@ pub use connections::{CONNECTION_BYTES, ConnectionSlots, FileBudget};
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
 pub use json::{JsonScan, http_status};
 pub use layers::PortHandler;
-pub use messages::{FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, frame};
+pub use messages::{
+    FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, finish_frame, frame,
+};
 pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};
 pub use port::{PortSettings, STREAM_WINDOW_BYTES, serve};
 pub use responses::OpenResponses;
 pub use route::{CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RouteRule, no_grants};
-pub use service::{GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, required};
+pub use service::{
+    GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into, required,
+};
 pub use work::{LIGHT_WORK_BYTES, run_work};

@@ -61,17 +61,32 @@ fn put_header(mut frame: impl BufMut, is_compressed: bool, size_bytes: usize) {
     frame.put_u32(size_bytes as u32);
 }
 
+fn check_size(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
+    if size_bytes <= max_bytes {
+        return Ok(());
+    }
+    Err(Status::out_of_range(format!(
+        "the reply has {size_bytes} bytes, but the limit is {max_bytes}: read fewer keys at once"
+    )))
+}
+
 /// Encodes a message with its header. `max_bytes` must be less than 4 GiB.
 pub fn encode_frame(message: &impl Message, max_bytes: usize) -> Result<Bytes, Status> {
     let size_bytes = message.encoded_len();
-    if size_bytes > max_bytes {
-        return Err(Status::out_of_range(format!(
-            "the reply has {size_bytes} bytes, but the limit is {max_bytes}: read fewer keys at once"
-        )));
-    }
+    check_size(size_bytes, max_bytes)?;
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
     put_header(&mut frame, false, size_bytes);
     message.encode_raw(&mut frame);
+    Ok(frame.into())
+}
+
+/// Like [`encode_frame`], for a message that is already encoded after [`FRAME_HEADER_BYTES`] of free space.
+pub fn finish_frame(mut frame: Vec<u8>, max_bytes: usize) -> Result<Bytes, Status> {
+    let size_bytes = frame.len() - FRAME_HEADER_BYTES;
+    check_size(size_bytes, max_bytes)?;
+    put_header(&mut frame[..], false, size_bytes);
+    // Until a frame is sent, only its length counts as memory in use.
+    frame.shrink_to_fit();
     Ok(frame.into())
 }
 

@@ -218,7 +218,13 @@ fn status(error: Error) -> Status {
 }
 
 pub fn decode_request<Q: Message + Default>(request: Bytes) -> Result<Q, Status> {
-    Q::decode(request).map_err(|error| Status::invalid_argument(format!("{error}. Nothing was done")))
+    decode_request_into(Q::default(), request)
+}
+
+/// Like [`decode_request`], but uses the memory that an empty message has allocated.
+pub fn decode_request_into<Q: Message>(mut empty: Q, request: Bytes) -> Result<Q, Status> {
+    empty.merge(request).map_err(|error| Status::invalid_argument(format!("{error}. Nothing was done")))?;
+    Ok(empty)
 }
 
 fn encode_result<R: Message>(reply: Result<R>) -> Result<Bytes, Status> {

@@ -1,6 +1,8 @@
 //! The gRPC services of a node. They validate requests, and pass them to the node or to its internal client,
 //! which can reach all other nodes.
 
+mod session_replies;
+
 mod session;
 
 pub mod access;

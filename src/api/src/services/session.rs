@@ -9,19 +9,24 @@
 //! have been read. A client that reads slowly can therefore only block itself.
 
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
+use std::vec::IntoIter;
 
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::coop::has_budget_remaining;
+use tokio::task::yield_now;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use super::session_replies::{MAX_REPLIES, ReplyMessage, ReplyResources};
 use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, encode_frame,
+    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into,
 };
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_node::requests::gate::{self, RequestGate};
@@ -32,7 +37,7 @@ use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequests};
+use kvorum_rpc::v1::{SessionReply, SessionRequest, SessionRequests};
 use kvorum_types::{Error, Result, limits};
 
 const PATH: &str = "/kvorum.v1.Kv/Session";
@@ -41,9 +46,10 @@ const MAX_IN_FLIGHT: usize = 1024;
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-const MAX_BATCH_REPLIES: usize = 256;
-/// The maximum size of a message with several replies. A larger reply is sent alone.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// After starting or ending this many calls, a session yields until the other tasks have run. The client or the followers
+/// can then work on these calls while this node works on the next ones. Otherwise, all callers would form one group, and
+/// only one of the processes would be busy at a time.
+const TURN_CALLS: usize = MAX_REPLIES;
 /// A session ends if it has to wait longer than this for the memory for a message.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message whose structs need more memory than this is decoded on a thread for blocking work.
@@ -60,25 +66,19 @@ struct ServedSession {
     /// Unbounded, because the slots already limit the number of replies. A full channel would block the tasks that
     /// execute the requests. If a task is blocked while one of its writes is first in the queue for a lock, all other
     /// writes in this queue wait, too.
-    replies: mpsc::UnboundedSender<PendingReply>,
+    replies: mpsc::UnboundedSender<ReplyMessage>,
 }
 
-/// A request that may start.
-struct StartedRequest {
-    call: u64,
-    request: Option<Box<Request>>,
+/// Allows a request to start.
+struct RequestAdmission {
     /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
     slot: OwnedSemaphorePermit,
     memory: Reservation,
-    /// The memory for the message. Its buffer exists until all of its requests have ended.
-    message_memory: Arc<OnceLock<Reservation>>,
-    quota: Result<()>,
+    quota: Result<(), Box<Error>>,
 }
 
-struct PendingReply {
-    reply: SessionReply,
-    held: (OwnedSemaphorePermit, Reservation, ReplyMemory),
-}
+/// The memory for a message. Its buffer exists until all of its requests have ended.
+type MessageMemory = Arc<OnceLock<Reservation>>;
 
 /// Serves a session, and returns the encoded messages with its replies. The session ends when the client closes it, the
 /// connection breaks, or the node stops. If a message can't be read, the session first sends the replies to all earlier
@@ -104,42 +104,18 @@ pub fn serve(
     let reader = task::spawn(session.run(requests));
     async_stream::stream! {
         let mut next = None;
-        while let Some(first) = if next.is_some() { next.take() } else { ready.recv().await } {
+        while let Some(mut message) = if next.is_some() { next.take() } else { ready.recv().await } {
             // The writes of one batch end together, but belong to the tasks of several messages.
-            if MAX_IN_FLIGHT - slots.available_permits() > ready.len() + 1 {
+            if MAX_REPLIES.min(MAX_IN_FLIGHT - slots.available_permits()) > ready.len() + message.reply_count() {
                 AfterReadyTasks::default().await;
             }
-            yield encode_batch(first, &mut ready, &mut next);
+            next = std::iter::from_fn(|| ready.try_recv().ok()).find_map(|other| message.append(other));
+            yield message.into_frame();
         }
         if let Ok(Err(status)) = reader.await {
             yield Err(status);
         }
     }
-}
-
-/// Encodes a reply together with others that are ready. A reply that doesn't fit is stored in `next`.
-fn encode_batch(
-    first: PendingReply,
-    ready: &mut mpsc::UnboundedReceiver<PendingReply>,
-    next: &mut Option<PendingReply>,
-) -> Result<Bytes, Status> {
-    let mut size_bytes = first.reply.encoded_len();
-    let count = MAX_BATCH_REPLIES.min(ready.len() + 1);
-    let (mut replies, mut held) = (Vec::with_capacity(count), Vec::with_capacity(count));
-    replies.push(first.reply);
-    held.push(first.held);
-    while replies.len() < MAX_BATCH_REPLIES
-        && let Ok(pending) = ready.try_recv()
-    {
-        size_bytes += pending.reply.encoded_len();
-        if size_bytes > MAX_BATCH_BYTES {
-            *next = Some(pending);
-            break;
-        }
-        replies.push(pending.reply);
-        held.push(pending.held);
-    }
-    encode_frame(&SessionReplies { replies }, limits::MAX_MESSAGE_BYTES)
 }
 
 fn status(error: Error) -> Status {
@@ -158,7 +134,11 @@ impl ServedSession {
         };
         let read = async {
             while let Some((message, memory)) = self.receive(&mut messages).await? {
+                let fills_turn = message.requests.len() >= TURN_CALLS;
                 self.start_all(message, memory).await?;
+                if fills_turn {
+                    yield_now().await;
+                }
             }
             Ok(())
         };
@@ -184,7 +164,9 @@ impl ServedSession {
         self.grow(&mut memory, decoded_bytes, size_bytes).await?;
         let message: SessionRequests;
         (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
-            (decode_request(encoded)?, memory)
+            // The estimate counts each request three times.
+            let requests = Vec::with_capacity(decoded_bytes / (3 * size_of::<SessionRequest>()));
+            (decode_request_into(SessionRequests { requests }, encoded)?, memory)
         } else {
             let decoded = task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
             decoded.await.map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
@@ -232,16 +214,18 @@ impl ServedSession {
         message: SessionRequests,
         mut memory: Reservation,
     ) -> Result<(), Status> {
-        let (message_memory, mut started) =
-            (Arc::new(OnceLock::new()), Vec::with_capacity(message.requests.len().min(MAX_IN_FLIGHT)));
-        for request in message.requests {
+        let (message_memory, mut requests) = (MessageMemory::default(), message.requests.into_iter());
+        let mut admissions = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
+        while let Some(request) = requests.as_slice().get(admissions.len()) {
+            let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
             let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
             let slots = if is_wait { &self.waiting_slots } else { &self.in_flight_slots };
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
                     // Start the earlier requests first. Otherwise they would never release their slots.
-                    self.start(std::mem::take(&mut started));
+                    let earlier: Vec<_> = requests.by_ref().take(admissions.len()).collect();
+                    self.start(earlier.into_iter(), std::mem::take(&mut admissions), message_memory.clone());
                     let _window = self.reserve_window()?;
                     slots
                         .clone()
@@ -250,55 +234,88 @@ impl ServedSession {
                         .map_err(|_| Status::internal("the session is closed"))?
                 }
             };
-            let quota = memory.check_quota();
-            let memory =
-                memory.split_off((REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES);
-            started.push(StartedRequest {
-                call: request.call,
-                request: request.request.map(Box::new),
-                slot,
-                memory,
-                message_memory: message_memory.clone(),
-                quota,
-            });
+            let quota = memory.check_quota().map_err(Box::new);
+            admissions.push(RequestAdmission { slot, memory: memory.split_off(size_bytes), quota });
         }
         message_memory.get_or_init(|| memory);
-        self.start(started);
+        self.start(requests, admissions, message_memory);
         Ok(())
     }
 
     /// Processes requests in a single task. A separate task for each request would often cost more than the request
     /// itself.
-    fn start(self: &Arc<Self>, requests: Vec<StartedRequest>) {
-        if requests.is_empty() {
+    fn start(
+        self: &Arc<Self>,
+        requests: IntoIter<SessionRequest>,
+        admissions: Vec<RequestAdmission>,
+        memory: MessageMemory,
+    ) {
+        if admissions.is_empty() {
             return;
         }
         let (session, running) = (self.clone(), self.tasks.token());
         task::spawn(async move {
-            let (_running, gate) = (running, session.core.gate());
-            let mut in_flight: FuturesUnordered<_> =
-                requests.into_iter().map(|it| session.process(&gate, it)).collect();
-            let send_all = async {
-                while let Some(pending) = in_flight.next().await
-                    && session.replies.send(pending).is_ok()
-                {}
-            };
+            let (_running, _memory, gate) = (running, memory, session.core.gate());
+            let calls = requests
+                .zip(admissions)
+                .map(|(request, admission)| session.process(&gate, request, admission));
             // If the caller has disconnected, stop the requests that are still in progress.
             tokio::select! {
                 biased;
                 () = session.replies.closed() => {}
-                () = send_all => {}
+                () = session.reply_to_all(calls) => {}
             }
         });
     }
 
-    async fn process(&self, gate: &Result<Arc<RequestGate>>, started: StartedRequest) -> PendingReply {
-        let StartedRequest { call, request, slot, mut memory, message_memory, quota } = started;
+    /// Runs calls concurrently, and sends the replies that are ready at the same time in one message.
+    ///
+    /// Each call runs until it waits before the next one is created. Most reads end at once, so the next one reuses their
+    /// memory while it is still in the CPU's cache.
+    async fn reply_to_all(
+        &self,
+        mut calls: impl Iterator<Item: Future<Output = (SessionReply, ReplyResources)>>,
+    ) {
+        // Sending fails only if the caller has disconnected, which also ends this task.
+        let send = |message: Option<ReplyMessage>| drop(message.map(|message| self.replies.send(message)));
+        let mut in_flight = FuturesUnordered::new();
+        let mut poll_turn = |context: &mut Context<'_>| {
+            let (mut message, mut started) = (ReplyMessage::default(), 0);
+            let has_more = loop {
+                // Without budget, Tokio would only make each of the remaining calls wait again.
+                if !has_budget_remaining() || message.reply_count() == TURN_CALLS {
+                    break Poll::Ready(true);
+                }
+                match in_flight.poll_next_unpin(context) {
+                    Poll::Ready(Some((reply, held))) => send(message.push(&reply, held)),
+                    _ if started == TURN_CALLS => break Poll::Ready(true),
+                    idle => {
+                        let Some(call) = calls.next() else { break idle.map(|_| false) };
+                        in_flight.push(call);
+                        started += 1;
+                    }
+                }
+            };
+            send(message.take());
+            has_more
+        };
+        while std::future::poll_fn(&mut poll_turn).await {
+            yield_now().await;
+        }
+    }
+
+    /// This is not an `async fn`, so that its future doesn't contain the request.
+    fn process(
+        &self,
+        gate: &Result<Arc<RequestGate>>,
+        SessionRequest { call, request }: SessionRequest,
+        RequestAdmission { slot, mut memory, quota }: RequestAdmission,
+    ) -> impl Future<Output = (SessionReply, ReplyResources)> {
         let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
-        let delegated = request.as_deref().and_then(|request| gate::delegated_user(&self.caller, request));
+        let delegated = request.as_ref().and_then(|request| gate::delegated_user(&self.caller, request));
         let account = delegated.map(|user| self.core.memory().user_account(user));
         let mut reply_memory =
-            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_deref()));
+            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_ref()));
         let admitted = quota.and_then(|()| {
             // A request that a node has forwarded counts for its user.
             if let Some(account) = account {
@@ -308,18 +325,20 @@ impl ServedSession {
             }
             let call = CallMemory::unopened();
             call.open(memory);
-            Ok((call, gate.as_ref().map_err(Error::clone)?, request.ok_or_else(unknown_request)?))
+            Ok((
+                call,
+                gate.as_ref().map_err(Error::clone)?,
+                request.map(Box::new).ok_or_else(unknown_request)?,
+            ))
         });
-        let reply = match admitted {
-            Ok((call, gate, request)) => {
-                call.scope(gate.call(&self.caller, request, &mut reply_memory)).await
-            }
-            Err(error) => Reply::Error(convert::error_to_proto(&error)),
-        };
-        drop(message_memory);
-        PendingReply {
-            reply: SessionReply { call, reply: Some(reply) },
-            held: (slot, overhead, reply_memory),
+        async move {
+            let reply = match admitted {
+                Ok((call, gate, request)) => {
+                    call.scope(gate.call(&self.caller, request, &mut reply_memory)).await
+                }
+                Err(error) => Reply::Error(convert::error_to_proto(&error)),
+            };
+            (SessionReply { call, reply: Some(reply) }, (slot, overhead, reply_memory))
         }
     }
 }
