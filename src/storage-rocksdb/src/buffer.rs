@@ -1,4 +1,4 @@
-//! The write buffer: recent batches that RocksDB doesn't have yet.
+//! The write buffer: recent batches that RocksDB may not have yet.
 //!
 //! A write only appends its encoded rows, which share the memory of their log entry.
 //! The first read that needs them adds them to a hash table, and the first scan to a
@@ -47,8 +47,6 @@ pub(super) struct WriteBuffer {
     segments: [Mutex<Vec<Bytes>>; LANES],
     indexes: [RwLock<BufferIndex>; LANES],
     size_bytes: AtomicUsize,
-    /// RocksDB has the batches before this position.
-    written: Mutex<BufferPosition>,
 }
 
 #[derive(Default)]
@@ -126,15 +124,9 @@ impl WriteBuffer {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the segments of a family from the last [written](Self::mark_written) position to `end`.
-    pub fn unwritten(&self, end: &BufferPosition, family: Family) -> Vec<Bytes> {
+    pub fn segments(&self, start: &BufferPosition, end: &BufferPosition, family: Family) -> Vec<Bytes> {
         let lane = family as usize;
-        let first = self.written.lock()[lane];
-        self.segments[lane].lock()[first..end[lane]].to_vec()
-    }
-
-    pub fn mark_written(&self, end: &BufferPosition) {
-        *self.written.lock() = *end;
+        self.segments[lane].lock()[start[lane]..end[lane]].to_vec()
     }
 
     /// Returns the last write of a key before `end`: `Some(None)` for a deletion, `None` if there is no write.

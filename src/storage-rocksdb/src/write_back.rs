@@ -25,14 +25,16 @@ use kvorum_storage::engine::{
 };
 use kvorum_types::{Direction, KeyRange, Result};
 
-/// A sync freezes a buffer in which more batches have deleted rows, such as locks, because every scan steps over them.
-const MAX_KEPT_DELETING_BATCHES: usize = 16;
+/// A sync freezes a buffer that may have more deleted rows, such as locks, because every scan steps over them.
+const MAX_KEPT_DELETIONS: usize = 256;
 
 /// The batches of a buffer up to a position.
 #[derive(Clone, Default)]
 struct BufferPrefix {
     buffer: Arc<WriteBuffer>,
     end: BufferPosition,
+    /// RocksDB has at least the batches before this position.
+    written: BufferPosition,
 }
 
 #[derive(Clone, Default)]
@@ -41,17 +43,15 @@ struct RecentWrites {
     frozen: Option<BufferPrefix>,
     /// Whether RocksDB lacks the rows of the frozen buffer.
     is_pending: bool,
-    /// Whether RocksDB lacks rows of the active buffer.
-    is_active_pending: bool,
-    /// The number of batches with deletions in the active buffer.
-    deleting_batches: usize,
+    /// An upper bound for the number of deletions in the active buffer.
+    deletions: usize,
 }
 
 impl RecentWrites {
     /// Returns the previous frozen buffer, so that the caller can free it without holding the lock.
     #[must_use]
     fn freeze(&mut self) -> Option<BufferPrefix> {
-        (self.is_pending, self.is_active_pending, self.deleting_batches) = (true, false, 0);
+        (self.is_pending, self.deletions) = (true, 0);
         self.frozen.replace(std::mem::take(&mut self.active))
     }
 }
@@ -93,9 +93,8 @@ impl BufferedDatabase {
             MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
         }
         let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
-        recent.is_active_pending = true;
-        recent.deleting_batches += usize::from(batch.iter().any(|segment| segment.has_deletions));
-        let BufferPrefix { buffer, end } = &mut recent.active;
+        recent.deletions += batch.iter().filter(|it| it.has_deletions).map(|it| it.count).sum::<usize>();
+        let BufferPrefix { buffer, end, .. } = &mut recent.active;
         buffer.append(batch, end);
         drop(recent);
         Ok(replaced.is_some())
@@ -164,35 +163,33 @@ impl BufferedDatabase {
     /// Writes all batches so far to RocksDB.
     fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
-        let RecentWrites { active, is_pending, deleting_batches, .. } = self.recent.lock().clone();
+        let RecentWrites { active, is_pending, deletions, .. } = self.recent.lock().clone();
         // A concurrent write may have frozen the buffer with the remaining batches.
         if is_pending {
             return self.write_pending(writing);
         }
-        if deleting_batches > MAX_KEPT_DELETING_BATCHES {
+        if deletions > MAX_KEPT_DELETIONS {
             return self.write_both(writing);
         }
         self.write_back(&active, writing)?;
-        let mut recent = self.recent.lock();
-        if !recent.is_pending && recent.active.end == active.end {
-            recent.is_active_pending = false;
-        }
+        let recent = &mut *self.recent.lock();
+        // The buffer may have been frozen in the meantime.
+        recent.frozen.as_mut().filter(|_| recent.is_pending).unwrap_or(&mut recent.active).written =
+            active.end;
         Ok(())
     }
 
     /// Writes the batches of a buffer that RocksDB lacks. It must have all batches of earlier buffers.
     fn write_back(
         &self,
-        BufferPrefix { buffer, end }: &BufferPrefix,
+        BufferPrefix { buffer, end, written }: &BufferPrefix,
         _writing: &MutexGuard<'_, ()>,
     ) -> Result<()> {
-        let segments = Family::ALL.map(|family| buffer.unwritten(end, family));
+        let segments = Family::ALL.map(|family| buffer.segments(written, end, family));
         self.write_families(&Family::ALL.map(|family| FamilyWrites {
             deleted: Vec::new(),
             rows: buffer::last_writes(family, &segments[family as usize]),
-        }))?;
-        buffer.mark_written(end);
-        Ok(())
+        }))
     }
 
     pub fn view(&self, reach: ViewReach) -> BufferedView<'_> {
@@ -292,14 +289,12 @@ impl View for BufferedView<'_> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let RecentWrites { active, frozen, is_pending, is_active_pending, .. } = &self.recent;
+        let RecentWrites { active, frozen, is_pending, .. } = &self.recent;
         let stored = self.scan_stored(family, range, direction);
         let mut rows: RowIter<'_> =
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
-        for BufferPrefix { buffer, end } in
-            frozen.iter().filter(|_| *is_pending).chain(is_active_pending.then_some(active))
-        {
-            for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > 0) {
+        for BufferPrefix { buffer, end, written } in frozen.iter().filter(|_| *is_pending).chain([active]) {
+            for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > written[*lane]) {
                 rows = merge_rows(rows, buffer.scan(end, lane, range, direction).map(Ok), direction);
             }
         }

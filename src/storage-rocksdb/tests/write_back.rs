@@ -253,12 +253,12 @@ fn a_cached_view_returns_the_right_row_or_a_miss() {
 }
 
 #[test]
-fn syncs_keep_recent_rows_in_memory_unless_many_batches_have_deleted_rows() {
-    for (deleting_batches, is_kept) in [(1, true), (20, false)] {
+fn syncs_keep_recent_rows_in_memory_unless_many_rows_were_deleted() {
+    for (deletions, is_kept) in [(1, true), (300, false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = open(dir.path());
         for first in 0..3 {
-            for number in 0..deleting_batches {
+            for number in 0..deletions {
                 let mut batch = WriteBatch::new();
                 batch.delete(Family::Lock, key(number));
                 engine.write(batch, Durability::Buffered).expect("writes");

@@ -46,9 +46,9 @@ const MAX_IN_FLIGHT: usize = 1024;
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-/// After starting or ending this many calls, a session yields until the other tasks have run. The client or the followers
-/// can then work on these calls while this node works on the next ones. Otherwise, all callers would form one group, and
-/// only one of the processes would be busy at a time.
+/// After starting this many calls, or filling a message with replies, a session yields until the other tasks have run. The
+/// followers or the client can then work on these calls while this node works on the next ones. Otherwise, all callers
+/// would form one group, and only one of the processes would be busy at a time.
 const TURN_CALLS: usize = MAX_REPLIES;
 /// A session ends if it has to wait longer than this for the memory for a message.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -165,7 +165,8 @@ impl ServedSession {
         let message: SessionRequests;
         (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
             // The estimate counts each request three times.
-            let requests = Vec::with_capacity(decoded_bytes / (3 * size_of::<SessionRequest>()));
+            let requests =
+                Vec::with_capacity(TURN_CALLS.min(decoded_bytes / (3 * size_of::<SessionRequest>())));
             (decode_request_into(SessionRequests { requests }, encoded)?, memory)
         } else {
             let decoded = task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
@@ -287,7 +288,12 @@ impl ServedSession {
                     break Poll::Ready(true);
                 }
                 match in_flight.poll_next_unpin(context) {
-                    Poll::Ready(Some((reply, held))) => send(message.push(&reply, held)),
+                    Poll::Ready(Some((reply, held))) => {
+                        if let full @ Some(_) = message.push(&reply, held) {
+                            send(full);
+                            break Poll::Ready(true);
+                        }
+                    }
                     _ if started == TURN_CALLS => break Poll::Ready(true),
                     idle => {
                         let Some(call) = calls.next() else { break idle.map(|_| false) };

@@ -119,7 +119,7 @@ fn commands_and_retries_read_as_many_rows_however_often_their_key_was_written() 
                 leader.run(add("hot"));
             }
             let retry = leader.evaluate(&retried);
-            assert_eq!((&retry.results[0], &retry.entry), (&first, &None));
+            assert_eq!((&retry.results[0], retry.entry.is_none()), (&first, true));
             [retry.read_rows, leader.evaluate(&delayed).read_rows]
         };
         assert_eq!(read_rows(2048), read_rows(1), "{operation:?}");
