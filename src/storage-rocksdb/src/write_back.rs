@@ -307,6 +307,52 @@ mod tests {
     use super::*;
     use crate::options::RocksOptions;
 
+    /// Opens a copy of the files, as a restart after a crash would. Returns the number of rows in each of two families.
+    fn rows_after_crash(dir: &std::path::Path) -> [usize; 2] {
+        let copy = tempfile::tempdir().expect("a directory");
+        for file in dir.read_dir().expect("lists").map(|file| file.expect("a file")) {
+            std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("copies");
+        }
+        let restarted =
+            BufferedDatabase::new(Database::open(copy.path(), &RocksOptions::default()).expect("opens"), 0);
+        let view = restarted.view(ViewReach::Disk);
+        [Family::Current, Family::History].map(|family| {
+            view.scan(family, &KeyRange::all(), Direction::Forward)
+                .collect::<Result<Vec<_>>>()
+                .expect("reads")
+                .len()
+        })
+    }
+
+    #[test]
+    fn a_crash_after_each_step_of_a_write_back_keeps_exactly_the_flushed_batches() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // Two batches fill a buffer.
+        let buffered =
+            BufferedDatabase::new(Database::open(dir.path(), &RocksOptions::default()).expect("opens"), 4000);
+        let write = |number: u64| {
+            let mut batch = WriteBatch::new();
+            for row in 0..20 {
+                let key = [[0; 8], (20 * number + row).to_be_bytes()].concat();
+                batch.put(Family::Current, key.clone(), "value");
+                batch.put(Family::History, key, "value");
+            }
+            buffered.write(batch).map(|has_frozen| assert_eq!(has_frozen, number == 2 || number == 4))
+        };
+        let crash_after = |step: &str, result: Result<()>, kept_batches: usize| {
+            assert_eq!((result, rows_after_crash(dir.path())), (Ok(()), [20 * kept_batches; 2]), "{step}");
+        };
+        crash_after("appending", write(0).and(write(1)), 0);
+        crash_after("freezing", write(2), 0);
+        crash_after("writing the frozen buffer", buffered.write_frozen(), 0);
+        crash_after("RocksDB's own flush", buffered.database.flush(), 2);
+        crash_after("writing the active buffer", buffered.write_all(&buffered.writing.lock()), 2);
+        crash_after("appending during a sync", write(3), 2);
+        crash_after("the end of this sync", buffered.database.flush(), 3);
+        crash_after("freezing a partly written buffer", write(4), 3);
+        crash_after("a sync of both buffers", buffered.flush(), 5);
+    }
+
     #[test]
     fn a_flush_behind_another_one_waits_for_its_own_rows() {
         let (dir, options) = (tempfile::tempdir().expect("a directory"), RocksOptions::default());
