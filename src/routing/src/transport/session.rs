@@ -1,7 +1,7 @@
 //! The gRPC link: one `Kv.Session` stream to each node, which carries many concurrent calls.
 //!
 //! ```text
-//! callers -> queue (1024) -> messages of up to 256 calls -> node
+//! callers -> queue (1024) -> messages of up to 128 calls -> node
 //!                                                            |
 //! callers <------------- replies, matched by call number <---+
 //! ```
@@ -40,7 +40,9 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 /// The capacity of the queue, in calls. If the queue is full, callers wait until there is room.
 const QUEUE_CALLS: usize = 1024;
 /// The number of requests after which a message is full and is sent.
-const MESSAGE_CALLS: usize = 256;
+const MESSAGE_CALLS: usize = 128;
+/// This many callers form a group of their own. The node works on their calls while the next group handles its replies.
+const GROUP_CALLS: usize = 64;
 /// The size in bytes after which a message is full and is sent.
 const MESSAGE_BYTES: usize = 256 * 1024;
 /// The maximum size of a request. When the request is added to a message, the message can already contain
@@ -433,7 +435,8 @@ fn messages(
             calls.bursts.wait_for_callers().await;
             calls.add_to_message(first, &mut requests, &mut bytes);
             // Callers that got their replies together often make their next calls together.
-            if !requests.is_empty() && calls.callers.load(Ordering::Relaxed) > queue.len() + 1 {
+            let expected = GROUP_CALLS.min(calls.callers.load(Ordering::Relaxed));
+            if !requests.is_empty() && queue.len() + 1 < expected {
                 AfterReadyTasks::default().await;
             }
             requests.reserve(queue.len().min(MESSAGE_CALLS));
@@ -484,10 +487,15 @@ impl SentCalls {
         requests.push(request);
     }
 
-    fn resolve_all(&self, replies: Vec<v1::SessionReply>) {
-        let burst = self.bursts.begin(replies.len());
+    /// Delivers the replies of a message. Yields after a whole group, so that it doesn't merge with the next one.
+    async fn resolve_all(&self, replies: Vec<v1::SessionReply>) {
+        let (burst, is_group) = (self.bursts.begin(replies.len()), replies.len() >= GROUP_CALLS);
         for reply in replies {
             self.resolve(reply.call, reply.reply, burst.clone());
+        }
+        drop(burst);
+        if is_group {
+            tokio::task::yield_now().await;
         }
     }
 
@@ -521,7 +529,7 @@ impl ReplyReader {
                     {
                         core.state.lock().failures = 0;
                     }
-                    self.calls.resolve_all(message.replies);
+                    self.calls.resolve_all(message.replies).await;
                 }
                 Ok(None) => {
                     self.reason = "the node ended the session".into();

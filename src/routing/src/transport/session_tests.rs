@@ -44,13 +44,13 @@ fn break_stream(session: &GrpcSession) {
 #[tokio::test]
 async fn queued_calls_are_sent_in_messages_of_limited_size() {
     let (session, mut outgoing) = session();
-    let mut small: Vec<_> = (0..300).map(|_| begin(&session, 1)).collect();
+    let mut small: Vec<_> = (0..200).map(|_| begin(&session, 1)).collect();
     for call in &mut small {
         assert!(poll!(call).is_pending());
     }
     let sizes =
         [outgoing.next().await, outgoing.next().await].map(|message| message.expect("open").requests.len());
-    assert_eq!(sizes, [MESSAGE_CALLS, 300 - MESSAGE_CALLS]);
+    assert_eq!(sizes, [MESSAGE_CALLS, 200 - MESSAGE_CALLS]);
     let mut large: Vec<_> = (0..6).map(|_| begin(&session, 100 * 1024)).collect();
     for call in &mut large {
         assert!(poll!(call).is_pending());
@@ -210,7 +210,7 @@ async fn a_message_waits_briefly_for_the_callers_of_a_burst() {
         assert!(poll!(&mut earlier).is_pending());
         let sent = outgoing.next().await.expect("open").requests;
         let reply = |call| v1::SessionReply { call, reply: Some(Reply::Empty(v1::EmptyReply {})) };
-        session.calls.resolve_all(sent.iter().map(|request| reply(request.call)).collect());
+        session.calls.resolve_all(sent.iter().map(|request| reply(request.call)).collect()).await;
         let began = Instant::now();
         // Only the first message waits.
         for is_first in [true, false] {
@@ -225,4 +225,34 @@ async fn a_message_waits_briefly_for_the_callers_of_a_burst() {
             assert_eq!(began.elapsed(), expected, "{replies} replies, resumed: {callers_resume}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_sends_its_next_calls_before_the_next_group_resumes() {
+    let (session, mut outgoing) = session();
+    let resumed = Arc::new(AtomicUsize::new(0));
+    for _ in 0..2 * MESSAGE_CALLS {
+        let (session, resumed) = (session.clone(), resumed.clone());
+        tokio::spawn(async move {
+            while begin(&session, 1).await.is_ok() {
+                resumed.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+    }
+    // The paused clock advances only when all callers wait.
+    tokio::time::sleep(MAX_WAIT).await;
+    let groups: Vec<_> = outgoing.by_ref().take(2).collect().await;
+    let next = tokio::spawn(async move {
+        (outgoing.next().await.expect("open").requests.len(), resumed.load(Ordering::Relaxed))
+    });
+    tokio::spawn(async move {
+        let reply = |call| v1::SessionReply { call, reply: Some(Reply::Empty(v1::EmptyReply {})) };
+        for group in groups {
+            session
+                .calls
+                .resolve_all(group.requests.iter().map(|request| reply(request.call)).collect())
+                .await;
+        }
+    });
+    assert_eq!(next.await.expect("no panic"), (MESSAGE_CALLS, MESSAGE_CALLS));
 }
