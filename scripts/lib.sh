@@ -40,6 +40,11 @@ need() {
   command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
 }
 
+# with_rocksdb COMMAND...: runs a command that may need the library in ROCKSDB_LIB_DIR.
+with_rocksdb() {
+  env ${ROCKSDB_LIB_DIR:+"LD_LIBRARY_PATH=$ROCKSDB_LIB_DIR${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"} "$@"
+}
+
 # install_packages PACKAGE...: installs the Debian packages that are missing. Without apt-get, only lists the packages.
 install_packages() {
   local package missing=() as_root=()

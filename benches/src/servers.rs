@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tempfile::TempDir;
@@ -76,13 +76,15 @@ pub struct Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
+        // A node that counts its branches for scripts/release saves the counts only if it exits normally.
+        let saves_counts = !self.endpoints.is_empty() && std::env::var_os("LLVM_PROFILE_FILE").is_some();
         for (at, process) in self.processes.iter_mut().enumerate() {
             if let Ok(Some(status)) = process.try_wait() {
                 let log = fs::read_to_string(self.dir.path().join(format!("{at}.log"))).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let end = lines[lines.len().saturating_sub(20)..].join("\n");
                 eprintln!("{} has exited ({status}). The end of its log:\n{end}", self.program.display());
-            } else if let Err(error) = process.kill().and_then(|()| process.wait()) {
+            } else if let Err(error) = stop(process, saves_counts) {
                 eprintln!("process {} can't be stopped: {error}", process.id());
             }
             // libfaketime leaves these files behind. They don't exist if the process has not used it.
@@ -91,6 +93,23 @@ impl Drop for Servers {
             }
         }
     }
+}
+
+/// Kills a process. If `is_graceful`, first closes its input, and gives it up to [`TIMEOUT`] to exit.
+fn stop(process: &mut Child, is_graceful: bool) -> std::io::Result<()> {
+    if is_graceful {
+        drop(process.stdin.take());
+        let began = Instant::now();
+        while process.try_wait()?.is_none() {
+            if began.elapsed() > TIMEOUT {
+                eprintln!("process {} has not exited within {TIMEOUT:?}, and is killed", process.id());
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+    process.kill()?;
+    process.wait().map(drop)
 }
 
 impl Servers {
