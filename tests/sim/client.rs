@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_core::shard::{KeyRead, PageRead, ResolvedTxns};
+use kvorum_core::shard::{ReadAttempt, ResolvedTxns};
 use kvorum_core::txn::{CallId, LockResolution, LockResolver, TxnAction, TxnCommit, TxnEvent, TxnResult};
 use kvorum_types::{
     Expect, KeyRange, Lock, Operation, Outcome, Record, Refusal, RequestId, Timestamp, TxnPart, TxnWrite,
@@ -249,14 +249,16 @@ impl SimClient {
                 };
                 sim.send(SimMessage::Query { shard, query });
             }
-            (Some(PendingRequest::Read), QueryReply::Key(KeyRead::Locked(lock))) => {
-                self.on_locked(sim, &[lock])
-            }
-            (Some(PendingRequest::Read), QueryReply::Page(PageRead::Locked(locks))) => {
+            (Some(PendingRequest::Read), QueryReply::Key(ReadAttempt::Locked(locks))) => {
                 self.on_locked(sim, &locks)
             }
-            (Some(PendingRequest::Read), QueryReply::Key(KeyRead::Value(record))) => self.on_key(sim, record),
-            (Some(PendingRequest::Read), QueryReply::Page(PageRead::Page(page))) => {
+            (Some(PendingRequest::Read), QueryReply::Page(ReadAttempt::Locked(locks))) => {
+                self.on_locked(sim, &locks)
+            }
+            (Some(PendingRequest::Read), QueryReply::Key(ReadAttempt::Read(record))) => {
+                self.on_key(sim, record)
+            }
+            (Some(PendingRequest::Read), QueryReply::Page(ReadAttempt::Read(page))) => {
                 assert!(page.next.is_none(), "all rows fit in a page");
                 if let Some(PendingRead { kind: QueryKind::Page(range), .. }) = self.reading.take() {
                     sim.note(|| format!("client {} read {range:?} = {:?}", self.task, page.rows));

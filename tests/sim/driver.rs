@@ -60,7 +60,7 @@ impl Simulation {
         if self.recoveries_of(txn) < 2 {
             let task = self.tasks.len();
             self.note(|| format!("task {task} resumes {txn}"));
-            let (machine, actions) = Recovery::resume(txn, primary, commit_ts, spans, &self.shard_ranges);
+            let (machine, actions) = Recovery::resume(primary, commit_ts, spans, &self.shard_ranges);
             self.start_machine(TxnMachine::Recovery(Box::new(machine)), txn, None, actions);
         }
     }

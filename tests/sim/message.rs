@@ -1,9 +1,9 @@
 //! The messages of the simulated network. They can be lost, duplicated, delayed and reordered.
 
 use bytes::Bytes;
-use kvorum_core::shard::{KeyRead, PageRead, ResolvedTxns};
+use kvorum_core::shard::{ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_core::txn::TxnResult;
-use kvorum_types::{KeyRange, Operation, Outcome, RequestId, Timestamp, TxnId, TxnStatus};
+use kvorum_types::{KeyRange, Operation, Outcome, Record, RequestId, Timestamp, TxnId, TxnStatus};
 
 /// The destination of a reply. A task ignores replies with a token that it no longer waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,8 +60,8 @@ pub enum ReadPath {
 
 #[derive(Clone, Debug)]
 pub enum QueryReply {
-    Key(KeyRead),
-    Page(PageRead),
+    Key(ReadAttempt<Option<Record>>),
+    Page(ReadAttempt<ScanPage>),
     Status(TxnStatus),
     LockOf(Option<Timestamp>),
     /// The reply to [`ReadPath::Index`]: the follower can serve the query after it has applied this number of

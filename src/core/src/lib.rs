@@ -18,7 +18,6 @@ pub mod changelog;
 pub mod disk_space;
 pub mod health;
 #[cfg(feature = "server")]
-#[cfg(feature = "server")]
 pub mod oracle;
 #[cfg(feature = "server")]
 pub mod shard;

@@ -11,22 +11,15 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use kvorum_storage::engine::Family;
 use kvorum_storage::engine::rows::EncodedRows;
-use kvorum_storage::engine::{GcFilter, GcState};
+use kvorum_storage::engine::{Family, GcFilter, GcState};
 
 const NAME: &CStr = c"kvorum.drop";
 
 pub(super) struct GcFilterFactory {
-    family: Family,
-    has_blocks: bool,
-    gc: GcState,
-}
-
-impl GcFilterFactory {
-    pub(super) fn new(family: Family, has_blocks: bool, gc: GcState) -> Self {
-        Self { family, has_blocks, gc }
-    }
+    pub family: Family,
+    pub has_blocks: bool,
+    pub gc: GcState,
 }
 
 impl CompactionFilterFactory for GcFilterFactory {

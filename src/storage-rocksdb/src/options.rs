@@ -6,8 +6,7 @@ use rocksdb::{
 };
 
 use super::compaction::GcFilterFactory;
-use kvorum_storage::engine::Family;
-use kvorum_storage::engine::GcState;
+use kvorum_storage::engine::{Family, GcState};
 
 const MIB: usize = 1024 * 1024;
 
@@ -110,11 +109,8 @@ impl RocksOptions {
             for name in table_names(family) {
                 let (mut options, has_blocks) = (self.family(family, &cache), name != family.name());
                 if Family::SHARD_DATA.contains(&family) {
-                    options.set_compaction_filter_factory(GcFilterFactory::new(
-                        family,
-                        has_blocks,
-                        gc.clone(),
-                    ));
+                    let filters = GcFilterFactory { family, has_blocks, gc: gc.clone() };
+                    options.set_compaction_filter_factory(filters);
                 }
                 if has_blocks {
                     // Most blocks expire without ever being read.

@@ -60,16 +60,12 @@ pub(super) fn files(dir: &Path, name: &str) -> Result<BTreeMap<Family, Vec<PathB
             dir.display()
         )));
     }
-    let mut found: Vec<PathBuf> = Vec::new();
-    for entry in std::fs::read_dir(&path).map_err(|error| io_error("list", &path, &error))? {
-        found.push(entry.map_err(|error| io_error("list", &path, &error))?.path());
-    }
+    let mut found = names(&path)?;
     found.sort();
     let mut files: BTreeMap<Family, Vec<PathBuf>> = BTreeMap::new();
-    for file in found {
-        let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let family = stem.split('-').next().unwrap_or_default();
-        let Some(family) = Family::ALL.into_iter().find(|known| known.name() == family) else {
+    for name in found {
+        let file = path.join(&name);
+        let Some(family) = name.split('-').next().and_then(Family::from_name) else {
             return Err(Error::corrupt(format!("unexpected file among staged rows: {}", file.display())));
         };
         files.entry(family).or_default().push(file);

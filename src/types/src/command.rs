@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Condition, Expect, KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
-    TxnWrite,
+    TxnPart, TxnWrite,
 };
 use crate::guard::WriteGuard;
 use crate::refusal::Refusal;
@@ -170,32 +170,24 @@ impl Operation {
             | Self::Delete { key }
             | Self::CompareAndSwap { key, .. }
             | Self::Add { key, .. } => vec![key],
-            Self::Txn(
-                TxnCommand::Commit { part, .. }
-                | TxnCommand::Prepare { part, .. }
-                | TxnCommand::CommitPrimary { part, .. },
-            ) => part.writes.iter().map(TxnWrite::key).collect(),
-            Self::Batch { .. }
-            | Self::Txn(_)
-            | Self::AdvanceSafePoint { .. }
-            | Self::Split { .. }
-            | Self::Freeze { .. }
-            | Self::Unfreeze { .. }
-            | Self::Absorb { .. }
-            | Self::DiscardHistory
-            | Self::SetGuard(_) => Vec::new(),
+            _ => {
+                self.txn_part().map_or_else(Vec::new, |part| part.writes.iter().map(TxnWrite::key).collect())
+            }
+        }
+    }
+
+    /// Returns the reads and writes of a commit or a prepare.
+    pub fn txn_part(&self) -> Option<&TxnPart> {
+        use TxnCommand::{Commit, CommitPrimary, Prepare};
+        match self {
+            Self::Txn(Commit { part, .. } | Prepare { part, .. } | CommitPrimary { part, .. }) => Some(part),
+            _ => None,
         }
     }
 
     /// Returns the ranges that the operation checks for changes, because its transaction has read them.
     pub fn read_ranges(&self) -> &[KeyRange] {
-        use TxnCommand::{Commit, CommitPrimary, Prepare};
-        match self {
-            Self::Txn(Commit { part, .. } | Prepare { part, .. } | CommitPrimary { part, .. }) => {
-                &part.ranges
-            }
-            _ => &[],
-        }
+        self.txn_part().map_or(&[], |part| &part.ranges)
     }
 
     /// Returns whether the operation ends a transaction in this shard. The transaction's locks are then
@@ -212,10 +204,6 @@ impl Operation {
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
-        let expect_bytes = |expect: &Expect| match expect {
-            Expect::Value(value) => value.len(),
-            _ => 8,
-        };
         let step_bytes = |step: &BatchStep| match step {
             BatchStep::Put { key, value } => key.len() + value.len(),
             BatchStep::Delete { key } | BatchStep::Get { key } => key.len(),
@@ -225,12 +213,11 @@ impl Operation {
             Self::Put { key, value } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
             Self::CompareAndSwap { key, expect, value } => {
-                key.len() + expect_bytes(expect) + value.as_ref().map_or(0, Bytes::len)
+                key.len() + expect.size_bytes() + value.as_ref().map_or(0, Bytes::len)
             }
             Self::Add { key, .. } => key.len() + 8,
             Self::Batch { conditions, then, otherwise } => {
-                let conditions: usize =
-                    conditions.iter().map(|c| c.key.len() + expect_bytes(&c.expect)).sum();
+                let conditions: usize = conditions.iter().map(|c| c.key.len() + c.expect.size_bytes()).sum();
                 conditions + then.iter().chain(otherwise).map(step_bytes).sum::<usize>()
             }
             Self::Txn(command) => command.size_bytes(),

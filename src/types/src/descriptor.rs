@@ -1,22 +1,8 @@
 //! Metadata of shards and nodes.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRange, NodeId, ShardId, StoreId};
-
-/// The configuration version of a shard. It increases with each change of the shard's range or replicas. If
-/// two copies of a [`ShardDescriptor`] differ, the copy with the higher epoch is newer.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Epoch(pub u64);
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
+use super::{Epoch, KeyRange, NodeId, ShardId, StoreId};
 
 /// The range, epoch and replicas of a shard. The shard itself stores the current version. Copies in other
 /// places, such as the shard catalogue, may be out of date.

@@ -92,8 +92,8 @@ crate::named_enum! {
         /// The transaction took too long. It was rolled back by a node that found its expired lock, or by its
         /// coordinator shortly before the client's deadline.
         RolledBack = "rolled_back",
-/// A locking read would have waited for a transaction that waits for this one.
-Deadlock = "deadlock",
+        /// A locking read would have waited for a transaction that waits for this one.
+        Deadlock = "deadlock",
         /// An addition failed because the value is not a counter or the sum does not fit in 64 bits. The error's
         /// kind is [`ErrorKind::Invalid`].
         Counter = "counter",

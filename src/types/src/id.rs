@@ -80,6 +80,11 @@ number_id!(
     /// shard.
     ShardId
 );
+number_id!(
+    /// The configuration version of a shard. It increases with each change of the shard's range or replicas. If
+    /// two copies of a [`ShardDescriptor`](super::ShardDescriptor) differ, the copy with the higher epoch is newer.
+    Epoch
+);
 
 impl ShardId {
     /// The system shard, which stores the node registry, the shard catalogue and the timestamp ceiling.

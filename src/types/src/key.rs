@@ -105,19 +105,14 @@ impl KeyRange {
     pub fn merge(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
         ranges.retain(|range| !range.is_empty());
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-        let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
-        for range in ranges {
-            match merged.last_mut() {
-                Some(last) if last.end.as_ref().is_none_or(|end| *end >= range.start) => {
-                    last.end = match (last.end.take(), range.end) {
-                        (Some(a), Some(b)) => Some(a.max(b)),
-                        _ => None,
-                    };
-                }
-                _ => merged.push(range),
+        ranges.dedup_by(|next, last| {
+            let touches = last.end.as_ref().is_none_or(|end| *end >= next.start);
+            if touches {
+                last.end = last.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
             }
-        }
-        merged
+            touches
+        });
+        ranges
     }
 
     /// Returns whether the range contains no keys, because its end is at or before its start.

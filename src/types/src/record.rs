@@ -52,6 +52,11 @@ pub enum Expect {
 }
 
 impl Expect {
+    /// Returns the size that counts towards the limits.
+    pub(crate) fn size_bytes(&self) -> usize {
+        if let Self::Value(value) = self { value.len() } else { 8 }
+    }
+
     /// Returns whether a key with this record is in the expected state. `None` means that the key does not
     /// exist.
     pub fn matches(&self, record: Option<&Record>) -> bool {

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExcess, Condition, Expect, KeyRange, Refusal, Timestamp};
+use super::{BudgetExcess, Condition, KeyRange, Refusal, Timestamp};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -57,6 +57,16 @@ impl TxnWrite {
         }
     }
 
+    /// Returns the value that is written, or `None` for a deletion or an addition.
+    pub fn value(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put { value, .. } | Self::LeasedPut { value, .. } | Self::RestoredPut { value, .. } => {
+                Some(value)
+            }
+            Self::Delete { .. } | Self::Add { .. } => None,
+        }
+    }
+
     /// Returns whether the write deletes its key.
     pub fn is_delete(&self) -> bool {
         matches!(self, Self::Delete { .. })
@@ -74,11 +84,8 @@ impl TxnWrite {
     /// Returns the size of the key and value in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Self::Put { key, value }
-            | Self::LeasedPut { key, value, .. }
-            | Self::RestoredPut { key, value, .. } => key.len() + value.len(),
-            Self::Delete { key } => key.len(),
             Self::Add { key, .. } => key.len() + 8,
+            _ => self.key().len() + self.value().map_or(0, Bytes::len),
         }
     }
 }
@@ -134,9 +141,8 @@ impl TxnPart {
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         let ranges = self.all_ranges().map(KeyRange::size_bytes);
-        let conditions = self.conditions.iter().map(|Condition { key, expect }| {
-            key.len() + if let Expect::Value(value) = expect { value.len() } else { 8 }
-        });
+        let conditions =
+            self.conditions.iter().map(|Condition { key, expect }| key.len() + expect.size_bytes());
         self.reads.iter().map(Bytes::len).sum::<usize>()
             + conditions.sum::<usize>()
             + ranges.sum::<usize>()
@@ -166,10 +172,7 @@ impl TxnPart {
         let points = self.keys().into_iter().map(KeyRange::single);
         points.chain(self.ranges.iter().cloned()).reduce(|a, b| KeyRange {
             start: a.start.min(b.start),
-            end: match (a.end, b.end) {
-                (Some(a), Some(b)) => Some(a.max(b)),
-                _ => None,
-            },
+            end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
         })
     }
 }

@@ -119,14 +119,7 @@ impl Grant {
             GrantScope::Backup | GrantScope::Cluster if !target.is_empty() => {
                 format!("the scope {} has no names: omit the name", scope.name())
             }
-            GrantScope::Index
-            | GrantScope::Consumer
-            | GrantScope::Saga
-            | GrantScope::Queue
-            | GrantScope::Namespace
-            | GrantScope::Feature
-                if !is_name_pattern(&target) =>
-            {
+            _ if scope.has_target() && !scope.has_keys() && !is_name_pattern(&target) => {
                 format!(
                     "give the name of the {}, with at most {} letters, digits, '-', '_' or '.'; a trailing * matches \
                      any text",

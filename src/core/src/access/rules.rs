@@ -1,7 +1,6 @@
 //! The record with all users and roles, and its changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -20,14 +19,9 @@ const MAX_RULES_BYTES: usize = limits::MAX_VALUE_BYTES / 2;
 const REMEMBERED_CHANGES: usize = 64;
 
 /// The secret with which the tokens of a user are signed. Replacing it invalidates these tokens.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug, Default, Serialize, Deserialize)]
+#[debug("TokenKey(..)")]
 pub struct TokenKey(pub [u8; 32]);
-
-impl fmt::Debug for TokenKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TokenKey(..)")
-    }
-}
 
 /// The limits of a user on each node. 0 means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{AcceptResult, ChangelogPage, ChangelogRequest, RangeProgress};
-use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, limits};
+use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp, limits};
 
 /// Merges [`ChangelogPage`]s into one stream of transactions.
 ///
@@ -263,11 +263,7 @@ impl ChangelogMerger {
 }
 
 fn buffered_bytes(change: &Change) -> usize {
-    let before = match &change.before {
-        BeforeImage::Value(value) => value.len(),
-        BeforeImage::NotRequested | BeforeImage::Absent | BeforeImage::TooLarge => 0,
-    };
-    ChangelogMerger::CHANGE_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Bytes::len) + before
+    ChangelogMerger::CHANGE_OVERHEAD + change.size_bytes()
 }
 
 #[cfg(test)]

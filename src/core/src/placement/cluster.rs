@@ -43,7 +43,7 @@ impl NodeLoad<'_> {
 /// registered.
 pub(super) struct ClusterView<'a> {
     nodes: BTreeMap<NodeId, NodeLoad<'a>>,
-    policy: &'a PlacementPolicy,
+    pub(super) policy: &'a PlacementPolicy,
     pub(super) proximity: OracleProximity,
 }
 
@@ -68,10 +68,6 @@ impl<'a> ClusterView<'a> {
             }
         }
         Self { nodes, policy, proximity: OracleProximity::new(picture) }
-    }
-
-    pub(super) fn policy(&self) -> &PlacementPolicy {
-        self.policy
     }
 
     /// Returns the number of replicas that each shard should have. At least 1, even if the policy is invalid.
@@ -208,11 +204,9 @@ impl<'a> ClusterView<'a> {
         shard: &PlacementShard,
         leaving: Option<NodeId>,
     ) -> Option<NodeId> {
-        let staying = shard.voters.iter().filter(|id| Some(**id) != leaving);
-        let staying: Vec<&NodeLoad<'_>> = staying.filter_map(|id| self.nodes.get(id)).collect();
         let is_candidate = |load: &&NodeLoad<'_>| load.can_receive(shard, max_percent);
         let best = self.nodes.values().filter(is_candidate).min_by_key(|load| {
-            let shares_zone = staying.iter().any(|other| other.is_in_same_zone(load));
+            let shares_zone = self.voter_in_same_zone(load.node.id, shard, leaving).is_some();
             let is_learner = shard.learners.contains(&load.node.id);
             let other_replicas = load.replicas.saturating_sub(usize::from(is_learner));
             let has_failed = shard.failed.is_some_and(|failed| failed.add == Some(load.node.id));

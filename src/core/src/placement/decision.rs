@@ -65,157 +65,66 @@ impl fmt::Display for PlacementAction {
 ///
 /// Before a leader's replica can be removed, another node must become the leader. The transfer has the same
 /// reason as the removal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 #[expect(missing_docs, reason = "the names and the printed sentences describe the fields")]
 pub enum PlacementReason {
     /// A change of replicas was interrupted while the shard was in joint consensus.
+    #[display("an earlier change of the replicas was interrupted")]
     InterruptedChange,
     /// A change of replicas was interrupted, and the learner that it had added is not needed.
-    UnneededLearner {
-        node: NodeId,
-    },
+    #[display("an interrupted change has left a replica on node {node} that is not needed")]
+    UnneededLearner { node: NodeId },
     /// The node's data is permanently lost.
-    NodeLost {
-        node: NodeId,
-    },
+    #[display("the data of node {node} is lost")]
+    NodeLost { node: NodeId },
     /// The node's replica differs from the other replicas.
-    ReplicaDiverged {
-        node: NodeId,
-    },
+    #[display("the replica on node {node} differs from the other replicas")]
+    ReplicaDiverged { node: NodeId },
     /// The node has a replica, but is not registered.
-    NodeNotRegistered {
-        node: NodeId,
-    },
+    #[display("node {node} is not registered in the cluster")]
+    NodeNotRegistered { node: NodeId },
     /// The node has not replied for longer than the grace period.
-    NodeDown {
-        node: NodeId,
-        down_ms: u64,
-    },
-    NodeDecommissioning {
-        node: NodeId,
-    },
+    #[display("node {node} has not replied for {} s", down_ms / 1000)]
+    NodeDown { node: NodeId, down_ms: u64 },
+    #[display("node {node} is being decommissioned")]
+    NodeDecommissioning { node: NodeId },
     /// The node is being drained, so it should not lead any shard.
-    NodeDraining {
-        node: NodeId,
-    },
+    #[display("node {node} is being drained")]
+    NodeDraining { node: NodeId },
     /// The shard has too few or too many replicas.
-    ReplicaCount {
-        actual: usize,
-        wanted: usize,
-    },
+    #[display("the number of replicas is {actual} instead of {wanted}")]
+    ReplicaCount { actual: usize, wanted: usize },
     /// Two replicas are in one zone, although another zone has none.
-    SharedZone {
-        node: NodeId,
-        other: NodeId,
-    },
-    DiskAlmostFull {
-        node: NodeId,
-        percent: u64,
-    },
+    #[display("nodes {node} and {other} are in the same zone, and another zone has no replica")]
+    SharedZone { node: NodeId, other: NodeId },
+    #[display("the disk of node {node} is {percent} % full, but the limit is {RELIEVE_PERCENT} %")]
+    DiskAlmostFull { node: NodeId, percent: u64 },
     /// A node has at least two replicas more than another one.
-    UnevenReplicas {
-        from: NodeId,
-        from_replicas: usize,
-        to: NodeId,
-        to_replicas: usize,
-    },
+    #[display("node {from} has {from_replicas} replicas, but node {to} has {to_replicas}")]
+    UnevenReplicas { from: NodeId, from_replicas: usize, to: NodeId, to_replicas: usize },
     /// A node leads many more shards than another one.
-    UnevenLeaders {
-        from: NodeId,
-        from_leaders: usize,
-        to: NodeId,
-        to_leaders: usize,
-    },
+    #[display("node {from} leads {from_leaders} shards, but node {to} leads {to_leaders}")]
+    UnevenLeaders { from: NodeId, from_leaders: usize, to: NodeId, to_leaders: usize },
     /// The leaders on one node receive many more requests than those on another node.
-    UnevenLoad {
-        from: NodeId,
-        from_per_s: u64,
-        to: NodeId,
-        to_per_s: u64,
-    },
+    #[display(
+        "the leaders on node {from} receive {from_per_s} requests/s, but those on node {to} receive {to_per_s}"
+    )]
+    UnevenLoad { from: NodeId, from_per_s: u64, to: NodeId, to_per_s: u64 },
     /// The shard is larger than the policy allows.
-    ShardSize {
-        bytes: u64,
-        max_bytes: u64,
-    },
+    #[display("its size is {} MiB, but the limit is {} MiB", bytes.div_ceil(1 << 20), max_bytes >> 20)]
+    ShardSize { bytes: u64, max_bytes: u64 },
     /// Applying the writes of the shard needs most of one core.
-    ShardLoad {
-        busy_percent: u64,
-    },
+    #[display("its writes need {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %")]
+    ShardLoad { busy_percent: u64 },
     /// The shard receives so many reads that more nodes should serve them.
-    ShardReads {
-        reads_per_s: u64,
-    },
+    #[display("it receives {reads_per_s} reads/s, but the limit is {MAX_READS_PER_S}")]
+    ShardReads { reads_per_s: u64 },
     /// The shard and its left neighbour are small.
-    SmallShards {
-        bytes: u64,
-    },
+    #[display("the total size of both shards is only {} MiB", bytes.div_ceil(1 << 20))]
+    SmallShards { bytes: u64 },
     /// The leader is far from the timestamp oracle, which delays each write.
-    FarFromOracle {
-        node: NodeId,
-        round_trip_ms: u64,
-    },
-}
-
-impl fmt::Display for PlacementReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InterruptedChange => f.write_str("an earlier change of the replicas was interrupted"),
-            Self::UnneededLearner { node } => {
-                write!(f, "an interrupted change has left a replica on node {node} that is not needed")
-            }
-            Self::NodeLost { node } => write!(f, "the data of node {node} is lost"),
-            Self::ReplicaDiverged { node } => {
-                write!(f, "the replica on node {node} differs from the other replicas")
-            }
-            Self::NodeNotRegistered { node } => write!(f, "node {node} is not registered in the cluster"),
-            Self::NodeDown { node, down_ms } => {
-                write!(f, "node {node} has not replied for {} s", down_ms / 1000)
-            }
-            Self::NodeDecommissioning { node } => write!(f, "node {node} is being decommissioned"),
-            Self::NodeDraining { node } => write!(f, "node {node} is being drained"),
-            Self::ReplicaCount { actual, wanted } => {
-                write!(f, "the number of replicas is {actual} instead of {wanted}")
-            }
-            Self::SharedZone { node, other } => {
-                write!(f, "nodes {node} and {other} are in the same zone, and another zone has no replica")
-            }
-            Self::UnevenReplicas { from, from_replicas, to, to_replicas } => {
-                write!(f, "node {from} has {from_replicas} replicas, but node {to} has {to_replicas}")
-            }
-            Self::UnevenLeaders { from, from_leaders, to, to_leaders } => {
-                write!(f, "node {from} leads {from_leaders} shards, but node {to} leads {to_leaders}")
-            }
-            Self::UnevenLoad { from, from_per_s, to, to_per_s } => write!(
-                f,
-                "the leaders on node {from} receive {from_per_s} requests/s, but those on node {to} receive \
-                 {to_per_s}"
-            ),
-            Self::DiskAlmostFull { node, percent } => {
-                write!(f, "the disk of node {node} is {percent} % full, but the limit is {RELIEVE_PERCENT} %")
-            }
-            Self::ShardReads { reads_per_s } => {
-                write!(f, "it receives {reads_per_s} reads/s, but the limit is {MAX_READS_PER_S}")
-            }
-            Self::ShardSize { bytes, max_bytes } => {
-                write!(
-                    f,
-                    "its size is {} MiB, but the limit is {} MiB",
-                    bytes.div_ceil(1 << 20),
-                    max_bytes >> 20
-                )
-            }
-            Self::ShardLoad { busy_percent } => {
-                write!(f, "its writes need {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %")
-            }
-            Self::FarFromOracle { node, round_trip_ms } => {
-                write!(f, "a round trip from node {node} to the timestamp oracle takes {round_trip_ms} ms")
-            }
-            Self::SmallShards { bytes } => {
-                write!(f, "the total size of both shards is only {} MiB", bytes.div_ceil(1 << 20))
-            }
-        }
-    }
+    #[display("a round trip from node {node} to the timestamp oracle takes {round_trip_ms} ms")]
+    FarFromOracle { node: NodeId, round_trip_ms: u64 },
 }
 
 /// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.

@@ -21,7 +21,7 @@ pub struct ClusterPicture {
 }
 
 /// A node that can hold replicas.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PlacementNode {
     pub id: NodeId,
     /// The node's failure domain. Empty if none is configured: the node then counts as a zone of its own.
@@ -41,45 +41,27 @@ pub struct PlacementNode {
 impl PlacementNode {
     /// Creates an active, running node without a zone and without data.
     pub fn new(id: NodeId) -> Self {
-        Self {
-            id,
-            zone: String::new(),
-            state: OperatorState::Active,
-            down_ms: None,
-            store_bytes: 0,
-            capacity_bytes: None,
-            oracle_round_trip_ms: None,
-        }
+        Self { id, ..Self::default() }
     }
 }
 
-/// What an operator has decided about a node.
-///
-/// This type is stored. Add new variants only at the end, and don't reorder or remove any.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum OperatorState {
-    /// The node holds replicas and leads shards.
-    #[default]
-    Active,
-    /// Other nodes take over the node's leaderships, for example before a restart. The node keeps its
-    /// replicas, but receives no new ones.
-    Draining,
-    /// The node's replicas move to other nodes, so that it can be removed from the cluster.
-    Decommissioning,
-    /// The node's data is permanently lost. Its replicas are replaced immediately.
-    Lost,
-}
-
-impl OperatorState {
-    /// Returns the name of the state, as shown to operators and in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Draining => "draining",
-            Self::Decommissioning => "decommissioning",
-            Self::Lost => "lost",
-        }
+kvorum_types::named_enum! {
+    /// What an operator has decided about a node.
+    ///
+    /// This type is stored. Add new variants only at the end, and don't reorder or remove any.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum OperatorState {
+        /// The node holds replicas and leads shards.
+        #[default]
+        Active = "active",
+        /// Other nodes take over the node's leaderships, for example before a restart. The node keeps its
+        /// replicas, but receives no new ones.
+        Draining = "draining",
+        /// The node's replicas move to other nodes, so that it can be removed from the cluster.
+        Decommissioning = "decommissioning",
+        /// The node's data is permanently lost. Its replicas are replaced immediately.
+        Lost = "lost",
     }
 }
 
@@ -100,7 +82,7 @@ pub struct FailedChange {
 }
 
 /// The replicas of a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PlacementShard {
     pub id: ShardId,
     /// The nodes with voting replicas. If `is_joint` is true, this includes both the old and the new voters.
@@ -147,24 +129,6 @@ impl PlacementShard {
 
     /// Creates a shard whose leader has not reported anything.
     pub fn new(id: ShardId, voters: Vec<NodeId>) -> Self {
-        Self {
-            id,
-            voters,
-            learners: Vec::new(),
-            is_joint: false,
-            leader: None,
-            is_changing: false,
-            is_splitting: false,
-            failed: None,
-            bytes: 0,
-            old_bytes: 0,
-            can_split: false,
-            busy_percent: 0,
-            reads_per_s: 0,
-            writes_per_s: 0,
-            requests_per_s: None,
-            diverged: Vec::new(),
-            merge_into: None,
-        }
+        Self { id, voters, ..Self::default() }
     }
 }

@@ -12,7 +12,7 @@ use super::{
     PlacementShard,
 };
 use kvorum_types::limits::MAX_SHARDS;
-use kvorum_types::{ClusterVersion, NodeId};
+use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// The maximum number of leadership transfers in one plan. Each transfer interrupts the shard's writes for a
 /// moment.
@@ -114,10 +114,7 @@ impl<'a> Planner<'a> {
     /// Splits the busiest shards first, and then the largest.
     fn split_shards(&mut self, picture: &ClusterPicture) {
         // A shard can't be split while its replicas are changing.
-        let can_split = |shard: &&PlacementShard| {
-            !shard.is_joint && shard.learners.is_empty() && self.is_undecided(shard)
-        };
-        let shards = self.shards.iter().copied().filter(can_split);
+        let shards = self.free_shards().into_iter().filter(|shard| shard.learners.is_empty());
         let mut candidates: Vec<_> =
             shards.filter_map(|shard| Some((shard, self.why_split(shard)?))).collect();
         let load = |shard: &PlacementShard| shard.busy_percent.max(MAX_BUSY_PERCENT);
@@ -128,18 +125,14 @@ impl<'a> Planner<'a> {
             _ => MAX_SPLITS.min(MAX_SHARDS.saturating_sub(picture.shards.len())).saturating_sub(running),
         };
         for (shard, reason) in candidates.into_iter().take(allowed) {
-            self.decisions.push(PlacementDecision {
-                shard: shard.id,
-                action: PlacementAction::Split,
-                reason,
-            });
+            self.decide(shard.id, PlacementAction::Split, reason);
         }
     }
 
     /// Returns why a shard should be split, or `None` if it should stay as it is.
     fn why_split(&self, shard: &PlacementShard) -> Option<PlacementReason> {
         let PlacementShard { bytes, busy_percent, reads_per_s, .. } = *shard;
-        let max_bytes = self.cluster.policy().max_shard_bytes;
+        let max_bytes = self.cluster.policy.max_shard_bytes;
         if busy_percent > MAX_BUSY_PERCENT {
             Some(PlacementReason::ShardLoad { busy_percent })
         } else if reads_per_s > MAX_READS_PER_S && self.cluster.available().count() > shard.voters.len() {
@@ -155,7 +148,7 @@ impl<'a> Planner<'a> {
         if picture.version < ClusterVersion::MERGES || !self.is_idle(picture) {
             return;
         }
-        let max_bytes = self.cluster.policy().max_shard_bytes / MERGE_SIZE_DIVISOR;
+        let max_bytes = self.cluster.policy.max_shard_bytes / MERGE_SIZE_DIVISOR;
         let can_merge = |shard: &PlacementShard| {
             let all_reply = shard.voters.iter().all(|id| self.cluster.replies(*id));
             !shard.is_joint && shard.learners.is_empty() && shard.diverged.is_empty() && all_reply
@@ -168,12 +161,7 @@ impl<'a> Planner<'a> {
             (is_possible && bytes < max_bytes).then_some((bytes, right.id, left.id))
         });
         if let Some((bytes, shard, into)) = pairs.min() {
-            let action = PlacementAction::Merge { into };
-            self.decisions.push(PlacementDecision {
-                shard,
-                action,
-                reason: PlacementReason::SmallShards { bytes },
-            });
+            self.decide(shard, PlacementAction::Merge { into }, PlacementReason::SmallShards { bytes });
         }
     }
 
@@ -200,10 +188,8 @@ impl<'a> Planner<'a> {
 
     /// Transfers leaderships away from nodes that are not active, and from replicas with wrong data.
     fn relieve_leaders(&mut self) {
-        for shard in self.shards.clone() {
-            let Some(leader) = shard.leader.filter(|_| self.is_undecided(shard) && !shard.is_joint) else {
-                continue;
-            };
+        for shard in self.free_shards() {
+            let Some(leader) = shard.leader else { continue };
             let reason = match self.cluster.state(leader) {
                 _ if shard.diverged.contains(&leader) => {
                     Some(PlacementReason::ReplicaDiverged { node: leader })
@@ -225,21 +211,15 @@ impl<'a> Planner<'a> {
         if self.max_changes == 0 || self.changes > 0 || !self.cluster.proximity.attracts_leaders {
             return;
         }
-        for shard in self.shards.clone() {
-            if self.is_undecided(shard)
-                && !shard.is_joint
-                && let Some((to, reason)) = leaders::near_oracle(&self.cluster, shard)
-            {
+        for shard in self.free_shards() {
+            if let Some((to, reason)) = leaders::near_oracle(&self.cluster, shard) {
                 self.transfer(shard, to, reason);
             }
         }
     }
 
     fn balance_leaders(&mut self) {
-        loop {
-            let is_free = |shard: &&PlacementShard| self.is_undecided(shard) && !shard.is_joint;
-            let shards: Vec<&PlacementShard> = self.shards.iter().copied().filter(is_free).collect();
-            let Some(chain) = leaders::balance(&self.cluster, &shards) else { return };
+        while let Some(chain) = leaders::balance(&self.cluster, &self.free_shards()) {
             if self.transfers + chain.transfers.len() > MAX_TRANSFERS {
                 return;
             }
@@ -254,8 +234,7 @@ impl<'a> Planner<'a> {
         if !self.is_idle(picture) {
             return;
         }
-        let shards: Vec<&PlacementShard> =
-            self.shards.iter().copied().filter(|shard| !shard.is_joint).collect();
+        let shards = self.free_shards();
         let Some(chain) = leaders::balance_load(&self.cluster, &picture.shards, &shards) else { return };
         for (shard, to) in chain.transfers {
             self.transfer(shard, to, chain.reason);
@@ -265,6 +244,15 @@ impl<'a> Planner<'a> {
     /// Returns whether no shard is being changed, and nothing has been planned.
     fn is_idle(&self, picture: &ClusterPicture) -> bool {
         self.decisions.is_empty() && picture.shards.iter().all(|shard| !shard.is_changing)
+    }
+
+    fn decide(&mut self, shard: ShardId, action: PlacementAction, reason: PlacementReason) {
+        self.decisions.push(PlacementDecision { shard, action, reason });
+    }
+
+    /// Returns the shards that have no decision yet, and are not in joint consensus.
+    fn free_shards(&self) -> Vec<&'a PlacementShard> {
+        self.shards.iter().copied().filter(|shard| self.is_undecided(shard) && !shard.is_joint).collect()
     }
 
     fn is_undecided(&self, shard: &PlacementShard) -> bool {
@@ -289,8 +277,7 @@ impl<'a> Planner<'a> {
         self.changes += 1;
         self.cluster.change_replicas(shard, add, remove);
         if !needs_transfer(shard, change) {
-            let action = PlacementAction::ChangeReplicas { add, remove };
-            self.decisions.push(PlacementDecision { shard: shard.id, action, reason });
+            self.decide(shard.id, PlacementAction::ChangeReplicas { add, remove }, reason);
         } else if let Some(to) = self.cluster.best_leader(shard) {
             self.transfer(shard, to, reason);
         }
@@ -300,8 +287,7 @@ impl<'a> Planner<'a> {
         if self.transfers < MAX_TRANSFERS {
             self.transfers += 1;
             self.cluster.transfer_leader(shard, to);
-            let action = PlacementAction::TransferLeader { to };
-            self.decisions.push(PlacementDecision { shard: shard.id, action, reason });
+            self.decide(shard.id, PlacementAction::TransferLeader { to }, reason);
         }
     }
 }

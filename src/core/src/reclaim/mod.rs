@@ -12,7 +12,6 @@
 #[cfg(test)]
 mod tests;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::shard::{GarbageTotals, ShardState};
@@ -52,13 +51,7 @@ pub fn unneeded_ranges<'s>(
             needed.push(mvcc::family_range(family, state.stored_range()));
         }
     }
-    let (mut unneeded, mut next) = (Vec::new(), Some(Bytes::new()));
-    for range in KeyRange::merge(needed) {
-        unneeded.extend(next.map(|start| KeyRange::new(start, Some(range.start))));
-        next = range.end;
-    }
-    unneeded.extend(next.map(|start| KeyRange::new(start, None)));
-    KeyRange::merge(unneeded)
+    KeyRange::all().without(&KeyRange::merge(needed))
 }
 
 /// Whether to shrink a Raft log of `file_bytes`. `recent_bytes` is the size of the entries of the shards whose last

@@ -1,5 +1,7 @@
 //! Counts the compactions and wake-ups that typical workloads cause.
 
+use bytes::Bytes;
+
 use super::*;
 use crate::shard::{self, Evaluator, ShardCommand};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};

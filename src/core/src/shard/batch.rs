@@ -9,9 +9,10 @@ use super::context::{CommandContext, outcome_too_costly};
 use super::txn::lock::{self, Access};
 use super::{outcome, single};
 use crate::batch::BatchDraft;
-use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::{self, Version, VersionRow};
-use kvorum_types::{BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, Result};
+use kvorum_types::{
+    BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, Result, Timestamp,
+};
 
 #[derive(Clone, Copy)]
 pub(super) struct BatchBody<'c> {
@@ -41,50 +42,42 @@ impl BatchBody<'_> {
 
 /// Executes a batch. Each changed key receives one new version with its value after the last step. If a step
 /// is refused, no key changes.
-pub(super) fn run(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    body: BatchBody<'_>,
-) -> Result<Outcome> {
+pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
     // The outcome of a read-only batch is not recorded: a retry can execute the batch again.
     let routing_key = body.routing_key().filter(|_| body.writes());
-    match routing_key.map(|key| outcome::recorded(&*overlay, key, context)).transpose()?.flatten() {
+    match routing_key.map(|key| outcome::recorded(context, key)).transpose()?.flatten() {
         Some(Outcome::Batch { commit_ts, succeeded, .. }) => {
-            return repeat(&*overlay, CommandContext { timestamp: commit_ts, ..context }, body, succeeded);
+            return repeat(context, commit_ts, body, succeeded);
         }
         Some(first) => return Ok(first),
         None => {}
     }
-    let outcome = match execute(overlay, context, body)? {
-        Ok(outcome) => outcome,
-        // This refusal is not recorded, because the command is retried when the lock is released (rule R9 in
-        // docs/architecture/rules.md).
-        Err(locked @ Refusal::Locked(_)) => return Ok(Outcome::Refused(locked)),
-        Err(refusal) => Outcome::Refused(refusal),
-    };
-    Ok(match routing_key {
-        Some(key) => outcome::record(overlay, key, context, outcome),
+    let outcome = execute(context, body)?;
+    // A refusal because of a lock is not recorded: the command is retried when the lock is released (rule R9 in
+    // docs/architecture/rules.md).
+    Ok(match routing_key.filter(|_| !matches!(outcome, Outcome::Refused(Refusal::Locked(_)))) {
+        Some(key) => outcome::record(context, key, outcome),
         None => outcome,
     })
 }
 
 /// Computes the results of an earlier attempt again, from the versions before its timestamp.
 fn repeat(
-    view: &dyn View,
-    first: CommandContext<'_>,
+    context: &CommandContext<'_, '_>,
+    commit_ts: Timestamp,
     body: BatchBody<'_>,
     succeeded: bool,
 ) -> Result<Outcome> {
-    if first.support.excess.is_some() {
+    if context.excess.is_some() {
         return Err(outcome_too_costly());
     }
     let steps = body.steps(succeeded);
     let mut stored = StoredVersions::new();
     for step in steps {
-        read_once(&mut stored, step.key(), |key| mvcc::at(view, key, first.timestamp.prev()))?;
+        read_once(&mut stored, step.key(), |key| mvcc::at(context.view(), key, commit_ts.prev()))?;
     }
-    Ok(match draft_steps(view, first, &stored, steps)? {
-        Ok((_, results)) => Outcome::Batch { commit_ts: first.timestamp, succeeded, results },
+    Ok(match draft_steps(context, commit_ts, &stored, steps)? {
+        Ok((_, results)) => Outcome::Batch { commit_ts, succeeded, results },
         // The client has used the same id for another batch.
         Err(refusal) => Outcome::Refused(refusal),
     })
@@ -92,19 +85,15 @@ fn repeat(
 
 /// Chooses a branch, and executes it. The keys of the conditions are checked for locks before they are read. The
 /// keys of the chosen branch are checked before its first step.
-fn execute(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    body: BatchBody<'_>,
-) -> Result<Result<Outcome, Refusal>> {
-    if let Some(excess) = context.support.excess {
-        return Ok(Err(Refusal::OverBudget(excess)));
+fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
+    if let Some(excess) = context.excess {
+        return Ok(Outcome::Refused(Refusal::OverBudget(excess)));
     }
-    let view = &*overlay;
-    let current = |key: &Bytes| mvcc::current(view, key, context.safe_point);
+    let view = context.view();
+    let current = |key: &Bytes| context.current(key);
     for condition in body.conditions {
-        if let Some(lock) = lock::find_conflict(view, context, Access::Read(&condition.key))? {
-            return Ok(Err(Refusal::Locked(lock)));
+        if let Some(lock) = lock::find_conflict(context, Access::Read(&condition.key))? {
+            return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
     }
     let (mut stored, mut succeeded) = (StoredVersions::new(), true);
@@ -114,25 +103,33 @@ fn execute(
     let steps = body.steps(succeeded);
     for step in steps {
         let access = if step.is_get() { Access::Read(step.key()) } else { Access::Write(step.key()) };
-        if let Some(lock) = lock::find_conflict(view, context, access)? {
-            return Ok(Err(Refusal::Locked(lock)));
+        if let Some(lock) = lock::find_conflict(context, access)? {
+            return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
         read_once(&mut stored, step.key(), current)?;
     }
-    let (draft, results) = match draft_steps(view, context, &stored, steps)? {
+    let (draft, results) = match draft_steps(context, context.timestamp, &stored, steps)? {
         Ok(drafted) => drafted,
-        Err(refusal) => return Ok(Err(refusal)),
+        Err(refusal) => return Ok(Outcome::Refused(refusal)),
     };
-    if draft.writes_value(|key| context.guards.covers(key)) {
-        return Ok(Err(Refusal::Guarded { at: context.timestamp, succeeded }));
+    if draft.writes_value(|key| context.state.guards.covers(key)) {
+        return Ok(Outcome::Refused(Refusal::Guarded { at: context.timestamp, succeeded }));
     }
     for (key, record) in draft.written() {
         let previous = stored.remove(&key).flatten();
-        if let Some(version) = new_version(context, previous.as_ref(), record) {
-            mvcc::write(overlay, context.journals.own, &key, previous, &version)?;
-        }
+        let version = match record {
+            Some(Record { value, commit_ts, create_ts, version: number, .. }) => {
+                Version { create_ts, number, ..Version::put(None, commit_ts, context.id, value) }
+            }
+            None if previous.as_ref().is_some_and(|row| row.version.value.is_some()) => {
+                Version::tombstone(context.timestamp, context.id)
+            }
+            // The key did not exist before the batch, and still does not exist.
+            None => continue,
+        };
+        context.write(&key, previous, &version)?;
     }
-    Ok(Ok(Outcome::Batch { commit_ts: context.timestamp, succeeded, results }))
+    Ok(Outcome::Batch { commit_ts: context.timestamp, succeeded, results })
 }
 
 /// The versions of the keys in a batch, before the batch.
@@ -151,8 +148,8 @@ fn read_once<'s>(
 
 /// Executes the steps without writing. A large value is read only if a step returns it.
 fn draft_steps(
-    view: &dyn View,
-    context: CommandContext<'_>,
+    context: &CommandContext<'_, '_>,
+    commit_ts: Timestamp,
     stored: &StoredVersions,
     steps: &[BatchStep],
 ) -> Result<Result<(BatchDraft, Vec<BatchResult>), Refusal>> {
@@ -160,15 +157,15 @@ fn draft_steps(
         Some(Record { value: row.inline_value().cloned().unwrap_or_default(), ..row.record_without_value()? })
     };
     let records = stored.iter().map(|(key, row)| (key.clone(), row.as_ref().and_then(record)));
-    let mut draft = BatchDraft::new(context.timestamp, records);
+    let mut draft = BatchDraft::new(commit_ts, records);
     let mut results = Vec::with_capacity(steps.len());
     for step in steps {
         if let BatchStep::Get { key } = step
             && let (Some(value), Some(Some(row))) = (draft.stored_value_mut(key), stored.get(key))
         {
-            context.support.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+            context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
             if value.len() != row.value_bytes() {
-                *value = row.load(view, key)?.value.unwrap_or_default();
+                *value = row.load(context.view(), key)?.value.unwrap_or_default();
             }
         }
         match draft.execute(step) {
@@ -177,26 +174,4 @@ fn draft_steps(
         }
     }
     Ok(Ok((draft, results)))
-}
-
-/// Returns the version to write for a key with a new record. Returns `None` if the key did not exist before
-/// the batch and still does not exist.
-fn new_version(
-    context: CommandContext<'_>,
-    stored: Option<&VersionRow>,
-    record: Option<Record>,
-) -> Option<Version> {
-    let held = stored.is_some_and(|row| row.version.value.is_some());
-    match record {
-        Some(record) => Some(Version {
-            commit_ts: record.commit_ts,
-            id: context.id,
-            create_ts: record.create_ts,
-            number: record.version,
-            lease: None,
-            original_ts: None,
-            value: Some(record.value),
-        }),
-        None => held.then(|| Version::tombstone(context.timestamp, context.id)),
-    }
 }

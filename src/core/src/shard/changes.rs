@@ -11,9 +11,9 @@
 //! the first of the requested keys.
 
 use std::collections::HashMap;
-use std::iter::Peekable;
 
 use bytes::{Bytes, BytesMut};
+use itertools::Itertools;
 
 use super::ShardState;
 use super::txn::lock;
@@ -77,33 +77,15 @@ pub(super) fn changelogs(
     state.inherited.iter().copied().chain([own])
 }
 
-/// The changes of a shard, ordered by commit timestamp and key. Merges all changelogs of the shard.
-struct ChangelogRows<'v>(Vec<Peekable<RowIter<'v>>>);
-
-impl<'v> ChangelogRows<'v> {
-    /// Returns the rows after `after`, up to and including `through`. Some rows may contain keys that belong
-    /// to another shard since a split.
-    fn new(view: &'v dyn View, state: &ShardState, after: Timestamp, through: Timestamp) -> Self {
-        let rows = |changelog| rows_of(view, changelog, after, through).peekable();
-        Self(changelogs(state, through).filter(|changelog| changelog.through > after).map(rows).collect())
-    }
-}
-
-/// Returns the rows of one transaction, starting at the key `first`.
-fn rows_at<'v>(
-    view: &'v dyn View,
-    state: &ShardState,
-    commit_ts: Timestamp,
-    first: &[u8],
-) -> ChangelogRows<'v> {
-    let rows = |InheritedJournal { shard, .. }| {
-        let end = journal::between(shard, commit_ts.prev(), commit_ts).end;
-        let range = KeyRange::new(journal::key(shard, commit_ts, first), end);
-        view.scan(Family::Changelog, &range, Direction::Forward).peekable()
-    };
-    ChangelogRows(
-        changelogs(state, commit_ts).filter(|changelog| changelog.through >= commit_ts).map(rows).collect(),
-    )
+/// Merges scans of several changelogs by commit timestamp and key. Some rows may contain keys that belong to another
+/// shard since a split.
+fn merge_scans<'v>(scans: impl Iterator<Item = RowIter<'v>>) -> impl Iterator<Item = Result<KeyValue>> {
+    scans.kmerge_by(|a: &Result<KeyValue>, b: &Result<KeyValue>| match (a, b) {
+        // The commit timestamp and the key follow the 8 bytes of the shard id.
+        (Ok((a, _)), Ok((b, _))) => a.get(8..) < b.get(8..),
+        // An error sorts first, so that it is returned immediately.
+        _ => b.is_ok(),
+    })
 }
 
 /// Returns the rows of a single changelog after `after`, up to and including `through`.
@@ -115,25 +97,6 @@ fn rows_of(
 ) -> RowIter<'_> {
     let range = journal::between(changelog.shard, after, changelog.through.min(through));
     view.scan(Family::Changelog, &range, Direction::Forward)
-}
-
-impl Iterator for ChangelogRows<'_> {
-    type Item = Result<KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if let [only] = &mut self.0[..] {
-            return only.next();
-        }
-        // Sort by commit timestamp and key, which follow the 8 bytes of the shard id in the key of each row.
-        // An iterator with an error sorts first, so the error is returned immediately.
-        let position = |rows: &mut Peekable<RowIter<'_>>| match rows.peek()? {
-            Ok((row, _)) => Some(row.slice(row.len().min(8)..)),
-            Err(_) => Some(Bytes::new()),
-        };
-        let next = self.0.iter_mut().enumerate().filter_map(|(index, rows)| Some((position(rows)?, index)));
-        let (_, index) = next.min()?;
-        self.0[index].next()
-    }
 }
 
 /// A request for a page of a shard's changelog.
@@ -212,12 +175,14 @@ impl ChangesOutline {
         // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
-        let mut outline =
-            Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after), rest: None };
+        let through = through.max(request.after);
+        let mut outline = Self { transactions: Vec::new(), size_bytes: 0, through, rest: None };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
         let (mut last, mut complete) = (request.after, (request.after, 0));
         let mut first_row = 0;
-        for (rows, row) in ChangelogRows::new(view, state, request.after, outline.through).enumerate() {
+        let logs = changelogs(state, through).filter(|log| log.through > request.after);
+        let scans = logs.map(|log| rows_of(view, log, request.after, through));
+        for (rows, row) in merge_scans(scans).enumerate() {
             let (row, value) = row?;
             let (shard, commit_ts, key) = journal::parse_key(&row)?;
             if commit_ts != last {
@@ -263,7 +228,12 @@ impl ChangesOutline {
         commit_ts: Timestamp,
     ) -> Result<Self> {
         let (mut keys, mut size_bytes, mut rest) = (Vec::new(), 0, None);
-        for row in rows_at(view, state, commit_ts, &range.start) {
+        let scans = changelogs(state, commit_ts).filter(|log| log.through >= commit_ts).map(|log| {
+            let end = journal::between(log.shard, commit_ts.prev(), commit_ts).end;
+            let rows = KeyRange::new(journal::key(log.shard, commit_ts, &range.start), end);
+            view.scan(Family::Changelog, &rows, Direction::Forward)
+        });
+        for row in merge_scans(scans) {
             let (row, value) = row?;
             let (shard, _, key) = journal::parse_key(&row)?;
             let new_bytes = size_bytes + change_bytes(&key, &value)?;

@@ -7,7 +7,7 @@ use super::{PageRequest, ResolvedTxns, ShardState, TxnCounts, gc, scan_page};
 use kvorum_storage::engine::{Family, View};
 use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Direction, KeyRange, Result, Timestamp, limits};
+use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// The checksum of all rows of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -38,7 +38,8 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
             if gc::may_drop(family, &key, &value, state.gc_watermark().of(family)) {
                 continue;
             }
-            update(&mut hash, b'p', family);
+            hash.update(b"p");
+            update_bytes(&mut hash, family.name().as_bytes());
             update_bytes(&mut hash, &key);
             update_bytes(&mut hash, &value);
             if matches!(family, Family::Current | Family::History) {
@@ -68,14 +69,7 @@ pub fn checksum_at(
     at: Timestamp,
     mut after_page: impl FnMut(),
 ) -> Result<RowsChecksum> {
-    let mut request = PageRequest {
-        range,
-        direction: Direction::Forward,
-        keys_only: false,
-        at,
-        max_rows: limits::MAX_PAGE_ROWS,
-        max_bytes: limits::MAX_PAGE_BYTES,
-    };
+    let mut request = PageRequest::new(range, at);
     let mut hash = Xxh3::new();
     let mut rows = 0;
     loop {
@@ -97,11 +91,6 @@ pub fn checksum_at(
             None => return Ok(RowsChecksum { rows, hash: hash.digest() }),
         }
     }
-}
-
-fn update(hash: &mut Xxh3, what: u8, family: Family) {
-    hash.update(&[what]);
-    update_bytes(hash, family.name().as_bytes());
 }
 
 /// Hashes the length and then the bytes. Without the length, `ab, c` and `a, bc` would have the same hash.

@@ -3,27 +3,17 @@
 use std::sync::Arc;
 
 use super::budget::CommandBudget;
-use super::context::{CommandContext, CommandSupport, TxnExecution};
+use super::context::CommandContext;
 use super::ranges::{merge, split};
 use super::search::RangeSearch;
 use super::txn::{commit, decide, finish, lock, mark, prepare};
-use super::{ShardState, batch, counter, gc, single};
-use kvorum_storage::engine::Overlay;
-use kvorum_storage::journal::Journals;
-use kvorum_types::RequestId;
+use super::{batch, counter, gc, single};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    Decision, KeyRange, Operation, Outcome, Refusal, Result, ShardId, Timestamp, TxnCommand, TxnWrite,
+    Decision, KeyRange, Operation, Outcome, Refusal, RequestId, Result, Timestamp, TxnCommand, WriteGuard,
 };
 
-/// The shards that the commands of a batch have created and absorbed.
-#[derive(Clone, Default)]
-pub(super) struct ShardChanges {
-    pub new_shards: Vec<ShardState>,
-    pub absorbed: Vec<ShardId>,
-}
-
-/// Returns whether an operation may change other fields of the [`ShardState`] than its counts.
+/// Returns whether an operation may change other fields of the [`ShardState`](super::ShardState) than its counts.
 pub(super) fn changes_shard(operation: &Operation) -> bool {
     use Operation::{Absorb, AdvanceSafePoint, DiscardHistory, Freeze, SetGuard, Split, Unfreeze};
     matches!(
@@ -41,153 +31,68 @@ pub(super) fn changes_shard(operation: &Operation) -> bool {
 /// Returns whether an operation is refused if it exceeds the largest budget. The other operations complete
 /// transactions or maintain the shard. Their work is limited by the locks of commands that were accepted.
 pub(super) fn may_refuse(operation: &Operation) -> bool {
-    use TxnCommand::{Commit, CommitPrimary, Prepare};
-    matches!(
-        operation,
-        Operation::CompareAndSwap { .. }
-            | Operation::Batch { .. }
-            | Operation::Txn(Commit { .. } | CommitPrimary { .. } | Prepare { .. })
-    )
+    matches!(operation, Operation::CompareAndSwap { .. } | Operation::Batch { .. })
+        || operation.txn_part().is_some()
 }
 
-/// Executes a command: reads through `overlay`, adds the writes to it, and updates `state`. After an error, the
-/// caller must undo these changes.
-pub(super) fn execute(
-    state: &mut ShardState,
-    overlay: &mut Overlay<'_>,
-    shards: &mut ShardChanges,
-    command: &ShardCommand,
-    support: CommandSupport<'_>,
-) -> Result<Outcome> {
-    match execute_on_shards(state, overlay, command, shards)? {
-        Some(outcome) => Ok(outcome),
-        None => execute_on_keys(state, overlay, command, support),
-    }
-}
-
-/// Executes a command that changes the shard as a whole. Returns `None` for all other commands, unless the shard
-/// is frozen: it then refuses them.
-fn execute_on_shards(
-    state: &mut ShardState,
-    overlay: &mut Overlay<'_>,
-    command: &ShardCommand,
-    shards: &mut ShardChanges,
-) -> Result<Option<Outcome>> {
-    let timestamp = command.timestamp;
-    if let Operation::Unfreeze { frozen_at } = command.operation {
-        return Ok(Some(merge::unfreeze(state, frozen_at)));
-    }
-    if state.frozen.is_some() && !bugs::on(Bug::MergeWithoutFreeze) {
-        return Ok(Some(Outcome::Refused(Refusal::OutOfRange)));
-    }
-    Ok(Some(match &command.operation {
-        Operation::Split { at, .. } if !state.descriptor.range.contains(at) => {
-            Outcome::Refused(Refusal::OutOfRange)
-        }
-        Operation::Split { at, child, by_operator } => {
-            match split::split(state, overlay, timestamp, at, *child)? {
-                Ok(mut new) => {
-                    new.is_start_fixed = *by_operator;
-                    let child = new.descriptor.clone();
-                    shards.new_shards.push(new);
-                    Outcome::Split { child }
-                }
-                Err(refusal) => Outcome::Refused(refusal),
-            }
-        }
-        Operation::Freeze { into } => merge::freeze(state, timestamp, *into),
-        Operation::Absorb { state: neighbour } => match merge::absorb(state, timestamp, neighbour)? {
-            Ok(shard) => {
-                shards.absorbed.push(shard);
-                Outcome::Absorbed { shard: state.descriptor.clone() }
-            }
-            Err(refusal) => Outcome::Refused(refusal),
-        },
-        Operation::DiscardHistory => {
-            state.discard_history(timestamp);
-            Outcome::HistoryDiscarded { range: state.descriptor.range.clone() }
-        }
-        Operation::SetGuard(guard) => {
-            state.guards.expire(timestamp);
-            if !state.guards.has_room_for(guard) {
-                return Ok(Some(Outcome::Refused(Refusal::TooManyGuards)));
-            }
-            let (since, range) = (state.guards.install(guard, timestamp), state.descriptor.range.clone());
-            let oldest = lock::oldest_write_lock(&*overlay, state.counts, &range)?;
-            Outcome::GuardSet { range, has_earlier_locks: oldest.is_some_and(|oldest| oldest < since) }
-        }
-        _ => return Ok(None),
-    }))
-}
-
-fn execute_on_keys(
-    state: &mut ShardState,
-    overlay: &mut Overlay<'_>,
-    command: &ShardCommand,
-    support: CommandSupport<'_>,
-) -> Result<Outcome> {
-    if let Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } = command.operation {
-        // Repeating this command is harmless, so there is no need to look for an earlier attempt.
-        return gc::advance_safe_point(state, &*overlay, command.timestamp, safe_point, truncated, is_urgent);
-    }
-    let ShardState { descriptor, safe_point, counts, range_since, inherited, guards, .. } = state;
-    let range = &descriptor.range;
-    let (id, timestamp, safe_point, range_since) = (command.id, command.timestamp, *safe_point, *range_since);
-    let prepares = matches!(command.operation, Operation::Txn(TxnCommand::Prepare { .. }));
-    let ignore_locks_of = prepares.then_some(id);
-    let context = CommandContext {
-        id,
-        timestamp,
-        safe_point,
-        counts: *counts,
-        range,
-        guards,
-        journals: Journals { own: descriptor.id, inherited: inherited.as_slice() },
-        range_since,
-        ignore_locks_of,
-        support,
-    };
-    if let Some(refusal) = check_admissible(context, &command.operation) {
+/// Executes a command. After an error, the caller must undo its changes to the context.
+pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operation) -> Result<Outcome> {
+    if let Some(refusal) = check_admissible(context, operation) {
         return Ok(Outcome::Refused(refusal));
     }
-    match &command.operation {
-        Operation::Put { key, value } => single::put(overlay, context, key, value),
-        Operation::Delete { key } => single::delete(overlay, context, key),
+    match operation {
+        Operation::Put { key, value } => single::put(context, key, value),
+        Operation::Delete { key } => single::delete(context, key),
         Operation::CompareAndSwap { key, expect, value } => {
-            single::compare_and_swap(overlay, context, key, expect, value.as_ref())
+            single::compare_and_swap(context, key, expect, value.as_ref())
         }
-        Operation::Add { key, delta } => counter::add(overlay, context, key, *delta),
+        Operation::Add { key, delta } => counter::add(context, key, *delta),
         Operation::Batch { conditions, then, otherwise } => {
-            batch::run(overlay, context, batch::BatchBody { conditions, then, otherwise })
+            batch::run(context, batch::BatchBody { conditions, then, otherwise })
         }
-        Operation::Txn(command) => {
-            let before_bytes = overlay.batch().encoded_bytes();
-            run_txn(&mut TxnExecution { overlay, counts, range, context, before_bytes }, command)
+        Operation::Txn(command) => run_txn(context, command),
+        // Repeating this command is harmless, so there is no need to look for an earlier attempt.
+        Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } => {
+            gc::advance_safe_point(context, *safe_point, *truncated, *is_urgent)
         }
-        // These were handled above.
-        Operation::AdvanceSafePoint { .. }
-        | Operation::DiscardHistory
-        | Operation::SetGuard(_)
-        | Operation::Split { .. }
-        | Operation::Freeze { .. }
-        | Operation::Unfreeze { .. }
-        | Operation::Absorb { .. } => Ok(Outcome::SafePoint { safe_point }),
+        Operation::Split { at, child, by_operator } => split::split(context, at, *child, *by_operator),
+        Operation::Freeze { into } => Ok(merge::freeze(context.state, context.timestamp, *into)),
+        Operation::Unfreeze { frozen_at } => Ok(merge::unfreeze(context.state, *frozen_at)),
+        Operation::Absorb { state } => merge::absorb(context, state),
+        Operation::DiscardHistory => {
+            context.state.discard_history(context.timestamp);
+            Ok(Outcome::HistoryDiscarded { range: context.range().clone() })
+        }
+        Operation::SetGuard(guard) => set_guard(context, guard),
     }
 }
 
-fn run_txn(exec: &mut TxnExecution<'_, '_>, command: &TxnCommand) -> Result<Outcome> {
+fn set_guard(context: &mut CommandContext<'_, '_>, guard: &WriteGuard) -> Result<Outcome> {
+    let guards = &mut context.state.guards;
+    guards.expire(context.timestamp);
+    if !guards.has_room_for(guard) {
+        return Ok(Outcome::Refused(Refusal::TooManyGuards));
+    }
+    let (since, range) = (guards.install(guard, context.timestamp), context.range().clone());
+    let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &range)?;
+    Ok(Outcome::GuardSet { range, has_earlier_locks: oldest.is_some_and(|oldest| oldest < since) })
+}
+
+fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result<Outcome> {
     match command {
-        TxnCommand::Commit { primary, part } => commit::commit(exec, primary, part, None),
+        TxnCommand::Commit { primary, part } => commit::commit(context, primary, part, None),
         TxnCommand::Prepare { primary, part, listed } => {
-            prepare::prepare(exec, prepare::PrepareBody { primary, part, listed: listed.as_ref() })
+            prepare::prepare(context, primary, part, listed.as_deref())
         }
-        TxnCommand::Decide { primary, commit_ts, spans } => decide::decide(exec, primary, *commit_ts, spans),
-        TxnCommand::Abort { primary, certain, spans } => decide::abort(exec, primary, *certain, spans),
-        TxnCommand::Mark { key } => mark::mark(exec, key),
-        TxnCommand::Finish { span, decision } => finish::finish(exec, span, *decision),
-        TxnCommand::Forget { primary } => decide::forget(exec, primary),
+        TxnCommand::Decide { primary, commit_ts, spans } => {
+            decide::decide(context, primary, *commit_ts, spans)
+        }
+        TxnCommand::Abort { primary, certain, spans } => decide::abort(context, primary, *certain, spans),
+        TxnCommand::Mark { key } => mark::mark(context, key),
+        TxnCommand::Finish { span, decision } => finish::finish(context, span, *decision),
+        TxnCommand::Forget { primary } => decide::forget(context, primary),
         TxnCommand::CommitPrimary { primary, part, prepared } => {
-            commit::commit(exec, primary, part, Some(prepared))
+            commit::commit(context, primary, part, Some(prepared))
         }
     }
 }
@@ -197,9 +102,15 @@ fn run_txn(exec: &mut TxnExecution<'_, '_>, command: &TxnCommand) -> Result<Outc
 /// These refusals are not recorded, because a retry may succeed: it has a later timestamp, and the shard's
 /// range may have changed. The command still takes effect at most once, because the refused attempt had no
 /// effect.
-fn check_admissible(context: CommandContext<'_>, operation: &Operation) -> Option<Refusal> {
-    if !in_range(context.range, operation) {
+fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> Option<Refusal> {
+    let is_frozen = context.state.frozen.is_some() && !bugs::on(Bug::MergeWithoutFreeze);
+    if (is_frozen && !matches!(operation, Operation::Unfreeze { .. }))
+        || !in_range(context.range(), operation)
+    {
         return Some(Refusal::OutOfRange);
+    }
+    if changes_shard(operation) {
+        return None;
     }
     // To find an earlier attempt, a retry searches only the timestamps above `seen_ts`. An attempt must
     // therefore never write at or below `seen_ts`.
@@ -225,31 +136,24 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
     if let Operation::Put { key, .. } | Operation::Delete { key } = operation {
         return range.contains(key);
     }
-    let named = operation.keys().into_iter().all(|key| range.contains(key));
-    let covered = |read: &KeyRange| !read.is_empty() && range.covers(read);
-    named
-        && match operation {
-            Operation::Txn(TxnCommand::Commit { part, .. } | TxnCommand::CommitPrimary { part, .. })
-                if !part.deletions.is_empty() =>
-            {
-                false
-            }
-            Operation::Txn(TxnCommand::Commit { part, .. }) => part.ranges.iter().all(covered),
-            Operation::Txn(TxnCommand::Prepare { primary, part, listed }) => {
-                // A STAGING record requires a write lock on the primary key.
-                let staged =
-                    listed.is_none() || part.writes.iter().map(TxnWrite::key).any(|key| key == primary);
-                // A prepare has either deletions, or reads and writes.
-                let has_one_kind = part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
-                part.all_ranges().all(covered) && staged && has_one_kind
-            }
-            Operation::Txn(TxnCommand::CommitPrimary { primary, part, .. }) => {
-                // The command must write the primary key: after the transaction record has been deleted, only
-                // the new version of this key proves the commit.
-                part.ranges.iter().all(covered) && part.writes.iter().any(|write| write.key() == primary)
-            }
-            _ => true,
+    if !operation.keys().into_iter().all(|key| range.contains(key)) {
+        return false;
+    }
+    let (Operation::Txn(command), Some(part)) = (operation, operation.txn_part()) else { return true };
+    let writes = |key: &[u8]| part.writes.iter().any(|write| write.key() == key);
+    let is_well_formed = match command {
+        TxnCommand::Prepare { primary, listed, .. } => {
+            // A prepare has either deletions, or reads and writes.
+            let has_one_kind = part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
+            // A STAGING record requires a write lock on the primary key.
+            has_one_kind && (listed.is_none() || writes(primary))
         }
+        // The command must write the primary key: after the transaction record has been deleted, only
+        // the new version of this key proves the commit.
+        TxnCommand::CommitPrimary { primary, .. } => part.deletions.is_empty() && writes(primary),
+        _ => part.deletions.is_empty(),
+    };
+    is_well_formed && part.all_ranges().all(|read| !read.is_empty() && range.covers(read))
 }
 
 /// Returns the commit timestamp or prepare timestamp that a command contains, if any. It was allocated before

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::ShardState;
 use super::changes::{changelogs, count_changes_after};
-use super::read::{PageRead, PageRequest, ResolvedTxns, scan_page};
+use super::read::{PageRequest, ReadAttempt, ResolvedTxns, ScanPage, scan_page};
 use super::txn::lock;
 use kvorum_storage::changelog_row::ChangelogValue;
 use kvorum_storage::engine::{Family, View};
@@ -46,7 +46,7 @@ pub struct CountedSpan {
 
 impl CountedSpan {
     fn size_bytes(&self) -> usize {
-        2 * size_of::<Self>() + self.range.start.len() + self.range.end.as_ref().map_or(0, Bytes::len)
+        2 * size_of::<Self>() + self.range.size_bytes()
     }
 }
 
@@ -135,8 +135,8 @@ impl KeyCounter<'_> {
                 None => {
                     let end = known.peek().map(|span| span.range.start.clone()).or(range.end.clone());
                     let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
-                        PageRead::Page(found) => found,
-                        PageRead::Locked(locks) => {
+                        ReadAttempt::Read(found) => found,
+                        ReadAttempt::Locked(locks) => {
                             page.locks = locks;
                             break;
                         }
@@ -158,7 +158,7 @@ impl KeyCounter<'_> {
         Ok((page, if has_news { self.join_small(spans) } else { Vec::new() }))
     }
 
-    fn scan(&self, range: KeyRange) -> Result<PageRead> {
+    fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
         let (direction, at, max_rows) = (Direction::Forward, self.at, self.span_keys);
         let request = PageRequest { range, direction, keys_only: true, at, max_rows, max_bytes: usize::MAX };
         scan_page(self.view, self.state.counts, &request, self.resolved)

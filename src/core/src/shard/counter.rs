@@ -6,7 +6,6 @@ use super::context::CommandContext;
 use super::outcome;
 use super::single::{self, KeyCheck};
 use crate::counter::{parse, sum, text};
-use kvorum_storage::engine::Overlay;
 use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::{Outcome, Refusal, Result};
 
@@ -19,13 +18,8 @@ pub(super) fn stored_sum(key: &Bytes, row: Option<&VersionRow>, delta: i64) -> R
 
 /// Adds to a counter. A missing key counts as 0. If the value is not a number or the sum overflows, this
 /// outcome is recorded, so that retries return it too.
-pub(super) fn add(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    key: &Bytes,
-    delta: i64,
-) -> Result<Outcome> {
-    let current = match single::check_key(&*overlay, context, key)? {
+pub(super) fn add(context: &mut CommandContext<'_, '_>, key: &Bytes, delta: i64) -> Result<Outcome> {
+    let current = match single::check_key(context, key)? {
         KeyCheck::Duplicate(first) => {
             let commit_ts = first.version.commit_ts;
             // An earlier command with the same id has written the version `first`. If this version doesn't
@@ -37,15 +31,14 @@ pub(super) fn add(
                 |value| Outcome::Added { commit_ts, value },
             ));
         }
-        KeyCheck::Recorded(first) => return Ok(first),
-        KeyCheck::Locked(lock) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+        KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
     match stored_sum(key, current.as_ref(), delta) {
-        Ok(value) => Ok(match single::write(overlay, context, key, current, Some(&text(value)))? {
+        Ok(value) => Ok(match single::write(context, key, current, Some(&text(value)))? {
             Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
             refused => refused,
         }),
-        Err(refusal) => Ok(outcome::record(overlay, key, context, Outcome::Refused(refusal))),
+        Err(refusal) => Ok(outcome::record(context, key, Outcome::Refused(refusal))),
     }
 }

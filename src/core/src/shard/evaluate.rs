@@ -23,8 +23,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::budget::{CommandMeter, Interruption};
-use super::command::{self, ShardChanges, ShardCommand};
-use super::context::CommandSupport;
+use super::command::{self, ShardCommand};
+use super::context::{CommandContext, ShardChanges};
 use super::search::ActiveSearches;
 use super::txn::range_locks::RangeLocks;
 use super::{ShardEntry, ShardState, StateChange, changes};
@@ -275,17 +275,26 @@ impl BatchEvaluation<'_> {
         }
         let is_limited = excess.is_none() && (!budget.is_largest() || command::may_refuse(operation));
         self.meter.start(if is_limited { *budget } else { budget.unlimited() });
-        let support = CommandSupport { meter: self.meter, range_locks, search: search.as_deref(), excess };
-        let (first, before_bytes) =
-            (self.overlay.batch().entries().len(), self.overlay.batch().encoded_bytes());
-        let outcome =
-            command::execute(&mut self.state, &mut self.overlay, &mut self.shards, command, support)?;
-        let batch = self.overlay.batch();
-        let changelog_bytes = batch.entries()[first..].iter().map(|entry| match entry {
+        let first = self.overlay.batch().entries().len();
+        let mut context = CommandContext {
+            id: command.id,
+            timestamp: command.timestamp,
+            state: &mut self.state,
+            shards: &mut self.shards,
+            before_bytes: self.overlay.batch().encoded_bytes(),
+            overlay: &mut self.overlay,
+            ignore_locks_of: None,
+            meter: self.meter,
+            range_locks,
+            search: search.as_deref(),
+            excess,
+        };
+        let outcome = command::execute(&mut context, operation)?;
+        let changelog_bytes = context.overlay.batch().entries()[first..].iter().map(|entry| match entry {
             BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
             _ => 0,
         });
-        let written_bytes = batch.encoded_bytes() - before_bytes + changelog_bytes.sum::<usize>();
+        let written_bytes = context.written_bytes() + changelog_bytes.sum::<usize>();
         self.meter.count(BudgetKind::WrittenBytes, written_bytes)?;
         Ok(outcome)
     }

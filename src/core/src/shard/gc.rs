@@ -1,9 +1,8 @@
 //! Garbage collection: the safe point, and which rows of a shard may be removed.
 
-use super::ShardState;
-use super::txn::record::may_drop_record;
+use super::context::CommandContext;
 use super::txn::{lock, record};
-use kvorum_storage::engine::{Family, View};
+use kvorum_storage::engine::Family;
 use kvorum_storage::journal;
 use kvorum_storage::mvcc;
 use kvorum_types::{Outcome, Result, Timestamp, limits};
@@ -17,15 +16,14 @@ use kvorum_types::{Outcome, Result, Timestamp, limits};
 ///
 /// With `is_urgent`, only the oldest write lock limits the safe point. Requests from before it are refused as too old.
 pub(super) fn advance_safe_point(
-    state: &mut ShardState,
-    view: &dyn View,
-    timestamp: Timestamp,
+    context: &mut CommandContext<'_, '_>,
     wanted: Timestamp,
     truncated: Timestamp,
     is_urgent: bool,
 ) -> Result<Outcome> {
     // Consumers receive only the changes before the oldest write lock. Keep all later changes for them.
-    let oldest = lock::oldest_write_lock(view, state.counts, &state.descriptor.range)?;
+    let oldest = lock::oldest_write_lock(context.view(), context.state.counts, context.range())?;
+    let (state, timestamp) = (&mut *context.state, context.timestamp);
     let resolved = oldest.map_or(timestamp, Timestamp::prev);
     let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
     state.safe_point = state.safe_point.max(wanted.min(if is_urgent { resolved } else { usual }));
@@ -48,7 +46,7 @@ pub(super) fn advance_safe_point(
 pub fn may_drop(family: Family, key: &[u8], value: &[u8], gc_watermark: Timestamp) -> bool {
     let may = match family {
         Family::Txn => match record::parse_key(key) {
-            Some((_, id)) => may_drop_record(id, value, gc_watermark),
+            Some((_, id)) => record::may_drop_record(id, value, gc_watermark),
             None => Ok(false),
         },
         Family::Changelog => Ok(journal::timestamp(key).is_some_and(|commit_ts| commit_ts <= gc_watermark)),

@@ -63,7 +63,7 @@ pub use guards::WriteGuards;
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::split::{middle_key, middle_of_sample};
 pub use read::{
-    KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,
+    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnVisibility,
     check_in_history, check_readable, read_key, scan_page,
 };
 pub use search::RangeSearch;

@@ -18,28 +18,17 @@
 
 use super::context::CommandContext;
 use super::txn::record::{self, TxnRow};
-use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::Version;
 use kvorum_types::{Outcome, Result};
 
 /// Returns the outcome that an earlier attempt recorded. The outcome is stored at `routing_key`, the smallest
 /// key of the operation, which is the same for all attempts.
-pub(super) fn recorded(
-    view: &dyn View,
-    routing_key: &[u8],
-    context: CommandContext<'_>,
-) -> Result<Option<Outcome>> {
-    let row = record::get(view, routing_key, context.id, context.safe_point)?;
-    Ok(row.map(TxnRow::outcome))
+pub(super) fn recorded(context: &CommandContext<'_, '_>, routing_key: &[u8]) -> Result<Option<Outcome>> {
+    Ok(record::own(context, routing_key)?.map(TxnRow::outcome))
 }
 
 /// Records an outcome without its values, and returns it.
-pub(super) fn record(
-    overlay: &mut Overlay<'_>,
-    routing_key: &[u8],
-    context: CommandContext<'_>,
-    outcome: Outcome,
-) -> Outcome {
+pub(super) fn record(context: &mut CommandContext<'_, '_>, routing_key: &[u8], outcome: Outcome) -> Outcome {
     let without_values = match outcome {
         Outcome::NotMatched { commit_ts, .. } => Outcome::NotMatched { commit_ts, current: None },
         Outcome::Batch { commit_ts, succeeded, .. } => {
@@ -47,7 +36,7 @@ pub(super) fn record(
         }
         ref outcome => outcome.clone(),
     };
-    record::put_outcome(overlay, routing_key, context.id, without_values);
+    record::put(context, routing_key, &TxnRow::Outcome(without_values));
     outcome
 }
 

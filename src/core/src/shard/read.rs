@@ -16,12 +16,13 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use itertools::{EitherOrBoth, Itertools};
 
 use super::txn::lock;
 use super::txn::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::{ShardState, TxnCounts};
 use kvorum_storage::engine::View;
-use kvorum_storage::mvcc::{self, Version, VersionRow};
+use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Lock, Record, Result, Timestamp, TxnId, limits};
 
 /// The maximum number of keys that are examined for one page. A page may therefore end early, possibly
@@ -44,34 +45,30 @@ pub enum TxnVisibility {
 /// The visibility of each transaction that the caller has resolved. It is only valid for one read timestamp.
 pub type ResolvedTxns = BTreeMap<TxnId, TxnVisibility>;
 
-/// The result of reading a key.
+/// The result of reading rows that may be locked.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum KeyRead {
-    /// The value, or `None` if the key does not exist.
-    Value(Option<Record>),
-    /// A lock may hide a committed value. Determine the visibility of its transaction, and read again.
-    Locked(Lock),
+pub enum ReadAttempt<T> {
+    Read(T),
+    /// Locks that may hide committed values. Determine the visibility of their transactions, and read again.
+    Locked(Vec<Lock>),
 }
 
-impl KeyRead {
-    /// Returns the value if no lock hides it.
+impl<T> ReadAttempt<T> {
+    /// Returns the rows if no lock hides any of them.
     ///
     /// # Errors
     ///
-    /// `Conflict` if a lock hides the value.
-    pub fn unlocked(self) -> Result<Option<Record>> {
-        match self {
-            Self::Value(record) => Ok(record),
-            Self::Locked(lock) => Err(locked(&lock)),
-        }
+    /// `Conflict` if a lock hides a row.
+    pub fn unlocked(self) -> Result<T> {
+        let txn = match self {
+            Self::Read(rows) => return Ok(rows),
+            Self::Locked(locks) => {
+                locks.first().ok_or_else(|| Error::corrupt("a locked page has no locks: report this"))?.txn
+            }
+        };
+        let message = format!("transaction {txn}, which is being committed, has locked the key: retry");
+        Err(Error::new(ErrorKind::Conflict, message))
     }
-}
-
-fn locked(lock: &Lock) -> Error {
-    Error::new(
-        ErrorKind::Conflict,
-        format!("transaction {}, which is being committed, has locked the key: retry", lock.txn),
-    )
 }
 
 /// Checks that `at` is not before [`ShardState::history_start`].
@@ -113,7 +110,7 @@ pub fn check_readable(state: &ShardState, at: Timestamp) -> Result<()> {
 }
 
 /// Reads an internal key at the timestamp `at`, or its latest version if `at` is [`Timestamp::MAX`]. Returns
-/// [`KeyRead::Locked`] if the key has a write lock that was prepared at or before `at`, and the lock's
+/// [`ReadAttempt::Locked`] if the key has a write lock that was prepared at or before `at`, and the lock's
 /// transaction is not in `resolved` (rule R3).
 ///
 /// # Errors
@@ -125,7 +122,7 @@ pub fn read_key(
     key: &[u8],
     at: Timestamp,
     resolved: &ResolvedTxns,
-) -> Result<KeyRead> {
+) -> Result<ReadAttempt<Option<Record>>> {
     let row = match at {
         Timestamp::MAX => mvcc::latest(view, key)?,
         at => mvcc::at(view, key, at)?,
@@ -138,7 +135,8 @@ pub fn read_key(
         held => held,
     };
     let effect = held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved));
-    effect.read(row, |row| Ok(row.load(view, key)?.record()))
+    let read = effect.read(row, |row| Ok(row.load(view, key)?.record()))?;
+    Ok(read.map_or_else(|lock| ReadAttempt::Locked(vec![lock]), ReadAttempt::Read))
 }
 
 enum LockEffect {
@@ -146,7 +144,12 @@ enum LockEffect {
     /// The visibility of the transaction is not known.
     Unresolved(Lock),
     /// The transaction is committed at or below the read timestamp, so its staged value is visible.
-    Committed(StagedValue),
+    Committed {
+        txn: TxnId,
+        commit_ts: Timestamp,
+        value: Option<Bytes>,
+        metadata: StagedMetadata,
+    },
     /// The same for a transaction that deletes a range with the key.
     Deleted,
 }
@@ -158,31 +161,16 @@ impl LockEffect {
         self,
         row: Option<VersionRow>,
         load: impl FnOnce(VersionRow) -> Result<Option<Record>>,
-    ) -> Result<KeyRead> {
+    ) -> Result<Result<Option<Record>, Lock>> {
         Ok(match self {
-            Self::Ignored => KeyRead::Value(row.map(load).transpose()?.flatten()),
-            Self::Deleted => KeyRead::Value(None),
-            Self::Unresolved(lock) => KeyRead::Locked(lock),
-            Self::Committed(staged) => KeyRead::Value(staged.into_record(row.as_ref())),
+            Self::Ignored => Ok(row.map(load).transpose()?.flatten()),
+            Self::Deleted => Ok(None),
+            Self::Unresolved(lock) => Err(lock),
+            // The staged value will replace `row`: no other version can be written while the key is locked.
+            Self::Committed { txn, commit_ts, value, metadata } => {
+                Ok(metadata.version(row.as_ref(), commit_ts, txn, value).record())
+            }
         })
-    }
-}
-
-/// A committed value that has not been written as a version yet.
-struct StagedValue {
-    txn: TxnId,
-    commit_ts: Timestamp,
-    value: Option<Bytes>,
-    metadata: StagedMetadata,
-}
-
-impl StagedValue {
-    /// Returns the record that readers will see once the staged value has been written as a version.
-    /// `previous` is the version that it replaces. No other version can be written in between, because the
-    /// key is locked.
-    fn into_record(self, previous: Option<&VersionRow>) -> Option<Record> {
-        let value = self.value?;
-        self.metadata.apply_to(Version::put(previous, self.commit_ts, self.txn, value)).record()
     }
 }
 
@@ -193,22 +181,17 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
     match (&held.kind, visibility) {
         (LockKind::Read | LockKind::Range { .. }, _) => LockEffect::Ignored,
         _ if held.prepare_ts > at => LockEffect::Ignored,
-        (_, None) => LockEffect::Unresolved(held.to_lock()),
+        (_, None) => LockEffect::Unresolved(held.into_lock()),
         (LockKind::Deletion { .. }, Some(TxnVisibility::Committed { commit_ts }))
             if *commit_ts <= at && held.deletes_at(*commit_ts) =>
         {
             LockEffect::Deleted
         }
         // A lock that was prepared after the commit is not part of it, and is released without a write.
-        (LockKind::Write { value, metadata }, Some(TxnVisibility::Committed { commit_ts }))
-            if (held.prepare_ts..=at).contains(commit_ts) =>
+        (LockKind::Write { value, metadata }, Some(&TxnVisibility::Committed { commit_ts }))
+            if (held.prepare_ts..=at).contains(&commit_ts) =>
         {
-            LockEffect::Committed(StagedValue {
-                txn: held.txn,
-                commit_ts: *commit_ts,
-                value: value.clone(),
-                metadata: *metadata,
-            })
+            LockEffect::Committed { txn: held.txn, commit_ts, value: value.clone(), metadata: *metadata }
         }
         (_, Some(_)) => LockEffect::Ignored,
     }
@@ -233,6 +216,12 @@ pub struct PageRequest {
 }
 
 impl PageRequest {
+    /// Returns the request for the first page of a forward scan, with values and of the maximum size.
+    pub fn new(range: KeyRange, at: Timestamp) -> Self {
+        let (max_rows, max_bytes) = (limits::MAX_PAGE_ROWS, limits::MAX_PAGE_BYTES);
+        Self { range, direction: Direction::Forward, keys_only: false, at, max_rows, max_bytes }
+    }
+
     /// Returns the request for the next page. `next` is the [`ScanPage::next`] that this request returned.
     pub fn rest(&self, next: Bytes) -> Self {
         let range = match self.direction {
@@ -255,33 +244,8 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
 }
 
-/// The result of reading a page.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PageRead {
-    Page(ScanPage),
-    /// Locks may hide some of the rows. Contains one lock for each transaction, at most [`MAX_PAGE_LOCKS`].
-    /// Determine the visibility of the transactions, and read the page again.
-    Locked(Vec<Lock>),
-}
-
-impl PageRead {
-    /// Returns the page if no lock hides any of its rows.
-    ///
-    /// # Errors
-    ///
-    /// `Conflict` if a lock hides a row.
-    pub fn unlocked(self) -> Result<ScanPage> {
-        match self {
-            Self::Page(page) => Ok(page),
-            Self::Locked(locks) => Err(locks
-                .first()
-                .map_or_else(|| Error::corrupt("a locked page has no locks: report this"), locked)),
-        }
-    }
-}
-
 /// Reads a page of a scan, and treats locks in the same way as [`read_key`]. The memory use depends on the
-/// page and not on the length of the range.
+/// page and not on the length of the range. Reports one lock for each transaction, at most [`MAX_PAGE_LOCKS`].
 ///
 /// # Errors
 ///
@@ -291,7 +255,7 @@ pub fn scan_page(
     counts: TxnCounts,
     request: &PageRequest,
     resolved: &ResolvedTxns,
-) -> Result<PageRead> {
+) -> Result<ReadAttempt<ScanPage>> {
     scan_page_examining(view, counts, request, resolved, MAX_EXAMINED_ROWS)
 }
 
@@ -301,7 +265,7 @@ pub(super) fn scan_page_examining(
     request: &PageRequest,
     resolved: &ResolvedTxns,
     max_examined: usize,
-) -> Result<PageRead> {
+) -> Result<ReadAttempt<ScanPage>> {
     if request.max_rows == 0 {
         return Err(Error::invalid("the page size is 0 rows: it must be at least 1"));
     }
@@ -328,7 +292,7 @@ pub(super) fn scan_page_examining(
             Ok(if request.keys_only { row.record_without_value() } else { row.load(view, &key)?.record() })
         };
         match effect.read(row, load)? {
-            KeyRead::Value(Some(mut record)) => {
+            Ok(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();
                 }
@@ -340,8 +304,8 @@ pub(super) fn scan_page_examining(
                     page.rows.push((key.clone(), record));
                 }
             }
-            KeyRead::Value(None) => {}
-            KeyRead::Locked(lock) => {
+            Ok(None) => {}
+            Err(lock) => {
                 // A locked key counts as a row, because its staged value may turn out to be visible.
                 rows += 1;
                 bytes += key.len();
@@ -352,7 +316,7 @@ pub(super) fn scan_page_examining(
         }
         last = Some(key);
     }
-    Ok(if locks.is_empty() { PageRead::Page(page) } else { PageRead::Locked(locks) })
+    Ok(if locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(locks) })
 }
 
 /// A key with its version at the read timestamp, and the effect of its lock.
@@ -367,21 +331,14 @@ fn examine<'v>(
 ) -> Box<dyn Iterator<Item = Result<ExaminedKey>> + 'v> {
     let (at, direction) = (request.at, request.direction);
     let versions = mvcc::scan(view, &request.range, direction, at)
-        .map(|found| found.map(|found| (found.key, found.row)));
+        .map_ok(|found| (found.key, found.row, LockEffect::Ignored));
     if counts.write_locks() == 0 || request.range.is_empty() {
-        return Box::new(versions.map(|found| found.map(|(key, row)| (key, row, LockEffect::Ignored))));
+        return Box::new(versions);
     }
-    let locks = lock::scan(view, &request.range, direction).filter_map(move |held| match held {
-        Ok(held) if held.is_deletion() => None,
-        Ok(held) => {
-            let key = held.key.clone();
-            match lock_effect(held, at, resolved) {
-                LockEffect::Ignored => None,
-                effect => Some(Ok((key, effect))),
-            }
-        }
-        Err(error) => Some(Err(error)),
-    });
+    let locks = lock::scan(view, &request.range, direction)
+        .filter_ok(|held| !held.is_deletion())
+        .map_ok(move |held| (held.key.clone(), lock_effect(held, at, resolved)))
+        .filter_ok(|(_, effect)| !matches!(effect, LockEffect::Ignored));
     let deletions = match lock::deletions(view, counts, &request.range) {
         Ok(deletions) => deletions,
         Err(error) => return Box::new(std::iter::once(Err(error))),
@@ -391,47 +348,16 @@ fn examine<'v>(
         let covering = last.filter(|held| row.is_some() && held.range().contains(&key));
         (key, row, covering.map_or(effect, |held| lock_effect(held.clone(), at, resolved)))
     };
-    let keys = KeyMerge { versions: versions.peekable(), locks: locks.peekable(), direction };
-    Box::new(keys.map(move |found| found.map(&with_deletion)))
-}
-
-/// Merges the versions and locks of a range by key. A key may have a version, a write lock, or both.
-struct KeyMerge<V: Iterator, L: Iterator> {
-    versions: std::iter::Peekable<V>,
-    locks: std::iter::Peekable<L>,
-    direction: Direction,
-}
-
-impl<V, L> Iterator for KeyMerge<V, L>
-where
-    V: Iterator<Item = Result<(Bytes, Option<VersionRow>)>>,
-    L: Iterator<Item = Result<(Bytes, LockEffect)>>,
-{
-    type Item = Result<ExaminedKey>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let order = match (self.versions.peek(), self.locks.peek()) {
-            (None, None) => return None,
-            (Some(_), None) | (Some(Err(_)), _) => Ordering::Less,
-            (None, Some(_)) | (_, Some(Err(_))) => Ordering::Greater,
-            (Some(Ok((version, _))), Some(Ok((lock, _)))) => match self.direction {
-                Direction::Forward => version.cmp(lock),
-                Direction::Reverse => lock.cmp(version),
-            },
-        };
-        let version = if order.is_le() { self.versions.next() } else { None };
-        let lock = if order.is_ge() { self.locks.next() } else { None };
-        combine(version, lock).transpose()
-    }
-}
-
-/// Combines the version and the write lock of a key. At least one of the two exists.
-fn combine(
-    version: Option<Result<(Bytes, Option<VersionRow>)>>,
-    lock: Option<Result<(Bytes, LockEffect)>>,
-) -> Result<Option<ExaminedKey>> {
-    let (version, lock) = (version.transpose()?, lock.transpose()?);
-    let (locked_key, effect) = lock.map_or((None, LockEffect::Ignored), |(key, effect)| (Some(key), effect));
-    let (key, row) = version.map_or((locked_key, None), |(key, row)| (Some(key), row));
-    Ok(key.map(|key| (key, row, effect)))
+    let merged = versions.merge_join_by(locks, move |version, lock| match (version, lock, direction) {
+        (Err(_), ..) => Ordering::Less,
+        (_, Err(_), _) => Ordering::Greater,
+        (Ok((key, ..)), Ok((locked, _)), Direction::Forward) => key.cmp(locked),
+        (Ok((key, ..)), Ok((locked, _)), Direction::Reverse) => locked.cmp(key),
+    });
+    let keys = merged.map(|found| match found {
+        EitherOrBoth::Left(version) => version,
+        EitherOrBoth::Right(lock) => lock.map(|(key, effect)| (key, None, effect)),
+        EitherOrBoth::Both(version, lock) => version.and_then(|(key, row, _)| Ok((key, row, lock?.1))),
+    });
+    Box::new(keys.map_ok(with_deletion))
 }

@@ -5,109 +5,95 @@ use bytes::Bytes;
 use super::context::{CommandContext, outcome_too_costly};
 use super::outcome;
 use super::txn::lock::{self, Access};
-use kvorum_storage::engine::{Overlay, View};
+use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{BudgetKind, Expect, Lock, Outcome, Record, Refusal, Result, Timestamp};
+use kvorum_types::{BudgetKind, Expect, Outcome, Record, Refusal, Result, Timestamp};
 
 /// The result of checking a key before a single-key command writes it.
 pub(super) enum KeyCheck {
     /// An earlier attempt of the command wrote this version.
     Duplicate(VersionRow),
-    /// An earlier attempt of the command left this recorded outcome.
-    Recorded(Outcome),
-    /// A transaction holds a conflicting lock (rule R9).
-    Locked(Lock),
+    /// The recorded outcome of an earlier attempt, or a refusal because of a conflicting lock (rule R9).
+    Answered(Outcome),
     /// The command can proceed. Contains the current version.
     Ready(Option<VersionRow>),
 }
 
 /// Reads the current version of a key, and checks for an earlier attempt (rule R8) and for a conflicting
 /// lock.
-pub(super) fn check_key(view: &dyn View, context: CommandContext<'_>, key: &[u8]) -> Result<KeyCheck> {
-    let current = mvcc::current(view, key, context.safe_point)?;
-    if let Some(first) =
-        mvcc::written_by(view, context.journals, key, current.as_ref(), context.id, context.safe_point)?
-    {
+pub(super) fn check_key(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<KeyCheck> {
+    let current = context.current(key)?;
+    if let Some(first) = context.own_version(key, current.as_ref())? {
         return Ok(KeyCheck::Duplicate(first));
     }
-    if let Some(first) = outcome::recorded(view, key, context)? {
-        return Ok(KeyCheck::Recorded(first));
+    if let Some(first) = outcome::recorded(context, key)? {
+        return Ok(KeyCheck::Answered(first));
     }
-    Ok(match lock::find_conflict(view, context, Access::Write(key))? {
-        Some(lock) => KeyCheck::Locked(lock),
+    Ok(match lock::find_conflict(context, Access::Write(key))? {
+        Some(lock) => KeyCheck::Answered(Outcome::Refused(Refusal::Locked(lock))),
         None => KeyCheck::Ready(current),
     })
 }
 
-pub(super) fn put(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    key: &Bytes,
-    value: &Bytes,
-) -> Result<Outcome> {
-    let current = mvcc::current(&*overlay, key, context.safe_point)?;
+pub(super) fn put(context: &mut CommandContext<'_, '_>, key: &Bytes, value: &Bytes) -> Result<Outcome> {
+    let current = context.current(key)?;
     // A put records its outcome only at a guarded key. Otherwise, an earlier attempt is found by its version.
-    if context.guards.has_covered(key)
-        && let Some(first) = outcome::recorded(&*overlay, key, context)?
+    if context.state.guards.has_covered(key)
+        && let Some(first) = outcome::recorded(context, key)?
     {
         return Ok(first);
     }
-    if let Some(first) =
-        mvcc::written_by(&*overlay, context.journals, key, current.as_ref(), context.id, context.safe_point)?
-    {
+    if let Some(first) = context.own_version(key, current.as_ref())? {
         return Ok(outcome::of_version(&first.version));
     }
-    match lock::find_conflict(&*overlay, context, Access::Write(key))? {
+    match lock::find_conflict(context, Access::Write(key))? {
         Some(lock) => Ok(Outcome::Refused(Refusal::Locked(lock))),
-        None => write(overlay, context, key, current, Some(value)),
+        None => write(context, key, current, Some(value)),
     }
 }
 
 /// Deletes a key. If the key does not exist, no version is written, but the outcome is recorded, so that
 /// retries return it too.
-pub(super) fn delete(overlay: &mut Overlay<'_>, context: CommandContext<'_>, key: &Bytes) -> Result<Outcome> {
-    match check_key(&*overlay, context, key)? {
+pub(super) fn delete(context: &mut CommandContext<'_, '_>, key: &Bytes) -> Result<Outcome> {
+    match check_key(context, key)? {
         KeyCheck::Duplicate(first) => Ok(outcome::of_version(&first.version)),
-        KeyCheck::Recorded(first) => Ok(first),
-        KeyCheck::Locked(lock) => Ok(Outcome::Refused(Refusal::Locked(lock))),
-        KeyCheck::Ready(current) => write(overlay, context, key, current, None),
+        KeyCheck::Answered(outcome) => Ok(outcome),
+        KeyCheck::Ready(current) => write(context, key, current, None),
     }
 }
 
 /// Writes or deletes a key if it is in the expected state. If the key is in another state, this outcome is
 /// recorded, so that retries return it too.
 pub(super) fn compare_and_swap(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
+    context: &mut CommandContext<'_, '_>,
     key: &Bytes,
     expect: &Expect,
     value: Option<&Bytes>,
 ) -> Result<Outcome> {
-    let current = match check_key(&*overlay, context, key)? {
+    let current = match check_key(context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
-        KeyCheck::Recorded(Outcome::NotMatched { .. }) if context.support.excess.is_some() => {
+        KeyCheck::Answered(Outcome::NotMatched { .. }) if context.excess.is_some() => {
             return Err(outcome_too_costly());
         }
-        KeyCheck::Recorded(Outcome::NotMatched { commit_ts, .. }) => {
-            let then = mvcc::at(&*overlay, key, commit_ts)?;
-            return not_matched(&*overlay, context, key, then, commit_ts);
+        KeyCheck::Answered(Outcome::NotMatched { commit_ts, .. }) => {
+            let then = mvcc::at(context.view(), key, commit_ts)?;
+            return not_matched(context, key, then, commit_ts);
         }
-        KeyCheck::Recorded(first) => return Ok(first),
-        KeyCheck::Locked(lock) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+        KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
-    if let Some(excess) = context.support.excess {
-        return Ok(outcome::record(overlay, key, context, Outcome::Refused(Refusal::OverBudget(excess))));
+    if let Some(excess) = context.excess {
+        return Ok(outcome::record(context, key, Outcome::Refused(Refusal::OverBudget(excess))));
     }
-    if !matches(&*overlay, key, current.as_ref(), expect)? {
-        let not_matched = not_matched(&*overlay, context, key, current, context.timestamp)?;
+    if !matches(context.view(), key, current.as_ref(), expect)? {
+        let not_matched = not_matched(context, key, current, context.timestamp)?;
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
         }
-        return Ok(outcome::record(overlay, key, context, not_matched));
+        return Ok(outcome::record(context, key, not_matched));
     }
-    write(overlay, context, key, current, value)
+    write(context, key, current, value)
 }
 
 /// Returns whether the version `row` of a key is in the expected state. Reads a large value only if it has the
@@ -128,29 +114,27 @@ pub(super) fn matches(
 
 /// Returns the outcome of a compare-and-swap that found the version `row`.
 fn not_matched(
-    view: &dyn View,
-    context: CommandContext<'_>,
+    context: &CommandContext<'_, '_>,
     key: &[u8],
     row: Option<VersionRow>,
     commit_ts: Timestamp,
 ) -> Result<Outcome> {
     let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
-    context.support.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
-    let current = row.load(view, key)?.record().map(|record| Record { lease: 0, ..record });
+    context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+    let current = row.load(context.view(), key)?.record().map(|record| Record { lease: 0, ..record });
     Ok(Outcome::NotMatched { commit_ts, current })
 }
 
 pub(super) fn write(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
+    context: &mut CommandContext<'_, '_>,
     key: &Bytes,
     current: Option<VersionRow>,
     value: Option<&Bytes>,
 ) -> Result<Outcome> {
     let version = match value {
-        Some(_) if context.guards.covers(key) => {
+        Some(_) if context.state.guards.covers(key) => {
             let guarded = Refusal::Guarded { at: context.timestamp, succeeded: true };
-            return Ok(outcome::record(overlay, key, context, Outcome::Refused(guarded)));
+            return Ok(outcome::record(context, key, Outcome::Refused(guarded)));
         }
         Some(value) => Version::put(current.as_ref(), context.timestamp, context.id, value.clone()),
         None if current.as_ref().is_some_and(|row| row.version.value.is_some()) => {
@@ -158,9 +142,9 @@ pub(super) fn write(
         }
         None => {
             let absent = Outcome::Deleted { commit_ts: context.timestamp, existed: false };
-            return Ok(outcome::record(overlay, key, context, absent));
+            return Ok(outcome::record(context, key, absent));
         }
     };
-    mvcc::write(overlay, context.journals.own, key, current, &version)?;
+    context.write(key, current, &version)?;
     Ok(outcome::of_version(&version))
 }

@@ -106,26 +106,9 @@ pub enum TxnResult {
     Undetermined,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum TxnCall {
-    Send { to: Bytes, command: TxnCommand },
-    QueryStatus { primary: Bytes, at: Option<Timestamp> },
-    QueryLock { key: Bytes, at: Option<Timestamp> },
-}
-
-impl TxnCall {
-    fn action(&self, call: CallId) -> TxnAction {
-        match self.clone() {
-            Self::Send { to, command } => TxnAction::Send { call, to, command },
-            Self::QueryStatus { primary, at } => TxnAction::QueryStatus { call, primary, at },
-            Self::QueryLock { key, at } => TxnAction::QueryLock { call, key, at },
-        }
-    }
-}
-
 #[derive(Clone, Debug)]
 struct PendingCall {
-    content: TxnCall,
+    action: TxnAction,
     failed: bool,
 }
 
@@ -138,20 +121,25 @@ pub(super) struct PendingCalls {
 }
 
 impl PendingCalls {
-    pub(super) fn start(&mut self, content: TxnCall, actions: &mut Vec<TxnAction>) -> CallId {
-        let call = self.next;
+    /// Starts the call that `action` returns for a new call number.
+    pub(super) fn start(
+        &mut self,
+        action: impl FnOnce(CallId) -> TxnAction,
+        actions: &mut Vec<TxnAction>,
+    ) -> CallId {
+        let (call, action) = (self.next, action(self.next));
         self.next += 1;
-        actions.push(content.action(call));
-        self.pending.insert(call, PendingCall { content, failed: false });
+        actions.push(action.clone());
+        self.pending.insert(call, PendingCall { action, failed: false });
         call
     }
 
     pub(super) fn send(&mut self, to: &Bytes, command: TxnCommand, actions: &mut Vec<TxnAction>) -> CallId {
-        self.start(TxnCall::Send { to: to.clone(), command }, actions)
+        self.start(|call| TxnAction::Send { call, to: to.clone(), command }, actions)
     }
 
-    pub(super) fn get(&self, call: CallId) -> Option<&TxnCall> {
-        self.pending.get(&call).map(|pending| &pending.content)
+    pub(super) fn get(&self, call: CallId) -> Option<&TxnAction> {
+        self.pending.get(&call).map(|pending| &pending.action)
     }
 
     pub(super) fn remove(&mut self, call: CallId) {
@@ -167,7 +155,7 @@ impl PendingCalls {
         self.pending.is_empty()
     }
 
-    /// Marks a call to be repeated by the next [`resend`](Self::resend).
+    /// Marks a call to be repeated by the next [`TxnEvent::Resend`].
     pub(super) fn mark_failed(&mut self, call: CallId) {
         if let Some(pending) = self.pending.get_mut(&call) {
             pending.failed = true;
@@ -178,10 +166,22 @@ impl PendingCalls {
         self.pending.values().any(|pending| pending.failed)
     }
 
-    pub(super) fn resend(&mut self, actions: &mut Vec<TxnAction>) {
-        for (call, pending) in self.pending.iter_mut().filter(|(_, pending)| pending.failed) {
-            pending.failed = false;
-            actions.push(pending.content.action(*call));
+    /// Handles failures and resends, and drops replies to calls that are not pending. Returns all other events.
+    pub(super) fn intercept(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) -> Option<TxnEvent> {
+        match event {
+            TxnEvent::Failed { call } => self.mark_failed(call),
+            TxnEvent::Resend => {
+                for pending in self.pending.values_mut().filter(|pending| pending.failed) {
+                    pending.failed = false;
+                    actions.push(pending.action.clone());
+                }
+            }
+            TxnEvent::Outcome { call, .. }
+            | TxnEvent::Status { call, .. }
+            | TxnEvent::LockStatus { call, .. }
+                if !self.pending.contains_key(&call) => {}
+            _ => return Some(event),
         }
+        None
     }
 }

@@ -186,21 +186,13 @@ fn check_key(key: &[u8], max_bytes: usize) -> Result<()> {
 }
 
 fn check_value(write: &TxnWrite, max_bytes: usize) -> Result<()> {
-    match write {
-        TxnWrite::Put { key, value }
-        | TxnWrite::LeasedPut { key, value, .. }
-        | TxnWrite::RestoredPut { key, value, .. }
-            if value.len() > max_bytes =>
-        {
-            Err(Error::invalid(format!(
-                "the transaction writes a value of {} bytes to the key {}, over the limit of {max_bytes}: split it \
-                 over several keys",
-                value.len(),
-                display_key(key)
-            )))
-        }
-        _ => Ok(()),
-    }
+    let Some(value) = write.value().filter(|value| value.len() > max_bytes) else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "the transaction writes a value of {} bytes to the key {}, over the limit of {max_bytes}: split it \
+         over several keys",
+        value.len(),
+        display_key(write.key())
+    )))
 }
 
 fn check_range(range: &KeyRange) -> Result<()> {

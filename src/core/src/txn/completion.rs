@@ -21,13 +21,14 @@
 
 use bytes::Bytes;
 
-use super::actions::{CallId, PendingCalls, TxnAction, TxnCall, TxnEvent, TxnResult};
+use super::actions::{CallId, PendingCalls, TxnAction, TxnEvent, TxnResult};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome, TxnStatus};
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 enum CompletionStage {
+    #[default]
     NotStarted,
     /// Writing the COMMITTED record.
     Deciding,
@@ -50,14 +51,14 @@ enum CompletionStage {
 }
 
 /// The state machine that completes a commit. The module's documentation shows its stages.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Completion {
-    primary: Bytes,
+    pub(super) primary: Bytes,
     stage: CompletionStage,
     pub(super) calls: PendingCalls,
     pub(super) shards: ShardRanges,
     /// The ranges in which the transaction may hold locks.
-    lock_spans: Vec<KeyRange>,
+    pub(super) lock_spans: Vec<KeyRange>,
     /// The ranges that a coordinator deletes. They are locked in addition to `lock_spans`.
     pub(super) deletions: Vec<KeyRange>,
     /// Whether `lock_spans` contains all locks of the transaction. If not, its COMMITTED record is kept,
@@ -65,11 +66,11 @@ pub(super) struct Completion {
     all_spans_known: bool,
     /// The ranges in which the transaction is known to hold no locks. Only used if the transaction is
     /// aborted.
-    unlocked: Vec<KeyRange>,
+    pub(super) unlocked: Vec<KeyRange>,
     acknowledged: bool,
     /// The result to report to the client if the transaction is aborted. It can be more specific than the
     /// reason in the ABORTED record.
-    abort_result: Option<TxnResult>,
+    pub(super) abort_result: Option<TxnResult>,
 }
 
 /// Returns the largest prepare timestamp so far, including `prepare_ts`. The largest one of all participants
@@ -83,24 +84,9 @@ pub(super) fn commit_ts(so_far: Option<Timestamp>, prepare_ts: Timestamp) -> Tim
 }
 
 impl Completion {
-    pub(super) fn new(
-        primary: Bytes,
-        shards: ShardRanges,
-        lock_spans: Vec<KeyRange>,
-        all_spans_known: bool,
-    ) -> Self {
-        Self {
-            primary,
-            stage: CompletionStage::NotStarted,
-            calls: PendingCalls::default(),
-            shards,
-            lock_spans: KeyRange::merge(lock_spans),
-            deletions: Vec::new(),
-            all_spans_known,
-            unlocked: Vec::new(),
-            acknowledged: false,
-            abort_result: None,
-        }
+    /// Creates a completion that knows no locks yet.
+    pub(super) fn new(primary: Bytes, shards: &[KeyRange]) -> Self {
+        Self { primary, shards: ShardRanges::new(shards), ..Self::default() }
     }
 
     /// Returns whether the completion has started. After that, the completion handles all events.
@@ -115,15 +101,6 @@ impl Completion {
     pub(super) fn set_lock_spans(&mut self, spans: Vec<KeyRange>) {
         self.lock_spans = KeyRange::merge(spans);
         self.all_spans_known = true;
-    }
-
-    pub(super) fn add_unlocked(&mut self, span: Option<KeyRange>) {
-        self.unlocked.extend(span);
-    }
-
-    /// Sets the result to report if the transaction is aborted. Only the first call has an effect.
-    pub(super) fn set_abort_result(&mut self, result: TxnResult) {
-        self.abort_result.get_or_insert(result);
     }
 
     pub(super) fn acknowledge(&mut self, result: TxnResult, actions: &mut Vec<TxnAction>) {
@@ -181,7 +158,8 @@ impl Completion {
         } else {
             self.calls.clear();
             self.stage = CompletionStage::LocatingLocks { commit_ts };
-            self.calls.start(TxnCall::QueryStatus { primary: self.primary.clone(), at: None }, actions);
+            let query = |call| TxnAction::QueryStatus { call, primary: self.primary.clone(), at: None };
+            self.calls.start(query, actions);
         }
     }
 
@@ -216,14 +194,13 @@ impl Completion {
             // The locks of a prepare must be released in the order of their keys, so spans must not overlap.
             split(&KeyRange::merge([&self.lock_spans[..], &self.deletions[..]].concat()))
         };
-        for span in spans {
-            self.send_finish(span, decision, actions);
-        }
+        self.finish_spans(spans, decision, actions);
     }
 
-    fn send_finish(&mut self, span: KeyRange, decision: Decision, actions: &mut Vec<TxnAction>) {
-        let to = span.start.clone();
-        self.calls.send(&to, TxnCommand::Finish { span, decision }, actions);
+    fn finish_spans(&mut self, spans: Vec<KeyRange>, decision: Decision, actions: &mut Vec<TxnAction>) {
+        for span in spans {
+            self.calls.send(&span.start.clone(), TxnCommand::Finish { span, decision }, actions);
+        }
     }
 
     fn delete_record_if_released(&mut self, decision: Decision, actions: &mut Vec<TxnAction>) {
@@ -241,22 +218,21 @@ impl Completion {
     }
 
     pub(super) fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {
-        match event {
-            TxnEvent::Outcome { call, outcome } if self.calls.get(call).is_some() => match outcome {
-                Outcome::Txn(outcome) => self.on_outcome(call, outcome, actions),
-                // The shard refused the command, because a key is outside its range or because the log entry
-                // was rejected. In both cases, the command had no effect and is repeated.
-                _ => self.calls.mark_failed(call),
-            },
-            TxnEvent::Status { call, status } if self.calls.get(call).is_some() => {
-                self.on_status(status, actions);
+        match self.calls.intercept(event, actions) {
+            Some(TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) }) => {
+                self.on_outcome(call, outcome, actions)
             }
-            TxnEvent::Failed { call } => self.calls.mark_failed(call),
-            TxnEvent::Moved { call, shards } => self.on_moved(call, &shards, actions),
-            TxnEvent::Resend => self.calls.resend(actions),
-            // Once the completion has started, it cannot be cancelled.
-            TxnEvent::GiveUp => {}
-            TxnEvent::Outcome { .. } | TxnEvent::Status { .. } | TxnEvent::LockStatus { .. } => {}
+            // The shard refused the command, because a key is outside its range or because the log entry
+            // was rejected. In both cases, the command had no effect and is repeated.
+            Some(TxnEvent::Outcome { call, .. }) => self.calls.mark_failed(call),
+            Some(TxnEvent::Status { status, .. }) => self.on_status(status, actions),
+            // A `Finish` whose range belongs to several shards is split and sent again immediately.
+            Some(TxnEvent::Moved { call, shards }) => {
+                self.shards = ShardRanges::new(&shards);
+                self.replace_finish(call, ShardRanges::split_range, actions);
+            }
+            // Once the completion has started, `GiveUp` cannot cancel it.
+            _ => {}
         }
     }
 
@@ -291,8 +267,10 @@ impl Completion {
             (Marking { .. }, TxnOutcome::Marked | TxnOutcome::Aborted { .. }) => {
                 self.abort(true, actions);
             }
-            (ReleasingLocks(decision), TxnOutcome::Finished { covered }) => {
-                self.on_finished(call, &covered, *decision, actions);
+            (&ReleasingLocks(decision), TxnOutcome::Finished { covered }) => {
+                // If the shard holds only a part of the span, other shards must finish the rest (rule R10).
+                self.replace_finish(call, |_, span| span.without([&covered]), actions);
+                self.delete_record_if_released(decision, actions);
             }
             (DeletingRecord, TxnOutcome::Forgotten) => self.finish(actions),
             // An unexpected outcome. Repeating the command is safe.
@@ -302,31 +280,7 @@ impl Completion {
 
     /// Records that the `Abort` command has released the locks in the primary key's shard.
     fn primary_shard_released(&mut self) {
-        self.add_unlocked(Some(self.shards.shard_of(&self.primary)));
-    }
-
-    /// Handles the reply to a `Finish` command. The shard may hold only a part of the requested range. In
-    /// this case, another `Finish` is sent to the shards that hold the rest (rule R10).
-    fn on_finished(
-        &mut self,
-        call: CallId,
-        covered: &KeyRange,
-        decision: Decision,
-        actions: &mut Vec<TxnAction>,
-    ) {
-        let Some(TxnCall::Send { command: TxnCommand::Finish { span, .. }, .. }) = self.calls.get(call)
-        else {
-            return self.calls.mark_failed(call);
-        };
-        let rest = span.without([covered]);
-        if rest.first() == Some(span) {
-            return self.calls.mark_failed(call);
-        }
-        self.calls.remove(call);
-        for span in rest {
-            self.send_finish(span, decision, actions);
-        }
-        self.delete_record_if_released(decision, actions);
+        self.unlocked.push(self.shards.shard_of(&self.primary));
     }
 
     fn on_status(&mut self, status: TxnStatus, actions: &mut Vec<TxnAction>) {
@@ -340,23 +294,25 @@ impl Completion {
         }
     }
 
-    /// Handles a command that was sent to the wrong shard. A `Finish` whose range belongs to several shards
-    /// is split and sent again immediately. Any other command waits for the next [`TxnEvent::Resend`]: if it
-    /// were sent immediately, a wrong shard map could cause an endless loop.
-    fn on_moved(&mut self, call: CallId, shards: &[KeyRange], actions: &mut Vec<TxnAction>) {
-        self.shards = ShardRanges::new(shards);
-        let Some(TxnCall::Send { command: TxnCommand::Finish { span, decision }, .. }) = self.calls.get(call)
+    /// Replaces a `Finish` command with one for each range that `parts_of` returns for its span. If the span stays the
+    /// same, or if the call is not a `Finish`, the call waits for the next [`TxnEvent::Resend`]: if it were sent
+    /// immediately, a wrong shard map could cause an endless loop.
+    fn replace_finish(
+        &mut self,
+        call: CallId,
+        parts_of: impl FnOnce(&ShardRanges, &KeyRange) -> Vec<KeyRange>,
+        actions: &mut Vec<TxnAction>,
+    ) {
+        let Some(TxnAction::Send { command: TxnCommand::Finish { span, decision }, .. }) =
+            self.calls.get(call)
         else {
             return self.calls.mark_failed(call);
         };
-        let (span, decision) = (span.clone(), *decision);
-        let parts = self.shards.split_range(&span);
-        if parts.first() == Some(&span) {
+        let (parts, decision) = (parts_of(&self.shards, span), *decision);
+        if parts.first() == Some(span) {
             return self.calls.mark_failed(call);
         }
         self.calls.remove(call);
-        for part in parts {
-            self.send_finish(part, decision, actions);
-        }
+        self.finish_spans(parts, decision, actions);
     }
 }

@@ -13,31 +13,21 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
 use super::actions::{CallId, TxnAction, TxnEvent, TxnResult};
 use super::commit::{CommitPath, TxnCommit};
 use super::completion::{self, Completion};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    AbortReason, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome,
-    TxnPart,
+    AbortReason, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp, TxnCommand, TxnOutcome, TxnPart,
 };
 
-/// The phase of a commit until the transaction is committed or must be aborted. The [`Completion`] handles
+/// The progress of a commit until the transaction is committed or must be aborted. The [`Completion`] handles
 /// all later steps.
-#[derive(Clone, Debug)]
-enum CommitPhase {
-    /// The transaction touches one shard and is committed by a single command.
-    OneShard { call: CallId },
-    /// The transaction touches several shards, which are being prepared. With [`CommitPath::PrimaryLast`],
-    /// this phase also includes the command that commits the last shard.
-    Preparing(Participants),
-}
-
 #[derive(Clone, Debug, Default)]
 struct Participants {
+    /// The `Commit` command, if the transaction touches only one shard. The other fields are then empty.
+    only_call: Option<CallId>,
     /// The participants that have to be prepared.
     prepared: BTreeMap<CallId, ParticipantPart>,
     /// The part in the shard of the primary key, if it is committed after all other participants have been
@@ -64,9 +54,8 @@ struct ParticipantPart {
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     commit: TxnCommit,
-    primary: Bytes,
     path: CommitPath,
-    phase: CommitPhase,
+    participants: Participants,
     /// The last lock that blocked the commit.
     blocked_by: Option<Lock>,
     completion: Completion,
@@ -77,31 +66,24 @@ impl Coordinator {
     /// ranges of the shards, which may be out of date.
     pub fn start(mut commit: TxnCommit, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
         let primary = commit.primary().cloned().unwrap_or_default();
-        let shards = ShardRanges::new(shards);
+        let mut completion = Completion::new(primary.clone(), shards);
         let path = commit.path();
         let deleted = TxnPart { deletions: std::mem::take(&mut commit.part.deletions), ..TxnPart::default() };
         let after_deletions = (!deleted.is_empty()).then(|| Box::new(commit.part.clone()));
-        let parts = shards.split_part(if deleted.is_empty() { &commit.part } else { &deleted });
+        let parts = completion.shards.split_part(if deleted.is_empty() { &commit.part } else { &deleted });
         let is_one_command = parts.len() == 1 && deleted.is_empty();
         let mut actions = Vec::new();
-        let mut completion = Completion::new(primary.clone(), shards, Vec::new(), true);
         completion.deletions = deleted.deletions;
-        let phase = if is_one_command {
+        let only_call = is_one_command.then(|| {
             let command = TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() };
-            let call = completion.calls.send(&primary, command, &mut actions);
-            CommitPhase::OneShard { call }
-        } else {
-            CommitPhase::Preparing(Participants { after_deletions, ..Participants::default() })
-        };
-        let mut coordinator = Self { commit, primary, path, phase, blocked_by: None, completion };
+            completion.calls.send(&primary, command, &mut actions)
+        });
+        let participants = Participants { only_call, after_deletions, ..Participants::default() };
+        let mut coordinator = Self { commit, path, participants, blocked_by: None, completion };
         if !is_one_command {
             coordinator.send_prepares(parts, &mut actions);
         }
         (coordinator, actions)
-    }
-
-    pub fn id(&self) -> TxnId {
-        self.commit.id
     }
 
     /// Returns whether the commit and its cleanup have finished.
@@ -121,18 +103,19 @@ impl Coordinator {
         if self.completion.has_started() {
             return self.completion.handle(event, actions);
         }
-        match event {
-            TxnEvent::Outcome { call, outcome } if self.completion.calls.get(call).is_some() => {
-                match &self.phase {
-                    CommitPhase::OneShard { .. } => self.on_commit_outcome(call, outcome, actions),
-                    CommitPhase::Preparing(_) => self.on_prepare_outcome(call, outcome, actions),
-                }
+        match self.completion.calls.intercept(event, actions) {
+            // The command has reached its time limit while it waited for a lock. It is sent again, and continues to wait.
+            Some(TxnEvent::Outcome { call, outcome: Outcome::Refused(Refusal::Locked(lock)) }) => {
+                self.blocked_by = Some(lock);
+                self.completion.calls.mark_failed(call);
             }
-            TxnEvent::Failed { call } => self.completion.calls.mark_failed(call),
-            TxnEvent::Moved { call, shards } => self.on_moved(call, &shards, actions),
-            TxnEvent::Resend => self.completion.calls.resend(actions),
-            TxnEvent::GiveUp => self.give_up(actions),
-            TxnEvent::Outcome { .. } | TxnEvent::Status { .. } | TxnEvent::LockStatus { .. } => {}
+            Some(TxnEvent::Outcome { call, outcome }) => match self.participants.only_call {
+                Some(_) => self.on_commit_outcome(call, outcome, actions),
+                None => self.on_prepare_outcome(call, outcome, actions),
+            },
+            Some(TxnEvent::Moved { call, shards }) => self.on_moved(call, &shards, actions),
+            Some(TxnEvent::GiveUp) => self.give_up(actions),
+            _ => {}
         }
     }
 
@@ -143,20 +126,11 @@ impl Coordinator {
             // An earlier attempt of the same commit may have succeeded.
             Outcome::Refused(Refusal::TooOld { .. }) => TxnResult::Undetermined,
             Outcome::Refused(refusal @ Refusal::FutureId { .. }) => TxnResult::Refused(refusal),
-            Outcome::Refused(Refusal::Locked(lock)) => return self.on_locked(call, lock),
-            Outcome::Refused(_) => return self.completion.calls.mark_failed(call),
-            // A shard never returns any other outcome for `Commit`.
+            // Other refusals are temporary, and a shard never returns any other outcome for `Commit`.
             _ => return self.completion.calls.mark_failed(call),
         };
         self.completion.acknowledge(result, actions);
         self.completion.finish(actions);
-    }
-
-    /// Handles a command that has reached its time limit while it waited for a lock. The command is sent
-    /// again, and continues to wait.
-    fn on_locked(&mut self, call: CallId, lock: Lock) {
-        self.blocked_by = Some(lock);
-        self.completion.calls.mark_failed(call);
     }
 
     /// Handles the outcome of a `Prepare` or `CommitPrimary` command.
@@ -169,19 +143,18 @@ impl Coordinator {
                 self.completion.on_committed(commit_ts, actions);
             }
             Outcome::Txn(TxnOutcome::Aborted { reason }) => {
-                let CommitPhase::Preparing(participants) = &self.phase else { return };
-                if participants.last_call == Some(call) {
+                if self.participants.last_call == Some(call) {
                     // The shard of the primary key has written the ABORTED record.
                     self.completion.set_lock_spans(self.lock_spans());
                     return self.completion.on_aborted(reason, actions);
                 }
                 // The shard that refused the prepare holds no locks to release, because it locks either all
                 // keys of its part or none.
-                let span = participants.prepared.get(&call).and_then(|participant| participant.part.span());
-                self.completion.add_unlocked(span);
+                let span =
+                    self.participants.prepared.get(&call).and_then(|participant| participant.part.span());
+                self.completion.unlocked.extend(span);
                 self.abort(true, TxnResult::Aborted { reason }, actions);
             }
-            Outcome::Refused(Refusal::Locked(lock)) => self.on_locked(call, lock),
             // An earlier attempt of this prepare may have succeeded, so the transaction may be committed in
             // spite of this refusal. `false` makes the abort check this first.
             Outcome::Refused(Refusal::TooOld { .. }) => {
@@ -195,8 +168,7 @@ impl Coordinator {
     }
 
     fn on_prepared(&mut self, call: CallId, prepare_ts: Timestamp, actions: &mut Vec<TxnAction>) {
-        let CommitPhase::Preparing(participants) = &mut self.phase else { return };
-        if let Some(participant) = participants.prepared.get_mut(&call) {
+        if let Some(participant) = self.participants.prepared.get_mut(&call) {
             participant.prepare_ts = Some(prepare_ts);
         }
         self.completion.calls.remove(call);
@@ -204,24 +176,19 @@ impl Coordinator {
     }
 
     fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
-        let CommitPhase::Preparing(participants) = &mut self.phase else { return };
-        let prepared = participants.prepared.values();
+        let prepared = self.participants.prepared.values();
         let timestamps = prepared.map(|participant| participant.prepare_ts).collect::<Option<Vec<_>>>();
         let Some(timestamps) = timestamps else { return };
-        if let Some(rest) = participants.after_deletions.take() {
+        if let Some(rest) = self.participants.after_deletions.take() {
             let parts = self.completion.shards.split_part(&rest);
             self.send_prepares(parts, actions);
             return self.continue_if_prepared(actions);
         }
-        if let Some(last) = participants.last.clone() {
+        if let Some(last) = self.participants.last.clone() {
             return self.commit_primary(last, actions);
         }
-        let Some(commit_ts) = timestamps
-            .into_iter()
-            .fold(None, |so_far, prepare_ts| Some(completion::commit_ts(so_far, prepare_ts)))
-        else {
-            return;
-        };
+        let commit_ts = timestamps.into_iter().reduce(|a, b| completion::commit_ts(Some(a), b));
+        let Some(commit_ts) = commit_ts else { return };
         self.completion.set_lock_spans(self.lock_spans());
         self.completion.acknowledge(TxnResult::Committed { commit_ts }, actions);
         self.completion.decide(commit_ts, actions);
@@ -237,60 +204,51 @@ impl Coordinator {
         // Participants that only read are ignored, because their prepares can be newer than the commit. This
         // happens if their keys were in the primary key's shard at the time of the commit, and were split off
         // later. The commit wrote nothing at these keys, so the prepare in the new shard can't find it.
-        let CommitPhase::Preparing(participants) = &self.phase else { return };
         let writers =
-            participants.prepared.values().filter(|participant| !participant.part.writes.is_empty());
+            self.participants.prepared.values().filter(|participant| !participant.part.writes.is_empty());
         let after = writers.filter_map(|participant| participant.prepare_ts).max();
         let after = after.unwrap_or(self.commit.start_ts());
         let prepared =
             PreparedShards { after, spans: [self.lock_spans(), self.completion.deletions.clone()].concat() };
-        let command = TxnCommand::CommitPrimary { primary: self.primary.clone(), part, prepared };
-        let call = self.completion.calls.send(&self.primary, command, actions);
-        if let CommitPhase::Preparing(participants) = &mut self.phase {
-            participants.last_call = Some(call);
-        }
+        let command = TxnCommand::CommitPrimary { primary: self.completion.primary.clone(), part, prepared };
+        let call = self.completion.calls.send(&self.completion.primary, command, actions);
+        self.participants.last_call = Some(call);
     }
 
     /// Aborts the transaction and reports `result`, unless the transaction turns out to be committed already.
     /// Set `certain` only if a shard has rejected the prepare, so that a commit is impossible.
     fn abort(&mut self, certain: bool, result: TxnResult, actions: &mut Vec<TxnAction>) {
         self.completion.set_lock_spans(self.lock_spans());
-        self.completion.set_abort_result(result);
+        self.completion.abort_result = Some(result);
         self.completion.abort(certain, actions);
     }
 
     /// Returns the ranges in which the transaction may hold locks. A part that is committed last is never
     /// locked.
     fn lock_spans(&self) -> Vec<KeyRange> {
-        match &self.phase {
-            CommitPhase::OneShard { .. } => self.commit.part.span().into_iter().collect(),
-            CommitPhase::Preparing(participants) => {
-                // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
-                let unsent = participants.after_deletions.as_deref();
-                let unsent = unsent.map(|rest| self.completion.shards.split_part(rest)).unwrap_or_default();
-                let sent = participants.prepared.values().map(|participant| &participant.part);
-                sent.chain(&unsent).filter_map(TxnPart::span).collect()
-            }
+        if self.participants.only_call.is_some() {
+            return self.commit.part.span().into_iter().collect();
         }
+        // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
+        let unsent = self.participants.after_deletions.as_deref();
+        let unsent = unsent.map(|rest| self.completion.shards.split_part(rest)).unwrap_or_default();
+        let sent = self.participants.prepared.values().map(|participant| &participant.part);
+        sent.chain(&unsent).filter_map(TxnPart::span).collect()
     }
 
     fn send_prepares(&mut self, parts: Vec<TxnPart>, actions: &mut Vec<TxnAction>) {
         for part in parts {
-            let has_primary = part.writes.iter().any(|write| *write.key() == self.primary);
-            if has_primary
-                && self.path == CommitPath::PrimaryLast
-                && let CommitPhase::Preparing(participants) = &mut self.phase
-            {
-                participants.last = Some(part);
+            let has_primary = part.writes.iter().any(|write| *write.key() == self.completion.primary);
+            if has_primary && self.path == CommitPath::PrimaryLast {
+                self.participants.last = Some(part);
                 continue;
             }
             let listed = has_primary.then(|| self.commit.part.keys());
             let to = part.keys().first().or(part.all_ranges().next().map(|range| &range.start)).cloned();
-            let command = TxnCommand::Prepare { primary: self.primary.clone(), part: part.clone(), listed };
+            let command =
+                TxnCommand::Prepare { primary: self.completion.primary.clone(), part: part.clone(), listed };
             let call = self.completion.calls.send(&to.unwrap_or_default(), command, actions);
-            if let CommitPhase::Preparing(participants) = &mut self.phase {
-                participants.prepared.insert(call, ParticipantPart { part, prepare_ts: None });
-            }
+            self.participants.prepared.insert(call, ParticipantPart { part, prepare_ts: None });
         }
     }
 
@@ -303,18 +261,12 @@ impl Coordinator {
     /// If the whole part still belongs to one shard, the call waits for the next [`TxnEvent::Resend`]. If it
     /// were sent immediately, a wrong shard map could cause an endless loop.
     fn on_moved(&mut self, call: CallId, shards: &[KeyRange], actions: &mut Vec<TxnAction>) {
-        let part = match &self.phase {
-            CommitPhase::OneShard { call: pending, .. } if *pending == call => &self.commit.part,
-            CommitPhase::Preparing(Participants { last: Some(last), last_call, .. })
-                if *last_call == Some(call) =>
-            {
-                last
-            }
-            CommitPhase::Preparing(participants) => match participants.prepared.get(&call) {
-                Some(participant) if participant.prepare_ts.is_none() => &participant.part,
-                _ => return,
-            },
-            CommitPhase::OneShard { .. } => return,
+        let Participants { only_call, prepared, last, last_call, .. } = &mut self.participants;
+        let part = match (&*last, prepared.get(&call)) {
+            _ if *only_call == Some(call) => &self.commit.part,
+            (Some(last), _) if *last_call == Some(call) => last,
+            (_, Some(ParticipantPart { part, prepare_ts: None })) => part,
+            _ => return,
         };
         self.completion.shards = ShardRanges::new(shards);
         let parts = self.completion.shards.split_part(part);
@@ -322,13 +274,9 @@ impl Coordinator {
             return self.completion.calls.mark_failed(call);
         }
         self.completion.calls.remove(call);
-        match &mut self.phase {
-            CommitPhase::Preparing(participants) => {
-                participants.prepared.remove(&call);
-                participants.last_call.take_if(|last| *last == call);
-            }
-            CommitPhase::OneShard { .. } => self.phase = CommitPhase::Preparing(Participants::default()),
-        }
+        *only_call = None;
+        prepared.remove(&call);
+        last_call.take_if(|last| *last == call);
         self.send_prepares(parts, actions);
     }
 
@@ -336,7 +284,7 @@ impl Coordinator {
     /// primary key ensures that commands still in transit have no effect.
     fn give_up(&mut self, actions: &mut Vec<TxnAction>) {
         let reason = self.blocked_by.clone().map_or(AbortReason::RolledBack, AbortReason::Locked);
-        if bugs::on(Bug::GiveUpWithoutMarker) && matches!(self.phase, CommitPhase::OneShard { .. }) {
+        if bugs::on(Bug::GiveUpWithoutMarker) && self.participants.only_call.is_some() {
             self.completion.acknowledge(TxnResult::Aborted { reason }, actions);
             return self.completion.finish(actions);
         }

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use super::actions::{PendingCalls, TxnAction, TxnCall, TxnEvent};
+use super::actions::{PendingCalls, TxnAction, TxnEvent};
 use super::completion;
 use crate::shard::TxnVisibility;
 use kvorum_types::bugs::{self, Bug};
@@ -77,21 +77,13 @@ impl LockResolver {
         self.txn
     }
 
-    /// Returns whether the driver must send [`TxnEvent::Resend`] to repeat failed calls. Check this after
-    /// every event.
-    pub fn needs_resend(&self) -> bool {
-        self.calls.any_failed()
-    }
-
     /// Handles an event, and appends the resulting actions to `actions`. Returns the result when it is known.
     /// Later events are ignored.
     #[must_use]
     pub fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) -> Option<LockResolution> {
-        match event {
-            TxnEvent::Status { call, status } if self.calls.get(call).is_some() => {
-                self.on_status(status, actions)
-            }
-            TxnEvent::LockStatus { call, prepare_ts } if self.calls.get(call).is_some() => {
+        match self.calls.intercept(event, actions)? {
+            TxnEvent::Status { status, .. } => self.on_status(status, actions),
+            TxnEvent::LockStatus { call, prepare_ts } => {
                 let ResolverStage::CheckingListedKeys { commit_ts } = &mut self.stage else { return None };
                 let Some(prepare_ts) = prepare_ts else {
                     self.query_status(true, actions);
@@ -102,25 +94,18 @@ impl LockResolver {
                 let commit_ts = commit_ts.filter(|_| self.calls.is_empty())?;
                 self.finish(TxnVisibility::Committed { commit_ts }, false)
             }
-            TxnEvent::Failed { call } | TxnEvent::Moved { call, .. } => {
+            TxnEvent::Moved { call, .. } => {
                 self.calls.mark_failed(call);
                 None
             }
-            TxnEvent::Resend => {
-                self.calls.resend(actions);
-                None
-            }
-            TxnEvent::GiveUp
-            | TxnEvent::Outcome { .. }
-            | TxnEvent::Status { .. }
-            | TxnEvent::LockStatus { .. } => None,
+            _ => None,
         }
     }
 
     fn query_status(&mut self, again: bool, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = ResolverStage::QueryingStatus { again };
-        let query = TxnCall::QueryStatus { primary: self.primary.clone(), at: Some(self.at) };
+        let query = |call| TxnAction::QueryStatus { call, primary: self.primary.clone(), at: Some(self.at) };
         self.calls.start(query, actions);
     }
 
@@ -145,7 +130,7 @@ impl LockResolver {
                 self.calls.clear();
                 self.stage = ResolverStage::CheckingListedKeys { commit_ts: None };
                 for key in listed {
-                    self.calls.start(TxnCall::QueryLock { key, at: Some(self.at) }, actions);
+                    self.calls.start(|call| TxnAction::QueryLock { call, key, at: Some(self.at) }, actions);
                 }
                 None
             }

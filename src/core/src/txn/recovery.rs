@@ -3,11 +3,10 @@
 
 use bytes::Bytes;
 
-use super::actions::{CallId, TxnAction, TxnCall, TxnEvent, TxnResult};
+use super::actions::{TxnAction, TxnEvent, TxnResult};
 use super::completion::Completion;
-use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Decision, KeyRange, Lock, Timestamp, TxnId, TxnStatus};
+use kvorum_types::{AbortReason, Decision, KeyRange, Lock, Timestamp, TxnStatus};
 
 /// The state machine that completes or aborts a transaction after one of its locks has expired (see
 /// [`LOCK_TTL_MS`](kvorum_types::limits::LOCK_TTL_MS)), or after a new leader has found its record.
@@ -17,8 +16,6 @@ use kvorum_types::{AbortReason, Decision, KeyRange, Lock, Timestamp, TxnId, TxnS
 /// [`TxnAction::Acknowledge`], unless the lock no longer exists.
 #[derive(Clone, Debug)]
 pub struct Recovery {
-    txn: TxnId,
-    primary: Bytes,
     locked_key: Bytes,
     completion: Completion,
 }
@@ -30,41 +27,27 @@ impl Recovery {
     /// If the transaction is aborted, its locks are released in the shard of `lock`, and at the keys that its
     /// STAGING record lists. Any other locks remain until another recovery finds them.
     pub fn start(lock: &Lock, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
-        let shards = ShardRanges::new(shards);
-        let lock_spans = vec![shards.shard_of(&lock.key)];
-        let mut recovery = Self {
-            txn: lock.txn,
-            primary: lock.primary.clone(),
-            locked_key: lock.key.clone(),
-            completion: Completion::new(lock.primary.clone(), shards, lock_spans, false),
-        };
+        let mut completion = Completion::new(lock.primary.clone(), shards);
+        completion.lock_spans.push(completion.shards.shard_of(&lock.key));
         let mut actions = Vec::new();
-        let query = TxnCall::QueryStatus { primary: lock.primary.clone(), at: None };
-        recovery.completion.calls.start(query, &mut actions);
-        (recovery, actions)
+        let query = |call| TxnAction::QueryStatus { call, primary: lock.primary.clone(), at: None };
+        completion.calls.start(query, &mut actions);
+        (Self { locked_key: lock.key.clone(), completion }, actions)
     }
 
     /// Resumes the completion of a committed transaction after a new leader has found its COMMITTED record
     /// (rule R11). Some of the locks in `spans` may not have been released yet.
     pub fn resume(
-        txn: TxnId,
         primary: Bytes,
         commit_ts: Timestamp,
         spans: Vec<KeyRange>,
         shards: &[KeyRange],
     ) -> (Self, Vec<TxnAction>) {
-        let mut completion = Completion::new(primary.clone(), ShardRanges::new(shards), spans, true);
+        let mut completion = Completion::new(primary.clone(), shards);
+        completion.set_lock_spans(spans);
         let mut actions = Vec::new();
         completion.on_committed(commit_ts, &mut actions);
-        (Self { txn, locked_key: primary.clone(), primary, completion }, actions)
-    }
-
-    pub fn id(&self) -> TxnId {
-        self.txn
-    }
-
-    pub fn is_done(&self) -> bool {
-        self.completion.is_done()
+        (Self { locked_key: primary, completion }, actions)
     }
 
     /// Returns whether the driver must send [`TxnEvent::Resend`] to repeat failed calls. Check this after
@@ -79,26 +62,15 @@ impl Recovery {
         if self.completion.has_started() {
             return self.completion.handle(event, actions);
         }
-        match event {
-            TxnEvent::Status { call, status } if self.completion.calls.get(call).is_some() => {
-                self.on_status(status, actions);
-            }
-            TxnEvent::LockStatus { call, prepare_ts } if self.completion.calls.get(call).is_some() => {
-                match prepare_ts {
-                    // The lock still exists. The transaction may have been committed since its status was
-                    // queried. In that case, the record or the version at the primary key proves the commit,
-                    // and the shard refuses the abort.
-                    Some(_) => self.completion.abort(false, actions),
-                    None => self.completion.finish(actions),
-                }
-            }
-            TxnEvent::Failed { call } => self.completion.calls.mark_failed(call),
-            TxnEvent::Moved { call, shards } => self.on_moved(call, &shards),
-            TxnEvent::Resend => self.completion.calls.resend(actions),
-            TxnEvent::GiveUp
-            | TxnEvent::Outcome { .. }
-            | TxnEvent::Status { .. }
-            | TxnEvent::LockStatus { .. } => {}
+        match self.completion.calls.intercept(event, actions) {
+            Some(TxnEvent::Status { status, .. }) => self.on_status(status, actions),
+            // The lock still exists. The transaction may have been committed since its status was
+            // queried. In that case, the record or the version at the primary key proves the commit,
+            // and the shard refuses the abort.
+            Some(TxnEvent::LockStatus { prepare_ts: Some(_), .. }) => self.completion.abort(false, actions),
+            Some(TxnEvent::LockStatus { prepare_ts: None, .. }) => self.completion.finish(actions),
+            Some(moved @ TxnEvent::Moved { .. }) => self.completion.handle(moved, actions),
+            _ => {}
         }
     }
 
@@ -123,18 +95,9 @@ impl Recovery {
             // lock still exists.
             TxnStatus::Missing => {
                 self.completion.calls.clear();
-                let query = TxnCall::QueryLock { key: self.locked_key.clone(), at: None };
+                let query = |call| TxnAction::QueryLock { call, key: self.locked_key.clone(), at: None };
                 self.completion.calls.start(query, actions);
             }
         }
-    }
-
-    fn on_moved(&mut self, call: CallId, shards: &[KeyRange]) {
-        self.completion.shards = ShardRanges::new(shards);
-        self.completion.calls.mark_failed(call);
-    }
-
-    pub fn primary(&self) -> &Bytes {
-        &self.primary
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvorum_types::{KeyRange, TxnPart};
 
 /// A division of all keys into ranges, one for each known shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct ShardRanges(Vec<KeyRange>);
 
 impl ShardRanges {

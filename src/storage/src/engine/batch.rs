@@ -105,11 +105,6 @@ impl WriteBatch {
         self.entries.push(BatchEntry::DeleteRange(family, range));
     }
 
-    pub fn append(&mut self, other: WriteBatch) {
-        self.size_bytes += other.size_bytes;
-        self.entries.extend(other);
-    }
-
     /// Removes all [entries](Self::entries) except for the first `length`.
     pub fn truncate(&mut self, length: usize) {
         for entry in self.entries.drain(length.min(self.entries.len())..) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -64,7 +65,7 @@ pub struct MemoryEngine {
     tables: RwLock<Tables>,
     staged: Arc<Mutex<FinishedStagings>>,
     gc: GcState,
-    syncs: std::sync::atomic::AtomicU64,
+    syncs: AtomicU64,
 }
 
 impl MemoryEngine {
@@ -75,7 +76,7 @@ impl MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(MemoryView(self.tables.read().clone()))
+        Box::new(self.tables.read().clone())
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
@@ -84,7 +85,7 @@ impl Engine for MemoryEngine {
             tables.apply(entry);
         }
         if durability == Durability::Synced {
-            self.syncs.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            self.syncs.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -159,17 +160,8 @@ impl Engine for MemoryEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let tables = self.tables.read().clone();
-        let size_bytes = tables
-            .0
-            .iter()
-            .flat_map(|table| table.iter())
-            .map(|(key, value)| key.len() + value.len())
-            .sum::<usize>();
-        EngineStats {
-            size_bytes: size_bytes as u64,
-            syncs: self.syncs.load(std::sync::atomic::Ordering::Relaxed),
-        }
+        let sizes = Family::ALL.map(|family| self.approximate_bytes(family, &KeyRange::all()));
+        EngineStats { size_bytes: sizes.iter().sum(), syncs: self.syncs.load(Ordering::Relaxed) }
     }
 
     fn flush(&self) -> Result<()> {
@@ -177,23 +169,17 @@ impl Engine for MemoryEngine {
     }
 }
 
-struct MemoryView(Tables);
-
-impl View for MemoryView {
+impl View for Tables {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.0.table(family).get(key).cloned())
+        Ok(self.table(family).get(key).cloned())
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let end = match &range.end {
-            Some(end) => Bound::Excluded(end.clone()),
-            None => Bound::Unbounded,
-        };
+        let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self
-            .0
             .table(family)
             .range((Bound::Included(range.start.clone()), end))
             .map(|(key, value)| -> Result<KeyValue> { Ok((key.clone(), value.clone())) });

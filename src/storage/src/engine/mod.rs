@@ -23,45 +23,35 @@ pub use overlay::{Layered, Overlay, WrittenRows, merge_rows};
 
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
 
-/// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Family {
-    /// The state of each Raft group: membership, applied position and shard state. Also records of the node
-    /// itself.
-    Group,
-    /// The latest version of each key.
-    Current,
-    /// Older versions, ordered by shard, by the timestamp at which they were superseded, and then by key.
-    History,
-    /// Locks of transactions in progress.
-    Lock,
-    /// Transaction records, and recorded outcomes of commands. A retried command returns the recorded
-    /// outcome.
-    Txn,
-    /// The changes that each shard has written, in commit order.
-    Changelog,
-    /// Leads from the id of a recent request to the superseded version that it wrote.
-    Request,
-    /// Large values. Their versions contain only their size.
-    Value,
-    /// Lists the large values whose versions were superseded, ordered like [`History`](Self::History).
-    Garbage,
+kvorum_types::named_enum! {
+    /// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
+    /// Its name is stored on disk. Log entries identify a family by its position, so add new families at the end.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+    pub enum Family {
+        /// The state of each Raft group: membership, applied position and shard state. Also records of the node
+        /// itself.
+        Group = "group",
+        /// The latest version of each key.
+        Current = "current",
+        /// Older versions, ordered by shard, by the timestamp at which they were superseded, and then by key.
+        History = "history",
+        /// Locks of transactions in progress.
+        Lock = "lock",
+        /// Transaction records, and recorded outcomes of commands. A retried command returns the recorded
+        /// outcome.
+        Txn = "txn",
+        /// The changes that each shard has written, in commit order.
+        Changelog = "changelog",
+        /// Leads from the id of a recent request to the superseded version that it wrote.
+        Request = "request",
+        /// Large values. Their versions contain only their size.
+        Value = "value",
+        /// Lists the large values whose versions were superseded, ordered like [`History`](Self::History).
+        Garbage = "garbage",
+    }
 }
 
 impl Family {
-    /// All families. Log entries identify a family by its position, so add new families at the end.
-    pub const ALL: [Family; 9] = [
-        Self::Group,
-        Self::Current,
-        Self::History,
-        Self::Lock,
-        Self::Txn,
-        Self::Changelog,
-        Self::Request,
-        Self::Value,
-        Self::Garbage,
-    ];
-
     /// The families that store the data of shards. A Raft snapshot contains rows of these families.
     pub const SHARD_DATA: [Family; 8] = [
         Self::Current,
@@ -73,21 +63,6 @@ impl Family {
         Self::Value,
         Self::Garbage,
     ];
-
-    /// The name on disk.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Group => "group",
-            Self::Current => "current",
-            Self::History => "history",
-            Self::Lock => "lock",
-            Self::Txn => "txn",
-            Self::Changelog => "changelog",
-            Self::Request => "request",
-            Self::Value => "value",
-            Self::Garbage => "garbage",
-        }
-    }
 }
 
 pub type KeyValue = (Bytes, Bytes);

@@ -215,12 +215,8 @@ impl View for Overlay<'_> {
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
-        self.written.merge_into(
-            self.base.scan_current(range, direction, at),
-            Family::Current,
-            range,
-            direction,
-        )
+        let base = self.base.scan_current(range, direction, at);
+        self.written.merge_into(base, Family::Current, range, direction)
     }
 }
 

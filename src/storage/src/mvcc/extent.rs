@@ -45,7 +45,6 @@ impl ShardExtent {
                 *known = through.max(*known);
             }
         }
-        ranges.retain(|range| !range.is_empty());
         if let Some(merged) = KeyRange::merge(ranges).into_iter().find(|merged| merged.covers(&self.range)) {
             self.range = merged;
         }

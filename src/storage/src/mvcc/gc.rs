@@ -10,8 +10,6 @@
 //! A compaction can't tell from the row of a large value whether its version has been superseded. The family
 //! `garbage` lists these values, and each node deletes them with [`delete_values`].
 
-use bytes::Bytes;
-
 use super::family::{decode_ts, history_entry, value_key};
 use super::row;
 use crate::engine::{Family, GcFilter, View, WriteBatch};
@@ -88,20 +86,11 @@ pub fn has_expired_values(
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn has_expired_tombstones(view: &dyn View, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
     for row in view.scan(Family::Current, keys, Direction::Forward) {
-        if unless_dropped(Some(row?.1), safe_point)?.is_none() {
+        if may_drop_version(Family::Current, &[], &row?.1, safe_point)? {
             return Ok(true);
         }
     }
     Ok(false)
-}
-
-/// Returns `found`, or `None` if other replicas may already have deleted this row. The row must come from the
-/// family `current`.
-pub(super) fn unless_dropped(found: Option<Bytes>, safe_point: Timestamp) -> Result<Option<Bytes>> {
-    match found {
-        Some(raw) if may_drop_version(Family::Current, &[], &raw, safe_point)? => Ok(None),
-        found => Ok(found),
-    }
 }
 
 /// The superseded and deleted versions in a range of keys.

@@ -195,29 +195,10 @@ impl ShardWatermarks {
         let own = own.min(read);
         let needed = self.shards.values().flat_map(|heir| {
             let inherited = heir.inherited.iter().filter(|journal| journal.shard == shard);
-            inherited.map(move |journal| (heir.watermark.of(family), journal.through))
+            inherited.map(move |journal| journal::between(shard, heir.watermark.of(family), journal.through))
         });
-        let unneeded = unneeded_periods(needed, own);
-        unneeded.into_iter().map(|(after, through)| journal::between(shard, after, through)).collect()
+        journal::between(shard, Timestamp::ZERO, own).without(&KeyRange::merge(needed.collect()))
     }
-}
-
-/// Returns the periods up to `end` that are not part of any needed period. The first timestamp of each period
-/// is excluded, and the last one is included.
-fn unneeded_periods(
-    needed: impl Iterator<Item = (Timestamp, Timestamp)>,
-    end: Timestamp,
-) -> Vec<(Timestamp, Timestamp)> {
-    let mut needed: Vec<_> = needed.filter(|(after, through)| after < through).collect();
-    needed.sort_unstable();
-    let (mut unneeded, mut so_far) = (Vec::new(), Timestamp::ZERO);
-    for (after, through) in needed.into_iter().chain([(end, end)]) {
-        if so_far < after.min(end) {
-            unneeded.push((so_far, after.min(end)));
-        }
-        so_far = so_far.max(through);
-    }
-    unneeded
 }
 
 /// Protects the versions of a read from garbage collection; see [`GcWatermarks::protect`].

@@ -19,8 +19,10 @@ use kvorum_types::{Direction, KeyRange, RequestId, Result, ShardId, Timestamp};
 /// Errors of the engine, and `Corrupt` if a row is malformed. All functions of this module return these
 /// errors.
 pub fn current(view: &dyn View, key: &[u8], safe_point: Timestamp) -> Result<Option<VersionRow>> {
-    let found = gc::unless_dropped(view.get(Family::Current, key)?, safe_point)?;
-    found.map(VersionRow::decode).transpose()
+    match view.get(Family::Current, key)? {
+        Some(raw) if gc::may_drop_version(Family::Current, key, &raw, safe_point)? => Ok(None),
+        found => found.map(VersionRow::decode).transpose(),
+    }
 }
 
 /// Returns the latest version of `key`, or `None` if the key does not exist.

@@ -5,145 +5,117 @@
 //! is the constant `false` and the compiler removes the bugs. The comments refer to the correctness rules in
 //! docs/architecture/rules.md by number, such as "rule R6".
 
-/// An injected bug.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Bug {
-    /// A write ignores other transactions' read locks on its key.
-    ReadLocksIgnored,
-    /// A write ignores other transactions' range locks that cover its key.
-    RangeLocksIgnored,
-    /// A key can have only one read lock. If two transactions read the key, the second lock replaces the
-    /// first one.
-    OneLockPerKey,
-    /// A missing transaction record is treated as an abort (rule R6).
-    MissingIsAborted,
-    /// A rollback marker is acknowledged but not written (rule R5).
-    NoRollbackMarker,
-    /// A transaction with a STAGING record is treated as undecided without checking the keys that the record
-    /// lists (rule R4).
-    StagingIsUndecided,
-    /// Locks are released before the COMMITTED record has been written.
-    FinishBeforeCommitted,
-    /// The transaction record is deleted while locks are still being released (rule R7).
-    ForgetEarly,
-    /// A parallel commit uses the smallest of its prepare timestamps instead of the largest.
-    CommitAtSmallestPrepareTs,
-    /// A read does not wait for batches whose timestamps are still being requested (rule R1).
-    BarrierIgnoresPendingTimestamps,
-    /// A read of the latest value does not wait for batches that write its key (rule R1).
-    LatestReadDoesNotWait,
-    /// A refusal or a failed condition is not recorded, so a retry may get another outcome (rule R8).
-    RefusalNotRecorded,
-    /// When a committed transaction releases its locks in a shard where it has only read, no marker is
-    /// written. A late prepare then locks the keys again (rule R8).
-    ReadOnlyFinishNotRecorded,
-    /// A retry does not recognise the version that an earlier attempt wrote (rule R8).
-    RetryAppliedTwice,
-    /// A batch is proposed in a later leader term than the one in which its timestamps were requested.
-    StaleLeaderTerm,
-    /// When a client gives up on a commit, the commit is reported as aborted without writing a marker. It may
-    /// therefore still take effect.
-    GiveUpWithoutMarker,
-    /// A transaction that holds locks in other shards waits not only for older transactions, but also for
-    /// younger ones. This can cause deadlocks (rule R9).
-    WaitForYoungerTxns,
-    /// After a split, the new shard does not know that it has locks, so its reads and writes ignore them.
-    SplitForgetsLocks,
-    /// A split does not divide the locks on ranges, so the new shard has no lock for its part (rule R10).
-    SplitKeepsRangeLocks,
-    /// A shard that was split off does not inherit the closed timestamp.
-    SplitForgetsClosedTimestamp,
-    /// A shard still serves its keys while another shard absorbs it.
-    MergeWithoutFreeze,
-    /// A leader releases the outcomes of a log entry before the entry is committed.
-    OutcomeReleasedEarly,
-    /// A leader that is elected again still evaluates commands on the pending entries of its earlier term.
-    PendingKeptInNewTerm,
-    /// A replica applies an entry although it was evaluated on another state.
-    EntryAppliedOnWrongState,
-    /// The first attempt of a command doesn't look for other attempts, although it can arrive after its own retry
-    /// (rule R8).
-    FirstAttemptTrusted,
-    /// A leader doesn't notice writes to a range while the range is searched for changes.
-    SearchMissesLaterWrites,
-    /// A replica acknowledges votes and log entries before they are synced.
-    AcknowledgeBeforeSync,
-    /// A leader serves reads even if its lease has expired. A restarted replica votes immediately, even if a
-    /// lease that it granted before the restart is still valid.
-    LeaseReadWithoutGuards,
-    /// A follower serves reads from its applied state without a read index.
-    FollowerReadWithoutReadIndex,
-    /// A page of changes covers timestamps at which a prepared transaction may still commit.
-    ChangesPastLocks,
-    /// A commit doesn't check the value of a locking read, although the lock may have been lost.
-    LockingReadTrusted,
-    /// An index reports a watermark that it has not reached yet.
-    IndexWatermarkAhead,
-    /// An index is updated without checking whether another projector has changed the checkpoint.
-    IndexIgnoresCheckpoint,
-    /// A transaction takes a value of a unique index without checking whether a concurrent one has taken it.
-    UniqueOwnerNotValidated,
-    /// If the outcome of an attempt at a saga step is unknown, the attempt is treated as if it had no effect.
-    SagaIgnoresUnknownAttempts,
-    /// The result of an old attempt at a saga step is accepted as the result of the newest one.
-    SagaStaleFence,
-    /// The transaction of a saga step commits even if its worker no longer holds the step's lease.
-    SagaTxnWithoutLease,
-    /// A learner becomes a voter before it has received the data of its shard.
-    LearnerPromotedEarly,
-    /// A node reports that it is ready, whatever problems it has.
-    AlwaysReady,
+/// Defines the enum `Bug`, and a list for each group of its variants. So no bug can be missing from the tests.
+macro_rules! bug_groups {
+    ($($(#[$group_doc:meta])+ $group:ident { $($(#[$doc:meta])+ $bug:ident,)+ })+) => {
+        /// An injected bug.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Bug {
+            $($($(#[$doc])+ $bug,)+)+
+        }
+
+        impl Bug {
+            $($(#[$group_doc])+ pub const $group: [Bug; [$(Bug::$bug),+].len()] = [$(Bug::$bug),+];)+
+        }
+    };
+}
+
+bug_groups! {
+    /// The bugs in state machines, which the simulation detects.
+    IN_STATE_MACHINES {
+        /// A write ignores other transactions' read locks on its key.
+        ReadLocksIgnored,
+        /// A write ignores other transactions' range locks that cover its key.
+        RangeLocksIgnored,
+        /// A key can have only one read lock. If two transactions read the key, the second lock replaces the
+        /// first one.
+        OneLockPerKey,
+        /// A missing transaction record is treated as an abort (rule R6).
+        MissingIsAborted,
+        /// A rollback marker is acknowledged but not written (rule R5).
+        NoRollbackMarker,
+        /// A transaction with a STAGING record is treated as undecided without checking the keys that the record
+        /// lists (rule R4).
+        StagingIsUndecided,
+        /// Locks are released before the COMMITTED record has been written.
+        FinishBeforeCommitted,
+        /// The transaction record is deleted while locks are still being released (rule R7).
+        ForgetEarly,
+        /// A parallel commit uses the smallest of its prepare timestamps instead of the largest.
+        CommitAtSmallestPrepareTs,
+        /// A read does not wait for batches whose timestamps are still being requested (rule R1).
+        BarrierIgnoresPendingTimestamps,
+        /// A read of the latest value does not wait for batches that write its key (rule R1).
+        LatestReadDoesNotWait,
+        /// A refusal or a failed condition is not recorded, so a retry may get another outcome (rule R8).
+        RefusalNotRecorded,
+        /// When a committed transaction releases its locks in a shard where it has only read, no marker is
+        /// written. A late prepare then locks the keys again (rule R8).
+        ReadOnlyFinishNotRecorded,
+        /// A retry does not recognise the version that an earlier attempt wrote (rule R8).
+        RetryAppliedTwice,
+        /// A batch is proposed in a later leader term than the one in which its timestamps were requested.
+        StaleLeaderTerm,
+        /// When a client gives up on a commit, the commit is reported as aborted without writing a marker. It may
+        /// therefore still take effect.
+        GiveUpWithoutMarker,
+        /// A transaction that holds locks in other shards waits not only for older transactions, but also for
+        /// younger ones. This can cause deadlocks (rule R9).
+        WaitForYoungerTxns,
+        /// After a split, the new shard does not know that it has locks, so its reads and writes ignore them.
+        SplitForgetsLocks,
+        /// A split does not divide the locks on ranges, so the new shard has no lock for its part (rule R10).
+        SplitKeepsRangeLocks,
+        /// A shard that was split off does not inherit the closed timestamp.
+        SplitForgetsClosedTimestamp,
+        /// A shard still serves its keys while another shard absorbs it.
+        MergeWithoutFreeze,
+        /// A leader releases the outcomes of a log entry before the entry is committed.
+        OutcomeReleasedEarly,
+        /// A leader that is elected again still evaluates commands on the pending entries of its earlier term.
+        PendingKeptInNewTerm,
+        /// A replica applies an entry although it was evaluated on another state.
+        EntryAppliedOnWrongState,
+        /// The first attempt of a command doesn't look for other attempts, although it can arrive after its own retry
+        /// (rule R8).
+        FirstAttemptTrusted,
+        /// A leader doesn't notice writes to a range while the range is searched for changes.
+        SearchMissesLaterWrites,
+    }
+    /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
+    /// the decisions of the state machines.
+    IN_DRIVERS {
+        /// A replica acknowledges votes and log entries before they are synced.
+        AcknowledgeBeforeSync,
+        /// A leader serves reads even if its lease has expired. A restarted replica votes immediately, even if a
+        /// lease that it granted before the restart is still valid.
+        LeaseReadWithoutGuards,
+        /// A follower serves reads from its applied state without a read index.
+        FollowerReadWithoutReadIndex,
+        /// A page of changes covers timestamps at which a prepared transaction may still commit.
+        ChangesPastLocks,
+        /// A commit doesn't check the value of a locking read, although the lock may have been lost.
+        LockingReadTrusted,
+        /// An index reports a watermark that it has not reached yet.
+        IndexWatermarkAhead,
+        /// An index is updated without checking whether another projector has changed the checkpoint.
+        IndexIgnoresCheckpoint,
+        /// A transaction takes a value of a unique index without checking whether a concurrent one has taken it.
+        UniqueOwnerNotValidated,
+        /// If the outcome of an attempt at a saga step is unknown, the attempt is treated as if it had no effect.
+        SagaIgnoresUnknownAttempts,
+        /// The result of an old attempt at a saga step is accepted as the result of the newest one.
+        SagaStaleFence,
+        /// The transaction of a saga step commits even if its worker no longer holds the step's lease.
+        SagaTxnWithoutLease,
+        /// A learner becomes a voter before it has received the data of its shard.
+        LearnerPromotedEarly,
+        /// A node reports that it is ready, whatever problems it has.
+        AlwaysReady,
+    }
 }
 
 impl Bug {
-    /// The bugs in state machines, which the simulation detects.
-    pub const IN_STATE_MACHINES: [Bug; 26] = [
-        Self::ReadLocksIgnored,
-        Self::RangeLocksIgnored,
-        Self::OneLockPerKey,
-        Self::MissingIsAborted,
-        Self::NoRollbackMarker,
-        Self::StagingIsUndecided,
-        Self::FinishBeforeCommitted,
-        Self::ForgetEarly,
-        Self::CommitAtSmallestPrepareTs,
-        Self::BarrierIgnoresPendingTimestamps,
-        Self::LatestReadDoesNotWait,
-        Self::RefusalNotRecorded,
-        Self::ReadOnlyFinishNotRecorded,
-        Self::RetryAppliedTwice,
-        Self::StaleLeaderTerm,
-        Self::GiveUpWithoutMarker,
-        Self::WaitForYoungerTxns,
-        Self::SplitForgetsLocks,
-        Self::SplitKeepsRangeLocks,
-        Self::SplitForgetsClosedTimestamp,
-        Self::MergeWithoutFreeze,
-        Self::OutcomeReleasedEarly,
-        Self::PendingKeptInNewTerm,
-        Self::EntryAppliedOnWrongState,
-        Self::FirstAttemptTrusted,
-        Self::SearchMissesLaterWrites,
-    ];
-
-    /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
-    /// the decisions of the state machines.
-    pub const IN_DRIVERS: [Bug; 13] = [
-        Self::AcknowledgeBeforeSync,
-        Self::LeaseReadWithoutGuards,
-        Self::FollowerReadWithoutReadIndex,
-        Self::ChangesPastLocks,
-        Self::LockingReadTrusted,
-        Self::IndexWatermarkAhead,
-        Self::IndexIgnoresCheckpoint,
-        Self::UniqueOwnerNotValidated,
-        Self::SagaIgnoresUnknownAttempts,
-        Self::SagaStaleFence,
-        Self::SagaTxnWithoutLease,
-        Self::LearnerPromotedEarly,
-        Self::AlwaysReady,
-    ];
-
     /// Returns the bug with this name, which is the name of the enum variant.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Bug> {

@@ -25,12 +25,18 @@ pub const INDEX: u8 = 0x02;
 /// The keyspace of sagas.
 pub const SAGA: u8 = 0x03;
 
+const NODES: &[u8] = b"\x00node/";
+const STORES: &[u8] = b"\x00store/";
+const SHARDS: &[u8] = b"\x00shard/";
+const CONSUMERS: &[u8] = b"\x00consumer/";
+const INDEXES: &[u8] = b"\x00index/";
+const SAGA_DEFINITIONS: &[u8] = b"\x00saga/";
+const SAGA_QUEUES: &[u8] = b"\x00saga-queue/";
+const FEATURES: &[u8] = b"\x00feature/";
+
 /// Returns the internal key of a user key.
 pub fn user_key(key: &[u8]) -> Bytes {
-    let mut internal = BytesMut::with_capacity(key.len() + 1);
-    internal.put_u8(USER);
-    internal.put_slice(key);
-    internal.freeze()
+    [&[USER], key].concat().into()
 }
 
 /// Returns the user key of an internal key, or `None` if the key is in another keyspace.
@@ -54,17 +60,13 @@ pub fn system_range() -> KeyRange {
 
 /// Returns the key of a node in the node registry.
 pub fn node_record(node: NodeId) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00node/"[..]);
-    key.put_u64(node.0);
-    key.freeze()
+    [NODES, &node.0.to_be_bytes()].concat().into()
 }
 
 /// Returns the key of the row that stores the node id of a data directory. With this row, a data directory
 /// keeps its node id when it registers again.
 pub fn store_record(store: StoreId) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00store/"[..]);
-    key.put_u128(store.0);
-    key.freeze()
+    [STORES, &store.0.to_be_bytes()].concat().into()
 }
 
 /// The key of the record with the settings of the placement driver and its last decisions.
@@ -91,8 +93,6 @@ pub fn backed_up_records() -> [KeyRange; 6] {
         saga_records(),
     ]
 }
-
-const FEATURES: &[u8] = b"\x00feature/";
 
 /// Returns an internal key in the default keyspace of a feature.
 pub fn feature_key(feature: &str, key: &[u8]) -> Bytes {
@@ -143,32 +143,28 @@ pub fn attachments() -> KeyRange {
 
 /// Returns the range of the node registry.
 pub fn node_records() -> KeyRange {
-    KeyRange::prefix(&b"\x00node/"[..])
+    KeyRange::prefix(NODES)
 }
 
 /// Returns the key of a shard in the shard catalogue. `range_start` is the first key of the shard's range, so
 /// the catalogue is sorted by range.
 pub fn shard_record(range_start: &[u8]) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00shard/"[..]);
-    key.put_slice(range_start);
-    key.freeze()
+    [SHARDS, range_start].concat().into()
 }
 
 /// Returns the range of the shard catalogue.
 pub fn shard_records() -> KeyRange {
-    KeyRange::prefix(&b"\x00shard/"[..])
+    KeyRange::prefix(SHARDS)
 }
 
 /// Returns the key of a named changelog consumer.
 pub fn consumer(name: &str) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00consumer/"[..]);
-    key.put_slice(name.as_bytes());
-    key.freeze()
+    [CONSUMERS, name.as_bytes()].concat().into()
 }
 
 /// Returns the range of all named changelog consumers.
 pub fn consumers() -> KeyRange {
-    KeyRange::prefix(&b"\x00consumer/"[..])
+    KeyRange::prefix(CONSUMERS)
 }
 
 /// Returns whether a shard may begin at this internal key. The system keyspace is never split, and all sagas of a
@@ -247,14 +243,12 @@ pub fn index_range() -> KeyRange {
 
 /// Returns the key of an index in the catalogue of indexes.
 pub fn index_record(name: &str) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00index/"[..]);
-    key.put_slice(name.as_bytes());
-    key.freeze()
+    [INDEXES, name.as_bytes()].concat().into()
 }
 
 /// Returns the range of the catalogue of indexes.
 pub fn index_records() -> KeyRange {
-    KeyRange::prefix(&b"\x00index/"[..])
+    KeyRange::prefix(INDEXES)
 }
 
 /// The number of partitions for sagas, and therefore the maximum number of shards for them.
@@ -370,26 +364,22 @@ pub fn saga_shard_starts(shards: usize) -> Vec<Bytes> {
 /// Returns the key of a saga definition in the catalogue. The row at this key contains all versions of the
 /// definition.
 pub fn saga_record(name: &str) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00saga/"[..]);
-    key.put_slice(name.as_bytes());
-    key.freeze()
+    [SAGA_DEFINITIONS, name.as_bytes()].concat().into()
 }
 
 /// Returns the key of a task queue's settings.
 pub fn saga_queue(name: &str) -> Bytes {
-    let mut key = BytesMut::from(&b"\x00saga-queue/"[..]);
-    key.put_slice(name.as_bytes());
-    key.freeze()
+    [SAGA_QUEUES, name.as_bytes()].concat().into()
 }
 
 /// Returns the range of all task queue settings.
 pub fn saga_queues() -> KeyRange {
-    KeyRange::prefix(&b"\x00saga-queue/"[..])
+    KeyRange::prefix(SAGA_QUEUES)
 }
 
 /// Returns the range of the catalogue of saga definitions.
 pub fn saga_records() -> KeyRange {
-    KeyRange::prefix(&b"\x00saga/"[..])
+    KeyRange::prefix(SAGA_DEFINITIONS)
 }
 
 /// The key of the timestamp ceiling, which is the upper limit for the timestamps that the oracle may issue.

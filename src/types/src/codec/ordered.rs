@@ -6,7 +6,9 @@
 //! "a\0b"      61 00 ff 62 00 01
 //! ```
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::{RequestId, Timestamp};
 
 const ESCAPE: u8 = 0x00;
 const ESCAPED_ZERO: u8 = 0xff;
@@ -44,16 +46,23 @@ pub fn take_bytes(input: &mut &[u8]) -> Option<Bytes> {
 
 /// Removes a big-endian u64 from the front of `input`. Returns `None` if fewer than 8 bytes are left.
 pub fn take_u64(input: &mut &[u8]) -> Option<u64> {
-    let (number, rest) = input.split_first_chunk::<8>()?;
-    *input = rest;
-    Some(u64::from_be_bytes(*number))
+    input.try_get_u64().ok()
 }
 
 /// Removes a big-endian u128 from the front of `input`. Returns `None` if fewer than 16 bytes are left.
 pub fn take_u128(input: &mut &[u8]) -> Option<u128> {
-    let (number, rest) = input.split_first_chunk::<16>()?;
-    *input = rest;
-    Some(u128::from_be_bytes(*number))
+    input.try_get_u128().ok()
+}
+
+/// Appends a request id as 24 bytes.
+pub fn put_id(buffer: &mut BytesMut, id: RequestId) {
+    buffer.put_u64(id.seen_ts.0);
+    buffer.put_u128(id.unique);
+}
+
+/// Removes a request id from the front of `input`. Returns `None` if fewer than 24 bytes are left.
+pub fn take_id(input: &mut &[u8]) -> Option<RequestId> {
+    Some(RequestId { seen_ts: Timestamp(take_u64(input)?), unique: take_u128(input)? })
 }
 
 #[cfg(test)]

@@ -22,13 +22,15 @@
 //!   boundary, and a later split creates a new one.
 
 use bytes::Bytes;
+use itertools::Itertools;
 
+use crate::shard::context::CommandContext;
 use crate::shard::{FrozenShard, ShardState, TxnCounts, changes};
 use kvorum_storage::journal::InheritedJournal;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{
-    Epoch, KeyRange, MergeObstacle, NodeId, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
+    Epoch, KeyRange, MergeObstacle, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
 };
 
 /// The maximum of [`TxnCounts::committed`] after a merge, which is far above any real number of records.
@@ -36,7 +38,7 @@ use kvorum_types::{
 const MAX_COMMITTED: u64 = 1 << 48;
 
 /// Freezes the shard. `timestamp` is the timestamp of the command.
-pub(in crate::shard) fn freeze(state: &mut ShardState, timestamp: Timestamp, into: ShardId) -> Outcome {
+pub fn freeze(state: &mut ShardState, timestamp: Timestamp, into: ShardId) -> Outcome {
     if state.replicas_changing {
         return Outcome::Refused(Refusal::ReplicasChanging);
     }
@@ -50,7 +52,7 @@ pub(in crate::shard) fn freeze(state: &mut ShardState, timestamp: Timestamp, int
 }
 
 /// Lets the shard serve its keys again if it is still frozen by the command with the timestamp `frozen_at`.
-pub(in crate::shard) fn unfreeze(state: &mut ShardState, frozen_at: Timestamp) -> Outcome {
+pub fn unfreeze(state: &mut ShardState, frozen_at: Timestamp) -> Outcome {
     if let Some(frozen) = state.frozen.take_if(|frozen| frozen.at == frozen_at) {
         state.descriptor.range = frozen.range;
         state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
@@ -58,27 +60,23 @@ pub(in crate::shard) fn unfreeze(state: &mut ShardState, frozen_at: Timestamp) -
     Outcome::Unfrozen
 }
 
-/// Adds the keys of the frozen right neighbour to the shard, and returns the ID of the neighbour. `neighbour`
-/// is the encoded state of the neighbour, and `timestamp` the timestamp of the command.
+/// Adds the keys of the frozen right neighbour to the shard. `neighbour` is its encoded state.
 ///
 /// # Errors
 ///
 /// `Corrupt` if `neighbour` can't be decoded.
-pub(in crate::shard) fn absorb(
-    state: &mut ShardState,
-    timestamp: Timestamp,
-    neighbour: &Bytes,
-) -> Result<Result<ShardId, Refusal>> {
+pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result<Outcome> {
+    let (state, timestamp) = (&mut *context.state, context.timestamp);
     let neighbour: ShardState =
         codec::decode_message(neighbour, "the state of a shard that is being merged")?;
     if state.replicas_changing {
-        return Ok(Err(Refusal::ReplicasChanging));
+        return Ok(Outcome::Refused(Refusal::ReplicasChanging));
     }
     let range = match check(state, timestamp, &neighbour) {
         Ok(range) => range,
-        Err(obstacle) => return Ok(Err(Refusal::CannotAbsorb(obstacle))),
+        Err(obstacle) => return Ok(Outcome::Refused(Refusal::CannotAbsorb(obstacle))),
     };
-    let absorbed = neighbour.descriptor.id;
+    context.shards.absorbed.push(neighbour.descriptor.id);
     state.inherited = inherited(state, &neighbour);
     let (ours, theirs) = (state.counts, neighbour.counts);
     state.counts = TxnCounts {
@@ -99,7 +97,7 @@ pub(in crate::shard) fn absorb(
     let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;
     own.end = range.end;
     *epoch = Epoch(epoch.0.max(neighbour.descriptor.epoch.0) + 1);
-    Ok(Ok(absorbed))
+    Ok(Outcome::Absorbed { shard: state.descriptor.clone() })
 }
 
 /// Returns the range of the neighbour if the shard can absorb it.
@@ -117,19 +115,13 @@ fn check(
     if !is_adjacent || state.range_since > frozen.at {
         return Err(MergeObstacle::NotAdjacent);
     }
-    if sorted(&state.descriptor.replicas) != sorted(&neighbour.descriptor.replicas) {
+    if state.descriptor.replicas.iter().sorted().ne(neighbour.descriptor.replicas.iter().sorted()) {
         return Err(MergeObstacle::DifferentReplicas);
     }
     if timestamp > frozen.deadline() {
         return Err(MergeObstacle::TooLate);
     }
     Ok(frozen.range.clone())
-}
-
-fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
-    let mut nodes = nodes.to_vec();
-    nodes.sort_unstable();
-    nodes
 }
 
 /// Returns the journals of other shards that contain earlier rows of the merged shard. Each shard occurs

@@ -158,26 +158,18 @@ fn write_committed(
         let StoredLock { key, txn, kind: LockKind::Write { value, metadata }, .. } = held? else { continue };
         let Some(&commit_ts) = committed.get(&txn) else { continue };
         let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
-        let version = match value {
-            Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, txn, value)),
-            None => Version::tombstone(commit_ts, txn),
-        };
+        let version = metadata.version(previous.as_ref(), commit_ts, txn, value);
         // No history is kept, so the journal is irrelevant.
         mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
     }
     for held in lock::deletions_from(view, &Bytes::new(), range)? {
         let commit_ts = committed.get(&held.txn).filter(|commit_ts| held.deletes_at(**commit_ts));
         let (Some(&commit_ts), Some(deleted)) = (commit_ts, held.range().intersect(range)) else { continue };
+        let tombstone = Version::tombstone(commit_ts, held.txn);
         for found in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
             let found = found?;
             if found.row.is_some_and(|row| row.version.commit_ts < commit_ts) {
-                mvcc::write(
-                    &mut overlay,
-                    ShardId::SYSTEM,
-                    &found.key,
-                    None,
-                    &Version::tombstone(commit_ts, held.txn),
-                )?;
+                mvcc::write(&mut overlay, ShardId::SYSTEM, &found.key, None, &tombstone)?;
             }
         }
     }

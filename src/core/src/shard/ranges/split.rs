@@ -17,30 +17,31 @@
 
 use bytes::Bytes;
 
+use crate::shard::context::CommandContext;
 use crate::shard::txn::lock;
-use crate::shard::{ShardState, TxnCounts};
+use crate::shard::{ShardState, TxnCounts, changes};
 use kvorum_storage::engine::{Family, Overlay, View};
-use kvorum_storage::journal::InheritedJournal;
 use kvorum_storage::mvcc::VersionSummary;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Direction, Epoch, KeyRange, Refusal, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{
+    Direction, Epoch, KeyRange, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
+};
 
-/// Splits the shard at the key `at`, which must be in its range. Returns the state of the new shard.
-/// `timestamp` is the timestamp of the command.
-pub(in crate::shard) fn split(
-    state: &mut ShardState,
-    overlay: &mut Overlay<'_>,
-    timestamp: Timestamp,
+/// Splits the shard at the key `at`, which must be in its range.
+pub fn split(
+    context: &mut CommandContext<'_, '_>,
     at: &Bytes,
     child: ShardId,
-) -> Result<Result<ShardState, Refusal>> {
+    by_operator: bool,
+) -> Result<Outcome> {
+    let (state, overlay, timestamp) = (&mut *context.state, &mut *context.overlay, context.timestamp);
     let range = state.descriptor.range.clone();
     if *at == range.start || !keyspace::is_split_key(at) {
-        return Ok(Err(Refusal::InvalidSplitKey { at: at.clone() }));
+        return Ok(Outcome::Refused(Refusal::InvalidSplitKey { at: at.clone() }));
     }
     if state.replicas_changing {
-        return Ok(Err(Refusal::ReplicasChanging));
+        return Ok(Outcome::Refused(Refusal::ReplicasChanging));
     }
     let kept = KeyRange::new(range.start, Some(at.clone()));
     let moved = KeyRange::new(at.clone(), range.end);
@@ -53,9 +54,7 @@ pub(in crate::shard) fn split(
     }
     state.counts = count(state.counts, overlay, &kept)?;
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
-    let mut inherited = state.inherited.clone();
-    let (shard, totals) = (state.descriptor.id, state.changes);
-    inherited.push(InheritedJournal { shard, through: timestamp, totals });
+    let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();
     state.garbage = state.garbage.half();
     let new = ShardState {
@@ -69,6 +68,7 @@ pub(in crate::shard) fn split(
         changes: state.changes,
         garbage: state.garbage,
         inherited,
+        is_start_fixed: by_operator,
         end_since: state.end_since,
         range_since: timestamp,
         ..ShardState::new(ShardDescriptor { id: child, range: moved, epoch, replicas })
@@ -76,7 +76,9 @@ pub(in crate::shard) fn split(
     state.descriptor.range = kept;
     state.descriptor.epoch = epoch;
     (state.end_since, state.range_since) = (timestamp, timestamp);
-    Ok(Ok(new))
+    let child = new.descriptor.clone();
+    context.shards.new_shards.push(new);
+    Ok(Outcome::Split { child })
 }
 
 /// Returns the numbers of locks and COMMITTED records in a part of the shard. `all` contains the numbers for
@@ -122,11 +124,7 @@ pub fn middle_key(view: &dyn View, range: &KeyRange) -> Result<Option<Bytes>> {
         previous = Some(key);
         if keys.len() == MAX_SPLIT_KEYS {
             // Keep every second key, and continue with larger distances.
-            let mut is_kept = false;
-            keys.retain(|_| {
-                is_kept = !is_kept;
-                is_kept
-            });
+            keys = keys.into_iter().step_by(2).collect();
             distance_bytes = 2 * total_bytes / MAX_SPLIT_KEYS as u64;
         }
     }

@@ -75,7 +75,7 @@ impl TestLeader {
             Timestamp::MAX,
             &ResolvedTxns::new(),
         );
-        read.and_then(KeyRead::unlocked).expect("reads").map(|record| record.value)
+        read.and_then(ReadAttempt::unlocked).expect("reads").map(|record| record.value)
     }
 
     fn rows(&self, family: Family) -> usize {

@@ -376,7 +376,7 @@ impl ChangelogModel {
                     let view = self.engine.view();
                     let seen =
                         shard::read_key(view.as_ref(), TxnCounts::default(), key, at, &ResolvedTxns::new());
-                    seen.and_then(KeyRead::unlocked).expect("reads")
+                    seen.and_then(ReadAttempt::unlocked).expect("reads")
                 };
                 let record = read_at(*commit_ts);
                 let replaced = read_at(commit_ts.prev()).map(|old| kvorum_types::ReplacedVersion {

@@ -15,8 +15,8 @@ mod transactions;
 use bytes::Bytes;
 
 use super::{
-    AppliedEntry, CommandResult, Evaluator, KeyRead, ResolvedTxns, RowsChecksum, ShardCommand, ShardEntry,
-    ShardState, TxnCounts, apply, checksum_at, read_key,
+    AppliedEntry, CommandResult, Evaluator, ReadAttempt, ResolvedTxns, RowsChecksum, ShardCommand,
+    ShardEntry, ShardState, TxnCounts, apply, checksum_at, read_key,
 };
 use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
@@ -99,7 +99,7 @@ fn a_batch_that_reads_too_much_is_refused() {
         matches!(gets(max_values, 30), Outcome::Batch { results, .. } if results.len() == max_values + 1)
     );
     let read = read_key(&overlay, TxnCounts::default(), b"other", Timestamp::MAX, &ResolvedTxns::new());
-    let written = read.and_then(KeyRead::unlocked).expect("reads").expect("exists");
+    let written = read.and_then(ReadAttempt::unlocked).expect("reads").expect("exists");
     assert_eq!((written.commit_ts, written.version), (Timestamp(30), 1), "the refused batch wrote nothing");
 }
 

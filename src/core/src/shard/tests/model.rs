@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::shard::{self, PageRead, PageRequest, ResolvedTxns, RowsChecksum, TxnCounts};
+use crate::shard::{self, PageRequest, ResolvedTxns, RowsChecksum, TxnCounts};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay};
 use kvorum_types::{BatchResult, BatchStep, Condition, Direction, Expect, Outcome, Record, Refusal};
 
@@ -287,7 +287,7 @@ fn scan_all(
     let mut rows = Vec::new();
     loop {
         let read = shard::scan_page(view.as_ref(), TxnCounts::default(), &request, &ResolvedTxns::new());
-        let page = read.and_then(PageRead::unlocked).expect("reads");
+        let page = read.and_then(ReadAttempt::unlocked).expect("reads");
         assert!(page.rows.len() <= max_rows, "pages have at most `max_rows` rows");
         rows.extend(page.rows);
         match page.next {

@@ -17,7 +17,7 @@ use super::*;
 use crate::shard::txn::lock;
 use crate::shard::txn::lock_row::LockKind;
 use crate::shard::txn::record;
-use crate::shard::{self, PageRead, PageRequest, TxnVisibility};
+use crate::shard::{self, PageRequest, TxnVisibility};
 use kvorum_storage::engine::{Family, GcPolicy, View, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
@@ -296,9 +296,9 @@ impl TxnScript {
             shard::read_key(engine.view().as_ref(), state.counts, key, at, &self.resolved)
         })?;
         Ok(match seen {
-            KeyRead::Value(None) => format!("{} → nothing", show(key)),
-            KeyRead::Value(Some(record)) => format!("{} → {}", show(key), show_record(&record)),
-            KeyRead::Locked(lock) => format!("{} → {}", show(key), self.show_lock(&lock)),
+            ReadAttempt::Read(None) => format!("{} → nothing", show(key)),
+            ReadAttempt::Read(Some(record)) => format!("{} → {}", show(key), show_record(&record)),
+            ReadAttempt::Locked(locks) => format!("{} → {}", show(key), self.show_lock(&locks[0])),
         })
     }
 
@@ -323,8 +323,8 @@ impl TxnScript {
                     shard::scan_page(engine.view().as_ref(), state.counts, &request, &self.resolved)
                 })?;
                 let page = match read {
-                    PageRead::Page(page) => page,
-                    PageRead::Locked(locks) => {
+                    ReadAttempt::Read(page) => page,
+                    ReadAttempt::Locked(locks) => {
                         for lock in locks {
                             writeln!(out, "{} {}", show(&lock.key), self.show_lock(&lock))?;
                         }

@@ -4,52 +4,49 @@ use bytes::Bytes;
 
 use super::record::{self, TxnRow};
 use super::{deletion, finish, lock};
-use crate::shard::context::TxnExecution;
-use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after};
+use crate::shard::context::CommandContext;
+use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};
 
 /// Commits the transaction: writes the COMMITTED record and finishes the transaction in this shard. This
 /// requires that the transaction holds a lock on the primary key. Without this lock, the transaction has
 /// already been decided or was never prepared.
-pub(in crate::shard) fn decide(
-    exec: &mut TxnExecution<'_, '_>,
+pub fn decide(
+    context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     commit_ts: Option<Timestamp>,
     spans: &[KeyRange],
 ) -> Result<Outcome> {
-    let context = exec.context();
-    let existing = record::get(&*exec.overlay, primary, context.id, context.safe_point)?;
-    let locked = lock::own_lock(&*exec.overlay, primary, context.id)?.is_some();
+    let existing = record::own(context, primary)?;
+    let locked = lock::own_lock(context.view(), primary, context.id)?.is_some();
     if !locked || !matches!(existing, None | Some(TxnRow::Staging { .. })) {
-        let known = record::find_result(&*exec.overlay, context, Some(primary), [primary])?;
+        let known = record::find_result(context, Some(primary), [primary])?;
         return Ok(Outcome::Txn(known.unwrap_or(TxnOutcome::NotPrepared)));
     }
     let commit_ts = commit_ts.unwrap_or(context.timestamp);
-    release_own(exec, primary, spans, Decision::Committed { commit_ts })?;
-    record::put(exec, primary, existing.as_ref(), &TxnRow::Committed { commit_ts, spans: spans.to_vec() });
+    release_own(context, primary, spans, Decision::Committed { commit_ts })?;
+    record::put(context, primary, &TxnRow::Committed { commit_ts, spans: spans.to_vec() });
     Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))
 }
 
 /// Aborts the transaction: writes the ABORTED record and releases the transaction's locks in this shard. Has
 /// no effect if a record or the version at the primary key proves a commit (rule R6). A STAGING record is
 /// replaced only if `certain` is set, which means that the transaction can no longer be committed (rule R5).
-pub(in crate::shard) fn abort(
-    exec: &mut TxnExecution<'_, '_>,
+pub fn abort(
+    context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     certain: bool,
     spans: &[KeyRange],
 ) -> Result<Outcome> {
-    let context = exec.context();
-    let existing = record::get(&*exec.overlay, primary, context.id, context.safe_point)?;
-    if let (Some(TxnRow::Staging { listed }), false) = (&existing, certain) {
-        return Ok(Outcome::Txn(TxnOutcome::StillStaging { listed: listed.clone() }));
+    if let (Some(TxnRow::Staging { listed }), false) = (record::own(context, primary)?, certain) {
+        return Ok(Outcome::Txn(TxnOutcome::StillStaging { listed }));
     }
-    if let Some(known) = record::find_result(&*exec.overlay, context, Some(primary), [primary])? {
+    if let Some(known) = record::find_result(context, Some(primary), [primary])? {
         if matches!(known, TxnOutcome::Aborted { .. }) {
-            release_own(exec, primary, spans, Decision::Aborted)?;
+            release_own(context, primary, spans, Decision::Aborted)?;
         }
         return Ok(Outcome::Txn(known));
     }
-    let held = release_own(exec, primary, spans, Decision::Aborted)?;
+    let held = release_own(context, primary, spans, Decision::Aborted)?;
     // Don't write an ABORTED record for an old transaction that has no locks here. The record could be wrong:
     // the transaction may have been committed so long ago that its version and record have been removed. The
     // record is also unnecessary, because a late prepare is refused for its age (rule R7).
@@ -57,15 +54,14 @@ pub(in crate::shard) fn abort(
         return Ok(Outcome::Txn(TxnOutcome::AbortedLate));
     }
     let reason = AbortReason::RolledBack;
-    record::put(exec, primary, existing.as_ref(), &TxnRow::Aborted { reason: reason.clone() });
+    record::put(context, primary, &TxnRow::Aborted { reason: reason.clone() });
     Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))
 }
 
 /// Deletes the COMMITTED record after all participants have finished (rule R7). Other records are kept.
-pub(in crate::shard) fn forget(exec: &mut TxnExecution<'_, '_>, primary: &Bytes) -> Result<Outcome> {
-    let existing = record::get(&*exec.overlay, primary, exec.context.id, exec.context.safe_point)?;
-    if matches!(existing, Some(TxnRow::Committed { .. })) {
-        record::delete(exec, primary);
+pub fn forget(context: &mut CommandContext<'_, '_>, primary: &Bytes) -> Result<Outcome> {
+    if matches!(record::own(context, primary)?, Some(TxnRow::Committed { .. })) {
+        record::delete(context, primary);
     }
     Ok(Outcome::Txn(TxnOutcome::Forgotten))
 }
@@ -73,25 +69,25 @@ pub(in crate::shard) fn forget(exec: &mut TxnExecution<'_, '_>, primary: &Bytes)
 /// Releases the transaction's locks in this shard: those in `spans`, and the lock on the primary key. Returns
 /// whether any lock was released.
 fn release_own(
-    exec: &mut TxnExecution<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     spans: &[KeyRange],
     decision: Decision,
 ) -> Result<bool> {
-    let primary = KeyRange { start: primary.clone(), end: Some(key_after(primary)) };
-    let range = exec.range;
+    let primary = KeyRange::single(primary.clone());
     let mut any = false;
     // Release the locks in `spans` before the lock on the primary key. That lock may contain a list of the
     // transaction's other locks in this shard. Without the list, `spans` would have to be searched for them.
-    for span in spans.iter().chain([&primary]).filter_map(|span| range.intersect(span)) {
-        let released = finish::release(exec, &span, decision)?;
-        any |= released.any();
+    for span in spans.iter().chain([&primary]) {
+        let Some(span) = context.range().intersect(span) else { continue };
+        let released = finish::release(context, &span, decision)?;
+        any |= released.first.is_some();
         // After a merge, the shard can contain several parts of the transaction. If a part has written
         // nothing, no version proves the commit.
         if matches!(decision, Decision::Committed { .. }) {
-            finish::record_decision(exec, &span, released, decision)?;
+            finish::record_decision(context, &span, released, decision)?;
         } else {
-            deletion::release(exec, &span, decision)?;
+            deletion::release(context, &span, decision)?;
         }
     }
     Ok(any)

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::lock::{self, Access};
 use super::lock_row::{LockKind, StoredLock};
 use super::record;
-use crate::shard::context::TxnExecution;
+use crate::shard::context::CommandContext;
 use kvorum_storage::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
     AbortReason, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
@@ -34,14 +34,11 @@ const ROW_HEADER_BYTES: usize = 48;
 /// A repeated prepare keeps the existing locks, and locks only the keys between them. If it arrives after the
 /// commit, these new locks [delete nothing](StoredLock::deletes_at).
 pub(super) fn prepare(
-    exec: &mut TxnExecution<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     ranges: &[KeyRange],
 ) -> Result<Outcome> {
-    let context = exec.context();
-    if let Some(known) =
-        record::find_result(&*exec.overlay, context, None, ranges.iter().map(|range| &range.start))?
-    {
+    if let Some(known) = record::find_result(context, None, ranges.iter().map(|range| &range.start))? {
         return Ok(Outcome::Txn(known));
     }
     if let Some(refusal) = context.too_old() {
@@ -49,46 +46,46 @@ pub(super) fn prepare(
     }
     let mut missing = Vec::new();
     for range in ranges {
-        let reason = match context.support.excess {
+        let reason = match context.excess {
             Some(excess) => Some(AbortReason::OverBudget(excess)),
-            None => match lock::find_conflict(&*exec.overlay, context, Access::Delete(range))? {
+            None => match lock::find_conflict(context, Access::Delete(range))? {
                 Some(lock) if lock.txn < context.id => return Ok(Outcome::Refused(Refusal::Locked(lock))),
                 younger => younger.map(AbortReason::Locked),
             },
         };
         if let Some(reason) = reason {
-            record::put_aborted(exec, &range.start, reason.clone())?;
+            record::put_aborted(context, &range.start, reason.clone())?;
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
-        let locked: Vec<_> = own_locks(exec, range)?.iter().map(StoredLock::range).collect();
+        let locked: Vec<_> = own_locks(context, range)?.iter().map(StoredLock::range).collect();
         missing.extend(range.without(&locked));
     }
     let (txn, prepare_ts) = (context.id, context.timestamp);
     for KeyRange { start: key, end } in missing {
         let (primary, kind) = (primary.clone(), LockKind::Deletion { end });
-        lock::insert(exec, StoredLock { key, txn, primary, prepare_ts, kind, others: None });
+        lock::insert(context, StoredLock { key, txn, primary, prepare_ts, kind, others: None });
     }
     Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts }))
 }
 
-fn own_locks(exec: &TxnExecution<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {
-    if exec.counts.deletion_locks == 0 {
+fn own_locks(context: &CommandContext<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {
+    if context.state.counts.deletion_locks == 0 {
         return Ok(Vec::new());
     }
-    let mut locks = lock::deletions_from(&*exec.overlay, &exec.range.start, span)?;
-    locks.retain(|held| held.txn == exec.context.id);
+    let mut locks = lock::deletions_from(context.view(), &context.range().start, span)?;
+    locks.retain(|held| held.txn == context.id);
     Ok(locks)
 }
 
 /// Releases the transaction's deletion locks in `span`, which must be in the shard. After a commit, this can take
 /// several commands: the result is then the key at which the next one continues, which is after the start of `span`.
 pub(super) fn release(
-    exec: &mut TxnExecution<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     span: &KeyRange,
     decision: Decision,
 ) -> Result<Option<Bytes>> {
     let mut has_deleted = false;
-    for held in own_locks(exec, span)? {
+    for held in own_locks(context, span)? {
         let Some(mut released) = held.range().intersect(span) else { continue };
         if has_deleted {
             return Ok(Some(released.start));
@@ -96,14 +93,14 @@ pub(super) fn release(
         let rest = match decision {
             Decision::Committed { commit_ts } if held.deletes_at(commit_ts) => {
                 has_deleted = true;
-                delete_first_keys(exec, &released, commit_ts)?
+                delete_first_keys(context, &released, commit_ts)?
             }
             Decision::Committed { .. } | Decision::Aborted => None,
         };
         released.end = rest.clone().or(released.end);
-        lock::remove(exec, &held);
+        lock::remove(context, &held);
         for kept in held.range().without([&released]) {
-            lock::insert(exec, held.with_range(kept));
+            lock::insert(context, held.with_range(kept));
         }
         if rest.is_some() {
             return Ok(rest);
@@ -114,13 +111,13 @@ pub(super) fn release(
 
 /// Writes tombstones for the first keys of a range. Returns the first key that it has not examined.
 fn delete_first_keys(
-    exec: &mut TxnExecution<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     range: &KeyRange,
     commit_ts: Timestamp,
 ) -> Result<Option<Bytes>> {
-    let max_rows = exec.context.support.meter.budget().range_rows.max(1);
+    let max_rows = context.meter.budget().range_rows.max(1);
     let (mut existing, mut size_bytes, mut rest) = (Vec::new(), 0, None);
-    for (examined, found) in mvcc::scan(&*exec.overlay, range, Direction::Forward, Timestamp::MAX).enumerate()
+    for (examined, found) in mvcc::scan(context.view(), range, Direction::Forward, Timestamp::MAX).enumerate()
     {
         let ScannedKey { key, row } = found?;
         // The new rows must not keep the buffers of the scan in memory.
@@ -135,9 +132,9 @@ fn delete_first_keys(
             existing.push((key, row));
         }
     }
-    let tombstone = Version::tombstone(commit_ts, exec.context.id);
+    let tombstone = Version::tombstone(commit_ts, context.id);
     for (key, row) in existing {
-        mvcc::write(exec.overlay, exec.context.journals.own, &key, Some(row), &tombstone)?;
+        context.write(&key, Some(row), &tombstone)?;
     }
     Ok(rest)
 }

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::record::{self, TxnRow};
 use super::{deletion, lock};
-use crate::shard::context::TxnExecution;
-use kvorum_storage::mvcc::{self, Version};
+use crate::shard::context::CommandContext;
+use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};
 
@@ -16,19 +16,15 @@ use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, 
 /// docs/architecture/rules.md). Usually, a version that the transaction wrote proves the commit. If the transaction
 /// released locks without writing a version, or if it was aborted, the decision is recorded in a separate
 /// row.
-pub(in crate::shard) fn finish(
-    exec: &mut TxnExecution<'_, '_>,
-    span: &KeyRange,
-    decision: Decision,
-) -> Result<Outcome> {
-    let mut covered = exec.range.intersect(span);
+pub fn finish(context: &mut CommandContext<'_, '_>, span: &KeyRange, decision: Decision) -> Result<Outcome> {
+    let mut covered = context.range().intersect(span);
     if let Some(covered) = &mut covered {
-        let released = release(exec, covered, decision)?;
+        let released = release(context, covered, decision)?;
         if let Some(rest) = &released.rest {
             covered.end = Some(rest.clone());
         }
-        record_decision(exec, covered, released, decision)?;
-        if let Some(rest) = deletion::release(exec, covered, decision)? {
+        record_decision(context, covered, released, decision)?;
+        if let Some(rest) = deletion::release(context, covered, decision)? {
             covered.end = Some(rest);
         }
     }
@@ -38,48 +34,42 @@ pub(in crate::shard) fn finish(
 
 /// The locks that a command has released.
 #[derive(Default)]
-pub(in crate::shard) struct ReleasedLocks {
+pub struct ReleasedLocks {
     /// The key of the first released lock. For a range lock, this is the start of the range.
-    first: Option<Bytes>,
+    pub first: Option<Bytes>,
     wrote: bool,
     /// The first key that is still locked, if the command has reached its limit.
     rest: Option<Bytes>,
 }
 
-impl ReleasedLocks {
-    pub(in crate::shard) fn any(&self) -> bool {
-        self.first.is_some()
-    }
-}
-
 /// Releases the transaction's locks in `span`, in the order of their keys. The staged values of a committed
 /// transaction must be written, but may not fit into one log entry. The command then stops after a key, and a `Finish`
 /// command continues there.
-pub(in crate::shard) fn release(
-    exec: &mut TxnExecution<'_, '_>,
+pub fn release(
+    context: &mut CommandContext<'_, '_>,
     span: &KeyRange,
     decision: Decision,
 ) -> Result<ReleasedLocks> {
     let mut released = ReleasedLocks::default();
-    if exec.counts.locks == 0 {
+    if context.state.counts.locks == 0 {
         return Ok(released);
     }
-    let locks = lock::own_locks_in(&*exec.overlay, span, exec.context.id)?;
-    let has_several_prepares = has_several_prepares(&locks, exec.context.range_since);
+    let locks = lock::own_locks_in(context.view(), span, context.id)?;
+    let has_several_prepares = has_several_prepares(&locks, context.state.range_since);
     let mut previous = None;
     for held in locks {
         if let Decision::Committed { commit_ts } = decision {
             if previous.replace(held.key.clone()).is_some_and(|previous| previous != held.key)
-                && exec.is_full()
+                && context.is_full()
             {
                 released.rest = Some(held.key);
                 break;
             }
             if has_several_prepares && !held.is_write() {
-                record_commit(exec, &held.key, commit_ts)?;
+                record_commit(context, &held.key, commit_ts)?;
             }
         }
-        lock::remove(exec, &held);
+        lock::remove(context, &held);
         if let (LockKind::Write { value, metadata }, Decision::Committed { commit_ts }) =
             (&held.kind, decision)
         {
@@ -89,10 +79,10 @@ pub(in crate::shard) fn release(
             if held.prepare_ts > commit_ts {
                 continue;
             }
-            write_version(exec, &held.key, value.as_ref(), *metadata, commit_ts)?;
+            write_version(context, &held.key, value.as_ref(), *metadata, commit_ts)?;
             // A replaced index entry doesn't prove the commit. Only the first lock of a prepare has `others`.
             if mvcc::is_index_entry(&held.key) && (held.others.is_some() || !released.wrote) {
-                record_commit(exec, &held.key, commit_ts)?;
+                record_commit(context, &held.key, commit_ts)?;
             }
             released.wrote = true;
         }
@@ -110,21 +100,17 @@ fn has_several_prepares(locks: &[StoredLock], range_since: Timestamp) -> bool {
 }
 
 /// Records at a key that the transaction was committed.
-fn record_commit(exec: &mut TxnExecution<'_, '_>, key: &Bytes, commit_ts: Timestamp) -> Result<()> {
-    if bugs::on(Bug::ReadOnlyFinishNotRecorded) {
-        return Ok(());
-    }
-    let existing = record::get(&*exec.overlay, key, exec.context.id, exec.context.safe_point)?;
-    if existing.is_none() {
+fn record_commit(context: &mut CommandContext<'_, '_>, key: &Bytes, commit_ts: Timestamp) -> Result<()> {
+    if !bugs::on(Bug::ReadOnlyFinishNotRecorded) && record::own(context, key)?.is_none() {
         let committed = TxnRow::Outcome(Outcome::Txn(TxnOutcome::Committed { commit_ts }));
-        record::put(exec, key, None, &committed);
+        record::put(context, key, &committed);
     }
     Ok(())
 }
 
 /// Records the decision if no version proves it.
-pub(in crate::shard) fn record_decision(
-    exec: &mut TxnExecution<'_, '_>,
+pub fn record_decision(
+    context: &mut CommandContext<'_, '_>,
     covered: &KeyRange,
     released: ReleasedLocks,
     decision: Decision,
@@ -132,7 +118,7 @@ pub(in crate::shard) fn record_decision(
     match decision {
         Decision::Committed { .. } if released.wrote => Ok(()),
         Decision::Committed { commit_ts } => match released.first {
-            Some(key) => record_commit(exec, &key, commit_ts),
+            Some(key) => record_commit(context, &key, commit_ts),
             None => Ok(()),
         },
         // Record the abort even if there were no locks, because the prepare may still be waiting for the lock
@@ -140,7 +126,7 @@ pub(in crate::shard) fn record_decision(
         // first key of the prepare, so the prepare will find the record.
         Decision::Aborted => {
             let key = released.first.as_ref().unwrap_or(&covered.start);
-            record::put_aborted(exec, key, AbortReason::RolledBack)
+            record::put_aborted(context, key, AbortReason::RolledBack)
         }
     }
 }
@@ -148,22 +134,19 @@ pub(in crate::shard) fn record_decision(
 /// Writes a new version of a key, or a tombstone if `value` is `None`. A tombstone is written even if the key
 /// does not exist, because it proves the commit. If the current version already has the command's id, nothing
 /// is written.
-pub(in crate::shard) fn write_version(
-    exec: &mut TxnExecution<'_, '_>,
+pub fn write_version(
+    context: &mut CommandContext<'_, '_>,
     key: &Bytes,
     value: Option<&Bytes>,
     metadata: StagedMetadata,
     commit_ts: Timestamp,
 ) -> Result<()> {
-    let id = exec.context.id;
-    let previous = mvcc::current(&*exec.overlay, key, exec.context.safe_point)?;
+    let id = context.id;
+    let previous = context.current(key)?;
     if previous.as_ref().is_some_and(|row| row.version.id == id) {
         return Ok(());
     }
-    let version = match value {
-        Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, id, value.clone())),
-        None => Version::tombstone(commit_ts, id),
-    };
-    mvcc::write(exec.overlay, exec.context.journals.own, key, previous, &version)?;
-    exec.check_written()
+    let version = metadata.version(previous.as_ref(), commit_ts, id, value.cloned());
+    context.write(key, previous, &version)?;
+    context.check_written()
 }

@@ -21,13 +21,14 @@
 use std::collections::HashSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use itertools::Itertools;
 
 use super::lock_row::{
     BOUNDED, DELETION_LOCK, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK, StagedMetadata,
     StoredLock, UNBOUNDED, WRITE_LOCK, decode,
 };
 use crate::shard::TxnCounts;
-use crate::shard::context::{CommandContext, TxnExecution};
+use crate::shard::context::CommandContext;
 use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
@@ -41,24 +42,19 @@ fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     row
 }
 
-fn put_id(row: &mut BytesMut, id: TxnId) {
-    row.put_u64(id.seen_ts.0);
-    row.put_u128(id.unique);
-}
-
 fn write_row(key: &[u8]) -> Bytes {
     row_of_kind(key, WRITE_LOCK).freeze()
 }
 
 fn read_row(key: &[u8], id: TxnId) -> Bytes {
     let mut row = row_of_kind(key, READ_LOCK);
-    put_id(&mut row, id);
+    ordered::put_id(&mut row, id);
     row.freeze()
 }
 
 fn range_row(kind: u8, start: &[u8], end: Option<&Bytes>, id: TxnId) -> Bytes {
     let mut row = row_of_kind(start, kind);
-    put_id(&mut row, id);
+    ordered::put_id(&mut row, id);
     match end {
         Some(end) => {
             row.put_u8(BOUNDED);
@@ -79,7 +75,7 @@ fn row_of(held: &StoredLock) -> Bytes {
 }
 
 /// Returns the locks whose key or start lies in `range`, sorted by key in the given direction.
-pub(in crate::shard) fn scan<'v>(
+pub fn scan<'v>(
     view: &'v dyn View,
     range: &KeyRange,
     direction: Direction,
@@ -99,16 +95,12 @@ fn get(view: &dyn View, row: &Bytes) -> Result<Option<StoredLock>> {
     view.get(Family::Lock, row)?.map(|value| decode(row, &value)).transpose()
 }
 
-pub(in crate::shard) fn write_lock(view: &dyn View, key: &[u8]) -> Result<Option<StoredLock>> {
+pub fn write_lock(view: &dyn View, key: &[u8]) -> Result<Option<StoredLock>> {
     get(view, &write_row(key))
 }
 
 /// Returns the deletion locks that overlap a range, sorted by key. Reads nothing if the shard has none.
-pub(in crate::shard) fn deletions(
-    view: &dyn View,
-    counts: TxnCounts,
-    range: &KeyRange,
-) -> Result<Vec<StoredLock>> {
+pub fn deletions(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result<Vec<StoredLock>> {
     if counts.deletion_locks == 0 || range.is_empty() {
         return Ok(Vec::new());
     }
@@ -116,11 +108,7 @@ pub(in crate::shard) fn deletions(
 }
 
 /// Returns the deletion locks that overlap a range, and don't start before the key `first`.
-pub(in crate::shard) fn deletions_from(
-    view: &dyn View,
-    first: &Bytes,
-    range: &KeyRange,
-) -> Result<Vec<StoredLock>> {
+pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Result<Vec<StoredLock>> {
     let mut found = Vec::new();
     let rows = mvcc::family_range(Family::Lock, &KeyRange::new(first.clone(), range.end.clone()));
     for row in view.scan(Family::Lock, &rows, Direction::Reverse) {
@@ -144,11 +132,7 @@ pub(in crate::shard) fn deletions_from(
 
 /// Returns the smallest prepare timestamp of all write locks and deletion locks in a range. The staged values, which
 /// may be large, are not decoded.
-pub(in crate::shard) fn oldest_write_lock(
-    view: &dyn View,
-    counts: TxnCounts,
-    range: &KeyRange,
-) -> Result<Option<Timestamp>> {
+pub fn oldest_write_lock(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result<Option<Timestamp>> {
     if counts.write_locks() == 0 {
         return Ok(None);
     }
@@ -167,7 +151,7 @@ pub(in crate::shard) fn oldest_write_lock(
     Ok(oldest)
 }
 
-pub(in crate::shard) fn range_locks_from<'v>(
+pub fn range_locks_from<'v>(
     view: &'v dyn View,
     start: &[u8],
 ) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
@@ -175,18 +159,14 @@ pub(in crate::shard) fn range_locks_from<'v>(
     rows(view, &KeyRange::new(first, Some(end)), Direction::Forward)
 }
 
-pub(in crate::shard) fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredLock>> {
+pub fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredLock>> {
     match write_lock(view, key)? {
         Some(held) if held.txn == id => Ok(Some(held)),
         _ => get(view, &read_row(key, id)),
     }
 }
 
-pub(in crate::shard) fn own_range_lock(
-    view: &dyn View,
-    range: &KeyRange,
-    id: TxnId,
-) -> Result<Option<StoredLock>> {
+pub fn own_range_lock(view: &dyn View, range: &KeyRange, id: TxnId) -> Result<Option<StoredLock>> {
     get(view, &range_row(RANGE_LOCK, &range.start, range.end.as_ref(), id))
 }
 
@@ -195,7 +175,7 @@ pub(in crate::shard) fn own_range_lock(
 /// If the first key has a lock with
 /// a list of other locks, these are read directly, and only the keys after them are searched. Usually, there
 /// are no such keys. A search can be slow because of deleted rows and the locks of other transactions.
-pub(in crate::shard) fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
+pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
     let mut held = Vec::new();
     let mut rest = Some(span.clone());
     let first = own_lock(view, &span.start, id)?;
@@ -224,7 +204,7 @@ fn end_of(locks: &[StoredLock]) -> Option<Bytes> {
 }
 
 #[derive(Clone, Copy)]
-pub(in crate::shard) enum Access<'k> {
+pub enum Access<'k> {
     Read(&'k [u8]),
     /// Writing a key, or checking a condition before writing it.
     Write(&'k [u8]),
@@ -238,75 +218,53 @@ pub(in crate::shard) enum Access<'k> {
 /// lock with the command's request id is also a conflict, because the client must have used that id twice.
 ///
 /// If the shard has no locks of a conflicting kind, returns `None` without reading any rows.
-pub(in crate::shard) fn find_conflict(
-    view: &dyn View,
-    context: CommandContext<'_>,
-    access: Access<'_>,
-) -> Result<Option<Lock>> {
-    let (counts, ranges) = (context.counts, context.support.range_locks);
+pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Result<Option<Lock>> {
+    let (view, counts, ranges) = (context.view(), context.state.counts, context.range_locks);
+    let blocks = |held: &StoredLock| context.ignore_locks_of != Some(held.txn);
     // A transaction may read the keys that it deletes.
-    let is_foreign = |held: &&StoredLock| held.txn != context.id;
+    let is_foreign = |held: &StoredLock| held.txn != context.id;
+    let is_foreign_deletion = |held: &&StoredLock| held.is_deletion() && is_foreign(held);
     let found = match access {
         Access::Read(_) | Access::Range(_) if counts.write_locks() == 0 => None,
-        Access::Read(key) => write_conflict(view, context, key)?
-            .or_else(|| ranges.covering(key).filter(is_foreign).find(|held| held.is_deletion()).cloned()),
+        Access::Read(key) => write_lock(view, key)?
+            .filter(blocks)
+            .or_else(|| ranges.covering(key).find(is_foreign_deletion).cloned()),
         Access::Range(range) => {
-            first_conflict(scan(view, range, Direction::Forward), context, StoredLock::is_write)?.or_else(
-                || ranges.overlapping(range).filter(is_foreign).find(|held| held.is_deletion()).cloned(),
-            )
+            find(scan(view, range, Direction::Forward), |held| held.is_write() && blocks(held))?
+                .or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned())
         }
         Access::Delete(_) if counts.locks == 0 => None,
         Access::Delete(range) => {
-            let (locks, of_all) =
-                (scan(view, range, Direction::Forward), CommandContext { ignore_locks_of: None, ..context });
-            first_conflict(locks, of_all, |held| held.is_write() || is_foreign(&held))?
-                .or_else(|| ranges.overlapping(range).find(is_foreign).cloned())
+            find(scan(view, range, Direction::Forward), |held| held.is_write() || is_foreign(held))?
+                .or_else(|| ranges.overlapping(range).find(|held| is_foreign(held)).cloned())
         }
         Access::Write(key) => {
-            let mut found = write_conflict(view, context, key)?;
+            let mut found =
+                if counts.write_locks() > 0 { write_lock(view, key)?.filter(blocks) } else { None };
             if found.is_none() && counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
                 let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
-                found = first_conflict(rows(view, &readers, Direction::Forward), context, |_| true)?;
+                found = find(rows(view, &readers, Direction::Forward), blocks)?;
             }
             if found.is_none() && counts.has_locked_ranges() && !bugs::on(Bug::RangeLocksIgnored) {
-                let mut covering = ranges.covering(key);
-                found = covering
-                    .find(|held| held.is_deletion() || context.ignore_locks_of != Some(held.txn))
-                    .cloned();
+                found = ranges.covering(key).find(|held| held.is_deletion() || blocks(held)).cloned();
             }
             found
         }
     };
-    Ok(found.map(|held| held.to_lock()))
+    Ok(found.map(StoredLock::into_lock))
 }
 
-fn write_conflict(view: &dyn View, context: CommandContext<'_>, key: &[u8]) -> Result<Option<StoredLock>> {
-    if context.counts.write_locks() == 0 {
-        return Ok(None);
-    }
-    Ok(write_lock(view, key)?.filter(|held| context.ignore_locks_of != Some(held.txn)))
-}
-
-fn first_conflict(
+/// Returns the first lock that matches.
+pub fn find(
     locks: impl Iterator<Item = Result<StoredLock>>,
-    context: CommandContext<'_>,
-    conflicts: impl Fn(&StoredLock) -> bool,
+    matches: impl Fn(&StoredLock) -> bool,
 ) -> Result<Option<StoredLock>> {
-    for held in locks {
-        let held = held?;
-        if context.ignore_locks_of != Some(held.txn) && conflicts(&held) {
-            return Ok(Some(held));
-        }
-    }
-    Ok(None)
+    locks.filter_ok(matches).next().transpose()
 }
 
 /// Acquires the locks of a transaction's part in this shard. If the transaction already holds one of the
 /// locks, that lock is replaced and not counted again.
-pub(in crate::shard) fn acquire_all(
-    exec: &mut TxnExecution<'_, '_>,
-    mut part: Vec<StoredLock>,
-) -> Result<()> {
+pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLock>) -> Result<()> {
     part.sort_by_cached_key(row_of);
     let others = part.iter().skip(1).map(row_of).collect();
     if let Some(first) = part.first_mut().filter(|first| !matches!(first.kind, LockKind::Range { .. })) {
@@ -314,16 +272,16 @@ pub(in crate::shard) fn acquire_all(
     }
     for held in part {
         // Each lock contains the primary key, so the rows can be much larger than the request.
-        exec.check_written()?;
+        context.check_written()?;
         if bugs::on(Bug::OneLockPerKey) {
             let readers = KeyRange::prefix(row_of_kind(&held.key, READ_LOCK).freeze());
-            let others = rows(&*exec.overlay, &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
-            others.iter().filter(|other| other.txn != held.txn).for_each(|other| remove(exec, other));
+            let others = rows(context.view(), &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
+            others.iter().filter(|other| other.txn != held.txn).for_each(|other| remove(context, other));
         }
-        if exec.overlay.get(Family::Lock, &row_of(&held))?.is_none() {
-            held.count(exec.counts, |count| *count += 1);
+        if context.overlay.get(Family::Lock, &row_of(&held))?.is_none() {
+            held.count(&mut context.state.counts, |count| *count += 1);
         }
-        put(exec.overlay, held);
+        put(context.overlay, held);
     }
     Ok(())
 }
@@ -345,7 +303,7 @@ fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
 }
 
 /// Returns the number of locks of each kind in a range.
-pub(in crate::shard) fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCounts> {
+pub fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCounts> {
     let mut counts = TxnCounts::default();
     for held in scan(view, range, Direction::Forward) {
         held?.count(&mut counts, |count| *count += 1);
@@ -355,15 +313,9 @@ pub(in crate::shard) fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCo
 
 /// Divides each range lock that contains the key `at` into two locks: one ends at `at`, and the other one
 /// begins there. `before` is the part of the shard before `at`.
-pub(in crate::shard) fn split_range_locks(
-    overlay: &mut Overlay<'_>,
-    before: &KeyRange,
-    at: &Bytes,
-) -> Result<()> {
+pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Bytes) -> Result<()> {
     let is_affected = |held: &StoredLock| held.others.is_some() || held.is_on_range();
-    let locks =
-        scan(&*overlay, before, Direction::Forward).filter(|held| held.as_ref().map_or(true, is_affected));
-    let locks = locks.collect::<Result<Vec<_>>>()?;
+    let locks: Vec<_> = scan(&*overlay, before, Direction::Forward).filter_ok(is_affected).try_collect()?;
     let mut divided = HashSet::new();
     for held in &locks {
         let (LockKind::Range { end } | LockKind::Deletion { end }) = &held.kind else { continue };
@@ -384,13 +336,13 @@ pub(in crate::shard) fn split_range_locks(
 }
 
 /// Adds a lock, which must not exist.
-pub(super) fn insert(exec: &mut TxnExecution<'_, '_>, held: StoredLock) {
-    held.count(exec.counts, |count| *count += 1);
-    put(exec.overlay, held);
+pub(super) fn insert(context: &mut CommandContext<'_, '_>, held: StoredLock) {
+    held.count(&mut context.state.counts, |count| *count += 1);
+    put(context.overlay, held);
 }
 
 /// Removes a lock, which must exist.
-pub(in crate::shard) fn remove(exec: &mut TxnExecution<'_, '_>, held: &StoredLock) {
-    held.count(exec.counts, |count| *count = count.saturating_sub(1));
-    exec.overlay.delete(Family::Lock, row_of(held));
+pub fn remove(context: &mut CommandContext<'_, '_>, held: &StoredLock) {
+    held.count(&mut context.state.counts, |count| *count = count.saturating_sub(1));
+    context.overlay.delete(Family::Lock, row_of(held));
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::shard::TxnCounts;
-use kvorum_storage::mvcc::Version;
+use kvorum_storage::mvcc::{Version, VersionRow};
 use kvorum_types::codec::ordered;
 use kvorum_types::{Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
 
@@ -19,18 +19,27 @@ pub(super) const UNBOUNDED: u8 = 0;
 
 /// The metadata that a write specifies for its new version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(in crate::shard) struct StagedMetadata {
+pub struct StagedMetadata {
     lease: Option<u64>,
     origin: Option<VersionOrigin>,
 }
 
 impl StagedMetadata {
-    pub(in crate::shard) fn of(write: &TxnWrite) -> Self {
+    pub fn of(write: &TxnWrite) -> Self {
         let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
         Self { lease: write.lease(), origin }
     }
 
-    pub(in crate::shard) fn apply_to(self, mut new: Version) -> Version {
+    /// Returns the version that follows `previous`, or a tombstone if `value` is `None`.
+    pub fn version(
+        self,
+        previous: Option<&VersionRow>,
+        commit_ts: Timestamp,
+        txn: TxnId,
+        value: Option<Bytes>,
+    ) -> Version {
+        let Some(value) = value else { return Version::tombstone(commit_ts, txn) };
+        let mut new = Version::put(previous, commit_ts, txn, value);
         if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
             (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
         }
@@ -39,7 +48,7 @@ impl StagedMetadata {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::shard) enum LockKind {
+pub enum LockKind {
     Read,
     Write {
         /// The value to write, or `None` to delete the key.
@@ -58,7 +67,7 @@ pub(in crate::shard) enum LockKind {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::shard) struct StoredLock {
+pub struct StoredLock {
     /// The locked key, or the start of the locked range.
     pub key: Bytes,
     pub txn: TxnId,
@@ -74,20 +83,16 @@ pub(in crate::shard) struct StoredLock {
 
 impl StoredLock {
     /// Returns the information that is reported to blocked readers and commands.
-    pub(in crate::shard) fn to_lock(&self) -> Lock {
-        Lock {
-            key: self.key.clone(),
-            txn: self.txn,
-            primary: self.primary.clone(),
-            prepare_ts: self.prepare_ts,
-        }
+    pub fn into_lock(self) -> Lock {
+        let Self { key, txn, primary, prepare_ts, .. } = self;
+        Lock { key, txn, primary, prepare_ts }
     }
 
-    pub(in crate::shard) fn is_write(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         matches!(self.kind, LockKind::Write { .. })
     }
 
-    pub(in crate::shard) fn is_deletion(&self) -> bool {
+    pub fn is_deletion(&self) -> bool {
         matches!(self.kind, LockKind::Deletion { .. })
     }
 
@@ -97,12 +102,12 @@ impl StoredLock {
 
     /// Returns whether a deletion lock is part of its transaction's commit. A newer lock comes from a delayed copy of
     /// the prepare, and its range may contain keys that were written after the commit.
-    pub(in crate::shard) fn deletes_at(&self, commit_ts: Timestamp) -> bool {
+    pub fn deletes_at(&self, commit_ts: Timestamp) -> bool {
         self.prepare_ts < commit_ts
     }
 
     /// Returns the locked keys.
-    pub(in crate::shard) fn range(&self) -> KeyRange {
+    pub fn range(&self) -> KeyRange {
         match &self.kind {
             LockKind::Range { end } | LockKind::Deletion { end } => {
                 KeyRange::new(self.key.clone(), end.clone())
@@ -130,11 +135,11 @@ impl StoredLock {
     }
 }
 
-pub(in crate::shard) fn is_range_row(mut row: &[u8]) -> bool {
+pub fn is_range_row(mut row: &[u8]) -> bool {
     ordered::take_bytes(&mut row).is_some() && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
 }
 
-pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
+pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
         codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
@@ -144,26 +149,21 @@ pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> 
     };
     let mut input = &row[..];
     let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
-    let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
-    input = rest;
-    let kind = if kind == WRITE_LOCK {
-        LockKind::Write { value: staged, metadata }
-    } else {
-        let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
-        let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
-        if (TxnId { seen_ts: seen, unique }) != txn {
-            return Err(malformed());
-        }
-        match (kind, input) {
-            (READ_LOCK, []) => LockKind::Read,
-            (RANGE_LOCK, [UNBOUNDED]) => LockKind::Range { end: None },
-            (RANGE_LOCK, [BOUNDED, end @ ..]) => LockKind::Range { end: Some(Bytes::copy_from_slice(end)) },
-            (DELETION_LOCK, [UNBOUNDED]) => LockKind::Deletion { end: None },
-            (DELETION_LOCK, [BOUNDED, end @ ..]) => {
-                LockKind::Deletion { end: Some(Bytes::copy_from_slice(end)) }
-            }
-            _ => return Err(malformed()),
-        }
+    let kind = *input.split_off_first().ok_or_else(malformed)?;
+    if kind != WRITE_LOCK && ordered::take_id(&mut input) != Some(txn) {
+        return Err(malformed());
+    }
+    let end = || match input {
+        [UNBOUNDED] => Ok(None),
+        [BOUNDED, end @ ..] => Ok(Some(Bytes::copy_from_slice(end))),
+        _ => Err(malformed()),
+    };
+    let kind = match kind {
+        WRITE_LOCK => LockKind::Write { value: staged, metadata },
+        READ_LOCK if input.is_empty() => LockKind::Read,
+        RANGE_LOCK => LockKind::Range { end: end()? },
+        DELETION_LOCK => LockKind::Deletion { end: end()? },
+        _ => return Err(malformed()),
     };
     Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
 }

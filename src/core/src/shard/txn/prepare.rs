@@ -6,19 +6,12 @@ use bytes::Bytes;
 
 use super::lock_row::{LockKind, StoredLock};
 use super::record::{self, TxnRow};
-use super::validate::{self, StagedWrites};
+use super::validate::{self, PartCheck, StagedWrites};
 use super::{deletion, lock};
-use crate::shard::context::TxnExecution;
+use crate::shard::context::CommandContext;
 use kvorum_storage::engine::View;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Outcome, Refusal, Result, Timestamp, TxnId, TxnOutcome, TxnPart, TxnWrite};
-
-#[derive(Clone, Copy)]
-pub(in crate::shard) struct PrepareBody<'c> {
-    pub primary: &'c Bytes,
-    pub part: &'c TxnPart,
-    pub listed: Option<&'c Vec<Bytes>>,
-}
+use kvorum_types::{Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnPart, TxnWrite};
 
 /// Prepares the shard's part of a transaction.
 ///
@@ -34,72 +27,62 @@ pub(in crate::shard) struct PrepareBody<'c> {
 ///
 /// Otherwise, if an older transaction holds a conflicting lock, nothing is recorded, and the command is
 /// repeated when the lock is released (rule R9).
-pub(in crate::shard) fn prepare(exec: &mut TxnExecution<'_, '_>, body: PrepareBody<'_>) -> Result<Outcome> {
-    let PrepareBody { primary, part, listed } = body;
+pub fn prepare(
+    context: &mut CommandContext<'_, '_>,
+    primary: &Bytes,
+    part: &TxnPart,
+    listed: Option<&[Bytes]>,
+) -> Result<Outcome> {
+    context.ignore_locks_of = Some(context.id);
     if !part.deletions.is_empty() {
-        return deletion::prepare(exec, primary, &part.deletions);
+        return deletion::prepare(context, primary, &part.deletions);
     }
-    let context = exec.context();
-    if context.counts.locks > 0
-        && let Some(prepare_ts) = prepare_ts_of_locks(&*exec.overlay, part, context.id)?
+    if context.state.counts.locks > 0
+        && let Some(prepare_ts) = prepare_ts_of_locks(context.view(), part, context.id)?
     {
         return Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts }));
     }
     let first_written = part.writes.first().map(TxnWrite::key);
-    if let Some(known) = record::find_result(&*exec.overlay, context, first_written, named_keys(part))? {
+    // A rollback marker may be stored at any key of the part, and at the start of each range.
+    let keys: BTreeSet<&Bytes> = part.named_keys().collect();
+    if let Some(known) = record::find_result(context, first_written, keys.iter().copied())? {
         return Ok(Outcome::Txn(known));
     }
-    if let Some(refusal) = context.too_old() {
-        return Ok(Outcome::Refused(refusal));
-    }
-    if let Some(reason) = validate::find_abort_reason(&*exec.overlay, context, part)? {
-        return record_abort(exec, body, reason);
-    }
-    if let Some(blocking) = validate::find_lock(&*exec.overlay, context, part)? {
-        if blocking.allows_waiting(context.id) {
-            return Ok(Outcome::Refused(Refusal::Locked(blocking.lock)));
+    let staged = match validate::check(context, part, false)? {
+        PartCheck::Valid(staged) => staged,
+        PartCheck::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
+        PartCheck::Aborted(reason) => {
+            // Record the abort for retries. Prefer the primary key, where status queries find it, too.
+            if let Some(key) = keys.get(primary).or(keys.first())
+                && !bugs::on(Bug::RefusalNotRecorded)
+            {
+                record::put_aborted(context, key, reason.clone())?;
+            }
+            return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
-        return record_abort(exec, body, AbortReason::Locked(blocking.lock));
-    }
-    let staged = match validate::stage_writes(&*exec.overlay, context, part)? {
-        Ok(staged) => staged,
-        Err(reason) => return record_abort(exec, body, reason),
     };
-    lock_all(exec, primary, part, staged)?;
+    lock_all(context, primary, part, staged)?;
     if let Some(listed) = listed {
-        record::put(exec, primary, None, &TxnRow::Staging { listed: listed.clone() });
+        record::put(context, primary, &TxnRow::Staging { listed: listed.to_vec() });
     }
     Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts: context.timestamp }))
 }
 
-/// Returns the keys at which a rollback marker may be stored: all keys of the part, and the start of each
-/// range.
-fn named_keys(part: &TxnPart) -> BTreeSet<&Bytes> {
-    let ranges = part.ranges.iter().map(|range| &range.start);
-    part.reads.iter().chain(part.writes.iter().map(TxnWrite::key)).chain(ranges).collect()
-}
-
 /// Returns the prepare timestamp if all locks of the part are held.
 fn prepare_ts_of_locks(view: &dyn View, part: &TxnPart, id: TxnId) -> Result<Option<Timestamp>> {
+    let keys = part.reads.iter().chain(part.writes.iter().map(TxnWrite::key));
+    let on_ranges = part.ranges.iter().map(|range| lock::own_range_lock(view, range, id));
     let mut prepared = None;
-    for key in part.reads.iter().chain(part.writes.iter().map(TxnWrite::key)) {
-        match lock::own_lock(view, key, id)? {
-            Some(held) => prepared = prepared.max(Some(held.prepare_ts)),
-            None => return Ok(None),
-        }
-    }
-    for range in &part.ranges {
-        match lock::own_range_lock(view, range, id)? {
-            Some(held) => prepared = prepared.max(Some(held.prepare_ts)),
-            None => return Ok(None),
-        }
+    for held in keys.map(|key| lock::own_lock(view, key, id)).chain(on_ranges) {
+        let Some(held) = held? else { return Ok(None) };
+        prepared = prepared.max(Some(held.prepare_ts));
     }
     Ok(prepared)
 }
 
 /// Acquires all locks of the part. A key that is both read and written receives only a write lock.
 fn lock_all(
-    exec: &mut TxnExecution<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
     part: &TxnPart,
     staged: StagedWrites,
@@ -110,27 +93,10 @@ fn lock_all(
     let writes = staged.into_iter().map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
     let ranges =
         part.ranges.iter().map(|range| (range.start.clone(), LockKind::Range { end: range.end.clone() }));
-    let (txn, prepare_ts) = (exec.context.id, exec.context.timestamp);
+    let (txn, prepare_ts) = (context.id, context.timestamp);
     let locks = reads.chain(writes).chain(ranges).map(|(key, kind)| {
         let primary = primary.clone();
         StoredLock { key, txn, primary, prepare_ts, kind, others: None }
     });
-    let locks = locks.collect();
-    lock::acquire_all(exec, locks)
-}
-
-/// Records that the transaction is aborted, so that a retry of the prepare finds this result. If the part
-/// contains the primary key, the record is stored there, so that status queries find it, too. Otherwise, the
-/// record is stored at the smallest key of the part.
-fn record_abort(
-    exec: &mut TxnExecution<'_, '_>,
-    body: PrepareBody<'_>,
-    reason: AbortReason,
-) -> Result<Outcome> {
-    let keys = named_keys(body.part);
-    let key = keys.get(body.primary).or_else(|| keys.first()).copied();
-    if let Some(key) = key.filter(|_| !bugs::on(Bug::RefusalNotRecorded)) {
-        record::put_aborted(exec, key, reason.clone())?;
-    }
-    Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))
+    lock::acquire_all(context, locks.collect())
 }

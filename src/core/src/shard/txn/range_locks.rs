@@ -13,7 +13,7 @@ use kvorum_storage::mvcc;
 use kvorum_types::{Direction, KeyRange, Result};
 
 #[derive(Default)]
-pub(in crate::shard) struct RangeLocks {
+pub struct RangeLocks {
     /// The locks, by the keys of their rows.
     locks: BTreeMap<Bytes, (KeyRange, StoredLock)>,
     /// The union of the locked ranges, sorted.
@@ -77,11 +77,7 @@ impl RangeLocks {
 
     fn compute_union(&mut self) {
         self.locked.clear();
-        for (range, _) in self.locks.values() {
-            match self.locked.last_mut().filter(|last| last.contains(&range.start)) {
-                Some(last) => last.end = last.end.take().zip(range.end.clone()).map(|(a, b)| a.max(b)),
-                None => self.locked.push(range.clone()),
-            }
-        }
+        self.locked.extend(self.locks.values().map(|(range, _)| range.clone()));
+        self.locked = KeyRange::merge(std::mem::take(&mut self.locked));
     }
 }

@@ -33,10 +33,9 @@ pub fn txn_status(view: &dyn View, state: &ShardState, primary: &[u8], id: TxnId
         Some(TxnRow::Aborted { .. }) => return Ok(TxnStatus::Aborted),
         Some(TxnRow::Outcome(_)) | None => {}
     }
-    Ok(match record::version_commit_ts(view, state.journals(), primary, id, state.safe_point)? {
-        Some(commit_ts) => committed(commit_ts, Vec::new()),
-        None => TxnStatus::Missing,
-    })
+    let current = mvcc::current(view, primary, state.safe_point)?;
+    let written = mvcc::written_by(view, state.journals(), primary, current.as_ref(), id, state.safe_point)?;
+    Ok(written.map_or(TxnStatus::Missing, |row| committed(row.version.commit_ts, Vec::new())))
 }
 
 /// Returns the resolved timestamp of a replica: the data at or below it will not change any more. It is
@@ -61,13 +60,7 @@ pub fn locked_at(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<Timest
     if let Some(held) = lock::own_lock(view, key, id)? {
         return Ok(Some(held.prepare_ts));
     }
-    for held in lock::range_locks_from(view, key) {
-        let held = held?;
-        if held.txn == id {
-            return Ok(Some(held.prepare_ts));
-        }
-    }
-    Ok(None)
+    Ok(lock::find(lock::range_locks_from(view, key), |held| held.txn == id)?.map(|held| held.prepare_ts))
 }
 
 /// Returns the locks in `range` that were acquired before the timestamp `before`, sorted by key. `range`
@@ -92,7 +85,7 @@ pub fn expired_locks(
             if expired.len() >= limit {
                 break;
             }
-            expired.push(held.to_lock());
+            expired.push(held.into_lock());
         }
     }
     Ok(expired)

@@ -199,7 +199,7 @@ impl ScriptDriver {
             "resume" => {
                 let spans = ranges(args.take_key("spans"))?;
                 let primary = testing::bytes(&primary);
-                let (machine, actions) = Recovery::resume(TXN, primary, at, spans, &self.shards);
+                let (machine, actions) = Recovery::resume(primary, at, spans, &self.shards);
                 self.machine = ActiveMachine::Recovery(Box::new(machine));
                 actions
             }

@@ -40,8 +40,7 @@ impl SpanSet {
     }
 
     pub fn size_bytes(&self) -> usize {
-        let key_bytes = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
-        self.spans.iter().map(|span| size_of::<DeletedSpan>() + key_bytes(&span.range)).sum()
+        self.spans.iter().map(|span| size_of::<DeletedSpan>() + span.range.size_bytes()).sum()
     }
 
     /// Returns the span that contains `key`, and marks it as used.

@@ -18,7 +18,7 @@ use replica::ModelReplica;
 use steps::{HistoryStep, step};
 
 use super::*;
-use crate::shard::{self, PageRead, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
+use crate::shard::{self, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
 use kvorum_storage::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
@@ -186,9 +186,10 @@ impl HistoryModel {
             let seen = read(&self.keeping);
             assert_eq!(seen, read(&self.compacting), "a read at {at} of {key:?}");
             match seen {
-                KeyRead::Value(record) => return record.map(|record| record.value),
-                KeyRead::Locked(lock) => {
-                    assert_eq!(resolved.insert(lock.txn, self.visibility(&lock)), None);
+                ReadAttempt::Read(record) => return record.map(|record| record.value),
+                ReadAttempt::Locked(locks) => {
+                    let [lock] = &locks[..] else { panic!("a key has one write lock") };
+                    assert_eq!(resolved.insert(lock.txn, self.visibility(lock)), None);
                 }
             }
         }
@@ -211,11 +212,11 @@ impl HistoryModel {
                 // The pages may end at different keys if tombstones were removed, so only the rows are
                 // compared.
                 let page = match (page(&self.keeping), page(&self.compacting)) {
-                    (PageRead::Page(page), PageRead::Page(other)) => {
+                    (ReadAttempt::Read(page), ReadAttempt::Read(other)) => {
                         assert_eq!(page.rows, other.rows);
                         page
                     }
-                    (PageRead::Locked(locks), PageRead::Locked(others)) => {
+                    (ReadAttempt::Locked(locks), ReadAttempt::Locked(others)) => {
                         assert_eq!(locks, others);
                         for lock in locks {
                             assert_eq!(resolved.insert(lock.txn, self.visibility(&lock)), None);

@@ -32,7 +32,7 @@ impl TxnScript {
                 LockKind::Range { end: None } => "range to the end".to_owned(),
                 LockKind::Range { end: Some(end) } => format!("range to {}", show(end)),
             };
-            writeln!(out, "{} {kind}, {}", show(&held.key), self.show_lock(&held.to_lock()))?;
+            writeln!(out, "{} {kind}, {}", show(&held.key), self.show_lock(&held.clone().into_lock()))?;
         }
         Ok(out)
     }
