@@ -1,7 +1,5 @@
 //! Encoding of log entries on disk: a versioned header, followed by the unchanged payload.
 
-use std::fmt;
-
 use bytes::Bytes;
 use openraft::Membership;
 use openraft::impls::leader_id_adv;
@@ -20,20 +18,10 @@ pub type Vote = openraft::Vote<LeaderId>;
 
 /// The payload of a Raft entry: an encoded `ShardEntry`. The leader encodes it once. openraft reads each
 /// entry several times, so the bytes are reference-counted instead of copied.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug, derive_more::Display, Serialize, Deserialize)]
+#[debug("Payload({self})")]
+#[display("{} bytes", _0.len())]
 pub struct Payload(pub Bytes);
-
-impl fmt::Display for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
-
-impl fmt::Debug for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Payload({self})")
-    }
-}
 
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {
@@ -82,16 +70,6 @@ pub fn encode_into(entry: &LogEntry, end_position: u64, buffer: &mut Vec<u8>) {
     if let Some(payload) = payload {
         buffer.extend_from_slice(payload);
     }
-}
-
-/// Decodes the id and end position of an entry, without its payload.
-///
-/// # Errors
-///
-/// `Corrupt` if the bytes are not a log entry.
-pub fn decode_position(bytes: &[u8]) -> Result<(LogId, u64)> {
-    let (head, _): (EntryHeader, usize) = codec::decode_prefix(bytes, "a log entry")?;
-    Ok((head.log_id, head.end_position))
 }
 
 /// Decodes an entry written by [`encode_into`]. The payload shares the memory of `bytes`.
@@ -144,7 +122,6 @@ mod tests {
             let mut buffer = Vec::new();
             encode_into(&entry, 99, &mut buffer);
             let bytes = Bytes::from(buffer);
-            assert_eq!(decode_position(&bytes).expect("decodes"), (entry.log_id, 99));
             let back = decode(&bytes).expect("decodes");
             assert_eq!(back.entry, entry);
             assert_eq!(back.end_position, 99);

@@ -66,8 +66,8 @@ pub trait SegmentFile: Send + Sync {
     fn read(&self, offset: u64, length: usize) -> Result<Bytes>;
 }
 
-fn io_error(action: &str, path: &Path, error: &std::io::Error) -> Error {
-    Error::unavailable(format!("can't {action} {}: {error}", path.display()))
+fn io_error(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    move |error| Error::unavailable(format!("can't {action} {}: {error}", path.display()))
 }
 
 pub struct DiskSegments {
@@ -82,14 +82,14 @@ impl DiskSegments {
     ///
     /// `Unavailable` if the directory can't be created or read.
     pub fn open(path: &Path) -> Result<Self> {
-        file_system().create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
+        file_system().create_dir_all(path).map_err(io_error("create", path))?;
         if let Some(parent) = path.parent() {
             sync_directory(parent)?;
         }
         let directory = Self { path: path.to_owned(), is_read_only: false };
         for file in directory.files()? {
             if file.extension().is_some_and(|extension| extension == UNFINISHED) {
-                file_system().remove_file(&file).map_err(|error| io_error("delete", &file, &error))?;
+                file_system().remove_file(&file).map_err(io_error("delete", &file))?;
             }
         }
         Ok(directory)
@@ -101,7 +101,7 @@ impl DiskSegments {
     }
 
     fn files(&self) -> Result<Vec<PathBuf>> {
-        file_system().list(&self.path).map_err(|error| io_error("list", &self.path, &error))
+        file_system().list(&self.path).map_err(io_error("list", &self.path))
     }
 
     fn file(&self, number: u64, extension: &str) -> PathBuf {
@@ -115,9 +115,9 @@ impl DiskSegments {
             file.write_all_at(contents, 0)?;
             file.sync_all().map(|()| file)
         });
-        let file = written.map_err(|error| io_error("write", &unfinished, &error))?;
+        let file = written.map_err(io_error("write", &unfinished))?;
         reached("segment_written");
-        file_system().rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        file_system().rename(&unfinished, &path).map_err(io_error("create", &path))?;
         reached("segment_renamed");
         sync_directory(&self.path)?;
         Ok(Arc::new(DiskSegment { file, path, end: AtomicU64::new(contents.len() as u64) }))
@@ -125,7 +125,7 @@ impl DiskSegments {
 }
 
 fn sync_directory(path: &Path) -> Result<()> {
-    file_system().sync_dir(path).map_err(|error| io_error("sync the directory", path, &error))
+    file_system().sync_dir(path).map_err(io_error("sync the directory", path))
 }
 
 impl SegmentDirectory for DiskSegments {
@@ -142,8 +142,8 @@ impl SegmentDirectory for DiskSegments {
     fn open(&self, number: u64) -> Result<Arc<dyn SegmentFile>> {
         let path = self.file(number, EXTENSION);
         let mode = if self.is_read_only { OpenMode::Read } else { OpenMode::Write };
-        let file = file_system().open(&path, mode).map_err(|error| io_error("open", &path, &error))?;
-        let end = file.length().map_err(|error| io_error("read", &path, &error))?.into();
+        let file = file_system().open(&path, mode).map_err(io_error("open", &path))?;
+        let end = file.length().map_err(io_error("read", &path))?.into();
         Ok(Arc::new(DiskSegment { file, path, end }))
     }
 
@@ -153,9 +153,7 @@ impl SegmentDirectory for DiskSegments {
 
     fn recycle(&self, old: u64, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let old = self.file(old, EXTENSION);
-        file_system()
-            .rename(&old, &self.file(number, UNFINISHED))
-            .map_err(|error| io_error("rename", &old, &error))?;
+        file_system().rename(&old, &self.file(number, UNFINISHED)).map_err(io_error("rename", &old))?;
         reached("segment_recycled");
         // Otherwise, a crash could leave the new contents under the old name.
         sync_directory(&self.path)?;
@@ -176,14 +174,14 @@ impl SegmentDirectory for DiskSegments {
             file.set_len(length)?;
             file.sync_all()
         });
-        written.map_err(|error| io_error("write", &path, &error))?;
+        written.map_err(io_error("write", &path))?;
         sync_directory(&self.path)?;
         self.open(number)
     }
 
     fn remove(&self, number: u64) -> Result<()> {
         let path = self.file(number, EXTENSION);
-        file_system().remove_file(&path).map_err(|error| io_error("delete", &path, &error))
+        file_system().remove_file(&path).map_err(io_error("delete", &path))
     }
 }
 
@@ -196,35 +194,33 @@ struct DiskSegment {
 
 impl SegmentFile for DiskSegment {
     fn length(&self) -> Result<u64> {
-        self.file.length().map_err(|error| io_error("read", &self.path, &error))
+        self.file.length().map_err(io_error("read", &self.path))
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
         let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        self.file.write_all_at(bytes, offset).map_err(|error| io_error("write", &self.path, &error))
+        self.file.write_all_at(bytes, offset).map_err(io_error("write", &self.path))
     }
 
     fn pad(&self, size_bytes: u64) -> Result<()> {
         match self.file.write_all_at(&vec![0; size_bytes as usize], self.end.load(Ordering::Relaxed)) {
             // The remaining space may still be enough for the records.
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
-            written => written.map_err(|error| io_error("write", &self.path, &error)),
+            written => written.map_err(io_error("write", &self.path)),
         }
     }
 
     fn trim(&self) -> Result<()> {
-        self.file
-            .set_len(self.end.load(Ordering::Relaxed))
-            .map_err(|error| io_error("truncate", &self.path, &error))
+        self.file.set_len(self.end.load(Ordering::Relaxed)).map_err(io_error("truncate", &self.path))
     }
 
     fn sync(&self) -> Result<()> {
-        self.file.sync_data().map_err(|error| io_error("sync", &self.path, &error))
+        self.file.sync_data().map_err(io_error("sync", &self.path))
     }
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes> {
         let mut bytes = vec![0; length];
-        self.file.read_exact_at(&mut bytes, offset).map_err(|error| io_error("read", &self.path, &error))?;
+        self.file.read_exact_at(&mut bytes, offset).map_err(io_error("read", &self.path))?;
         Ok(bytes.into())
     }
 }

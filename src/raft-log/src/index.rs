@@ -2,10 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::change::{IndexChange, IndexedEntry};
-use super::record::LogChange;
+use super::record::{ChangeLocation, LogChange};
 use crate::entry::{LogId, Vote};
 use kvorum_types::{Error, Result, ShardId};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IndexedEntry {
+    pub log_id: LogId,
+    /// The position in the group's log at which this entry ends (see `StoredEntry::end_position`).
+    pub end_position: u64,
+    pub(super) location: ChangeLocation,
+}
 
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct GroupIndex {
@@ -24,28 +31,28 @@ pub(super) struct LogIndex {
 }
 
 impl LogIndex {
-    pub fn apply(&mut self, change: IndexChange) {
-        match change {
-            IndexChange::Vote(group, vote) => self.group(group).vote = Some(vote),
-            IndexChange::Append(group, entry) => {
-                *self.used_bytes.entry(entry.location.segment).or_default() +=
-                    u64::from(entry.location.length);
+    pub fn apply(&mut self, change: &LogChange, location: ChangeLocation) {
+        match *change {
+            LogChange::Vote { group, vote } => self.group(group).vote = Some(vote),
+            LogChange::Append { group, ref entry, end_position } => {
+                *self.used_bytes.entry(location.segment).or_default() += u64::from(location.length);
+                let entry = IndexedEntry { log_id: entry.log_id, end_position, location };
                 let replaced = self.group(group).entries.insert(entry.log_id.index, entry);
                 self.release(replaced);
             }
-            IndexChange::Truncate(group, from) => {
+            LogChange::Truncate { group, from } => {
                 let removed = self.group(group).entries.split_off(&from);
                 self.release(removed.into_values());
             }
-            IndexChange::Purge(group, upto) => {
+            LogChange::Purge { group, upto } => {
                 let group = self.group(group);
                 let kept = group.entries.split_off(&(upto.index + 1));
                 let removed = std::mem::replace(&mut group.entries, kept);
                 group.purged = Some(upto);
                 self.release(removed.into_values());
             }
-            IndexChange::Commit(group, upto) => self.group(group).committed = Some(upto),
-            IndexChange::Forget(group) => {
+            LogChange::Commit { group, upto } => self.group(group).committed = Some(upto),
+            LogChange::Forget { group } => {
                 if let Some(removed) = self.groups.remove(&group) {
                     self.release(removed.entries.into_values());
                 }

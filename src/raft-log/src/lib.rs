@@ -18,7 +18,6 @@
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
-mod change;
 pub mod entry;
 mod files;
 mod index;
@@ -34,8 +33,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use change::IndexedEntry;
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
+pub use index::IndexedEntry;
 pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
@@ -80,6 +79,14 @@ struct Tail {
     failed: Option<Error>,
     /// The memory for encoding records, reused by all writes.
     buffer: Vec<u8>,
+}
+
+impl Tail {
+    /// Runs `write` unless an earlier write has failed, and remembers its error.
+    fn try_write<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.failed.clone().map_or(Ok(()), Err)?;
+        write(self).inspect_err(|error| self.failed = Some(error.clone()))
+    }
 }
 
 /// The log of all groups of a node.
@@ -192,9 +199,7 @@ impl SegmentLog {
     pub fn finish_cleaning(&self) -> Result<()> {
         loop {
             let mut tail = self.tail.lock();
-            tail.failed.clone().map_or(Ok(()), Err)?;
-            let step = self.clean(&mut tail, MIN_SEGMENTS);
-            if !step.inspect_err(|error| tail.failed = Some(error.clone()))? {
+            if !tail.try_write(|tail| self.clean(tail, MIN_SEGMENTS))? {
                 return Ok(());
             }
             // Let a waiting write go first.
@@ -209,15 +214,16 @@ impl SegmentLog {
     ///
     /// `Unavailable` if the disk fails. All later writes return the same error.
     pub fn write(&self, changes: &[LogChange], sync: bool) -> Result<u64> {
-        let mut tail = self.tail.lock();
-        if let Some(error) = &tail.failed {
-            return Err(error.clone());
-        }
-        let written = self.write_to(&mut tail, changes, sync);
-        if let Err(error) = &written {
-            tail.failed = Some(error.clone());
-        }
-        written
+        self.tail.lock().try_write(|tail| {
+            if tail.length >= self.segment_bytes {
+                self.start_segment(tail)?;
+                tail.cleans = true;
+            }
+            if tail.cleans {
+                tail.cleans = self.clean(tail, MIN_SEGMENTS)?;
+            }
+            self.append(tail, changes, sync)
+        })
     }
 
     /// Deletes the segments now, including the current one, and copies their remaining entries to a new one. Stops at a
@@ -228,23 +234,16 @@ impl SegmentLog {
     /// The same as for [`write`](Self::write).
     pub fn shrink(&self, max_copied_bytes: u64) -> Result<()> {
         let last = self.tail.lock().number;
-        loop {
-            // Release the lock after each step, so that writes continue.
-            let mut tail = self.tail.lock();
-            tail.failed.clone().map_or(Ok(()), Err)?;
+        let step = |tail: &mut Tail| {
             let oldest = self.files.read().keys().next().copied().unwrap_or(tail.number);
             if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
-                return Ok(());
+                return Ok(false);
             }
-            let step = if oldest == tail.number {
-                self.start_segment(&mut tail).map(|()| true)
-            } else {
-                self.clean(&mut tail, 0)
-            };
-            if !step.inspect_err(|error| tail.failed = Some(error.clone()))? {
-                return Ok(());
-            }
-        }
+            if oldest == tail.number { self.start_segment(tail).map(|()| true) } else { self.clean(tail, 0) }
+        };
+        // Release the lock after each step, so that writes continue.
+        while self.tail.lock().try_write(step)? {}
+        Ok(())
     }
 
     /// Rejects all further writes with this error.
@@ -252,24 +251,13 @@ impl SegmentLog {
         self.tail.lock().failed.get_or_insert_with(|| error.clone());
     }
 
-    fn write_to(&self, tail: &mut Tail, changes: &[LogChange], sync: bool) -> Result<u64> {
-        if tail.length >= self.segment_bytes {
-            self.start_segment(tail)?;
-            tail.cleans = true;
-        }
-        if tail.cleans {
-            tail.cleans = self.clean(tail, MIN_SEGMENTS)?;
-        }
-        self.append(tail, changes, sync)
-    }
-
     fn append(&self, tail: &mut Tail, changes: &[LogChange], sync: bool) -> Result<u64> {
         let mut bytes = 0;
-        let mut indexed = Vec::new();
+        let mut locations = Vec::new();
         if !changes.is_empty() {
             tail.buffer.clear();
             let position = RecordPosition { segment: tail.number, offset: tail.length };
-            indexed = record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
+            locations = record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
             tail.file.append(&tail.buffer)?;
             reached("log_appended");
             bytes = tail.buffer.len() as u64;
@@ -285,8 +273,8 @@ impl SegmentLog {
             *self.synced_end.lock() = RecordPosition { segment: tail.number, offset: tail.length };
         }
         let mut index = self.index.write();
-        for change in indexed {
-            index.apply(change);
+        for (change, location) in changes.iter().zip(locations) {
+            index.apply(change, location);
         }
         Ok(bytes)
     }

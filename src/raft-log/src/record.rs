@@ -15,10 +15,10 @@
 //! were not synced. So if a later record shows that a damaged record had been synced, the disk has lost data.
 
 use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::change::{EntryLocation, IndexChange, IndexedEntry};
-use crate::entry::{self, LogEntry, LogId, Vote};
+use crate::entry::{self, LogEntry, LogId, StoredEntry, Vote};
 use kvorum_types::codec;
 use kvorum_types::{Error, Result, ShardId};
 
@@ -46,10 +46,10 @@ pub enum LogChange {
     Commit { group: ShardId, upto: LogId },
 }
 
-#[derive(serde::Serialize, serde::Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct StoredVote(Vote);
 
-#[derive(serde::Serialize, serde::Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct StoredLogId(LogId);
 
 kvorum_types::stored!(StoredVote, StoredLogId);
@@ -75,16 +75,22 @@ impl LogChange {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, derive_more::Display, Serialize, Deserialize,
+)]
+#[display("byte {offset} of segment {segment}")]
 pub struct RecordPosition {
     pub segment: u64,
     pub offset: u64,
 }
 
-impl std::fmt::Display for RecordPosition {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "byte {} of segment {}", self.offset, self.segment)
-    }
+/// Where the content of a change is stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct ChangeLocation {
+    pub segment: u64,
+    pub offset: u64,
+    pub length: u32,
+    pub checksum: u64,
 }
 
 /// Returns the beginning of a segment.
@@ -97,18 +103,18 @@ pub(super) fn salt_of(contents: &[u8]) -> Option<u64> {
     contents.get(MAGIC.len()..)?.try_get_u64().ok().filter(|salt| contents.starts_with(&header(*salt)))
 }
 
-/// Appends an encoded record to `out`. Returns the changes that the caller must then apply to the log's index
-/// in memory. `synced` is the number of bytes of the segment that are already on disk.
+/// Appends an encoded record to `out`. Returns the location of each change, for the log's index in
+/// memory. `synced` is the number of bytes of the segment that are already on disk.
 pub(super) fn encode(
     changes: &[LogChange],
     position: RecordPosition,
     salt: u64,
     synced: u64,
     out: &mut Vec<u8>,
-) -> Result<Vec<IndexChange>> {
+) -> Result<Vec<ChangeLocation>> {
     let start = out.len();
     out.put_bytes(0, RECORD_HEAD_BYTES);
-    let mut indexed = Vec::with_capacity(changes.len());
+    let mut locations = Vec::with_capacity(changes.len());
     for change in changes {
         let (kind, group) = change.kind();
         out.put_u8(kind);
@@ -127,20 +133,9 @@ pub(super) fn encode(
         }
         let length = length_of(out.len() - content_at)?;
         out[length_at..content_at].copy_from_slice(&length.to_be_bytes());
-        indexed.push(match change {
-            LogChange::Vote { group, vote } => IndexChange::Vote(*group, *vote),
-            LogChange::Append { group, entry, end_position } => {
-                let offset = position.offset + (content_at - start) as u64;
-                let checksum = xxh3_64(&out[content_at..]);
-                let location = EntryLocation { segment: position.segment, offset, length, checksum };
-                let entry = IndexedEntry { log_id: entry.log_id, end_position: *end_position, location };
-                IndexChange::Append(*group, entry)
-            }
-            LogChange::Truncate { group, from } => IndexChange::Truncate(*group, *from),
-            LogChange::Purge { group, upto } => IndexChange::Purge(*group, *upto),
-            LogChange::Forget { group } => IndexChange::Forget(*group),
-            LogChange::Commit { group, upto } => IndexChange::Commit(*group, *upto),
-        });
+        let offset = position.offset + (content_at - start) as u64;
+        let checksum = xxh3_64(&out[content_at..]);
+        locations.push(ChangeLocation { segment: position.segment, offset, length, checksum });
     }
     let body_at = start + RECORD_HEAD_BYTES;
     let length = length_of(out.len() - body_at)?;
@@ -151,7 +146,7 @@ pub(super) fn encode(
     head.put_u64(xxh3_64(&out[body_at..]));
     head.put_u64(head_checksum(&head, position, salt));
     out[start..body_at].copy_from_slice(&head);
-    Ok(indexed)
+    Ok(locations)
 }
 
 fn length_of(bytes: usize) -> Result<u32> {
@@ -205,7 +200,7 @@ impl LogRecord {
     ///
     /// `Corrupt` if a change has an unknown kind or can't be decoded, for example because a newer version has
     /// written it.
-    pub fn changes(&self) -> Result<Vec<IndexChange>> {
+    pub fn changes(&self) -> Result<Vec<(LogChange, ChangeLocation)>> {
         let mut changes = Vec::new();
         let mut rest = &self.body[..];
         while rest.has_remaining() {
@@ -218,27 +213,24 @@ impl LogRecord {
                 .get(..length as usize)
                 .ok_or_else(|| self.unreadable("the content of a change is incomplete"))?;
             rest.advance(length as usize);
-            changes.push(match kind {
+            let log_id = |what| codec::decode(content, what).map(|StoredLogId(log_id)| log_id);
+            let change = match kind {
                 VOTE => {
-                    IndexChange::Vote(group, codec::decode::<StoredVote>(content, "a vote in the log")?.0)
+                    let StoredVote(vote) = codec::decode(content, "a vote in the log")?;
+                    LogChange::Vote { group, vote }
                 }
                 APPEND => {
-                    let (log_id, end_position) = entry::decode_position(content)?;
-                    let segment = self.position.segment;
-                    let location = EntryLocation { segment, offset, length, checksum: xxh3_64(content) };
-                    IndexChange::Append(group, IndexedEntry { log_id, end_position, location })
+                    let StoredEntry { entry, end_position } = entry::decode(&self.body.slice_ref(content))?;
+                    LogChange::Append { group, entry, end_position }
                 }
-                TRUNCATE if length == 8 => IndexChange::Truncate(group, (&content[..]).get_u64()),
-                PURGE => {
-                    IndexChange::Purge(group, codec::decode::<StoredLogId>(content, "a purge in the log")?.0)
-                }
-                COMMIT => IndexChange::Commit(
-                    group,
-                    codec::decode::<StoredLogId>(content, "a commit in the log")?.0,
-                ),
-                FORGET if length == 0 => IndexChange::Forget(group),
+                TRUNCATE if length == 8 => LogChange::Truncate { group, from: (&content[..]).get_u64() },
+                PURGE => LogChange::Purge { group, upto: log_id("a purge in the log")? },
+                COMMIT => LogChange::Commit { group, upto: log_id("a commit in the log")? },
+                FORGET if length == 0 => LogChange::Forget { group },
                 _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
-            });
+            };
+            let segment = self.position.segment;
+            changes.push((change, ChangeLocation { segment, offset, length, checksum: xxh3_64(content) }));
         }
         Ok(changes)
     }

@@ -66,8 +66,8 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
 fn replay(number: u64, salt: u64, contents: &Bytes, index: &mut LogIndex) -> Result<usize> {
     let mut offset = HEADER_BYTES;
     while let Some(record) = LogRecord::read(number, salt, contents, offset) {
-        for change in record.changes()? {
-            index.apply(change);
+        for (change, location) in record.changes()? {
+            index.apply(&change, location);
         }
         offset += record.length();
     }

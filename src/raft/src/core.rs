@@ -25,12 +25,8 @@ use super::log::writer::LogWriter;
 use super::net::network::NetworkFactory;
 use super::net::send_times::LogPositions;
 use super::net::snapshot_transfer::SnapshotSender;
-use super::replica::absorbed::AbsorbedReplicas;
-use super::replica::new_shards::NewShards;
 use super::replica::records::{self, AppliedRecord, ReplicaRecord};
-use super::replica::reserved_ranges::ReservedRanges;
-use super::replica::row_write_lock::RowWriteLock;
-use super::replica::state_machine::{ReplicaData, ReplicaStateMachine};
+use super::replica::state_machine::{ReplicaData, ReplicaStateMachine, RowCoordination};
 use super::support::byte_semaphore::ByteSemaphore;
 use super::support::suspend_detector::SuspendDetector;
 use super::transport::Transport;
@@ -58,12 +54,7 @@ pub(super) struct Env {
     pub suspend_detector: SuspendDetector,
     pub hibernation: Hibernation,
     pub pulses: PulseTable,
-    /// The shards that were split off, and whose groups have not been started yet.
-    pub new_shards: Arc<NewShards>,
-    pub absorbed: Arc<AbsorbedReplicas>,
-    pub row_write_lock: Arc<RowWriteLock>,
-    /// The ranges in which snapshots are being installed.
-    pub reserved_ranges: Arc<ReservedRanges>,
+    pub rows: Arc<RowCoordination>,
     /// Notified when a replica was removed, so that its rows are deleted.
     pub replica_removed: tokio::sync::Notify,
     /// Cancelled when the node shuts down. No core is restarted after that.
@@ -78,15 +69,30 @@ impl Env {
     /// between the two steps would increase this limit, but not the age. An acknowledgement from before a
     /// suspension could then be accepted.
     pub fn max_lease_age(&self) -> Duration {
-        let awake = self.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time());
-        self.timing.read_lease().min(awake)
+        self.timing.read_lease().min(self.awake_for())
+    }
+
+    /// Compares the clocks, and returns the time since the machine was last suspended.
+    pub fn awake_for(&self) -> Duration {
+        self.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
+    }
+
+    /// Runs `work` on a thread for blocking work; see [`task::run_blocking`].
+    pub fn run_blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        what: &str,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> impl Future<Output = Result<T>> {
+        let env = Arc::clone(self);
+        task::run_blocking(what, move || work(&env))
     }
 
     /// Makes all applied rows durable. After an error of the engine, the node shuts down.
-    pub async fn sync_rows(&self) -> Result<()> {
-        let (engine, writer) = (Arc::clone(&self.engine), Arc::clone(&self.writer));
-        task::run_blocking("syncing the store", move || {
-            engine.write(WriteBatch::new(), Durability::Synced).inspect_err(|error| writer.fail(error))
+    pub async fn sync_rows(self: &Arc<Self>) -> Result<()> {
+        self.run_blocking("syncing the store", |env| {
+            env.engine
+                .write(WriteBatch::new(), Durability::Synced)
+                .inspect_err(|error| env.writer.fail(error))
         })
         .await
     }
@@ -130,22 +136,22 @@ impl RaftCore {
             // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
             // entry in the log as durable, so don't start unless a sync succeeds.
             env.writer.sync().await?;
-            let (engine, writer, node_id) = (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
-            let open = move || {
+            let open = move |env: &Env| {
+                let (engine, writer) = (Arc::clone(&env.engine), Arc::clone(&env.writer));
                 let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
                 let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
                 let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
                 let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
-                let only_voter = is_only_voter(node_id, &machine.replica().applied(), &log_store.log())?;
+                let only_voter = is_only_voter(env.node_id, &machine.replica().applied(), &log_store.log())?;
                 Ok((machine, log_store, only_voter, is_first_on_node))
             };
             let (machine, log_store, only_voter, is_first_on_node) =
-                task::run_blocking("opening a replica", open).await?;
-            let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
+                env.run_blocking("opening a replica", open).await?;
+            let machine = machine.connect(&env.rows);
             let (replica, log) = (machine.replica(), log_store.log());
             log.cache_budget.get_or_init(|| env.log_caches.clone());
             log.large_applies.get_or_init(|| env.large_applies.clone());
-            let machine_dropped = machine.dropped();
+            let machine_dropped = machine.dropped.clone();
             let vote_guard = VoteGuard::new(
                 log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),
                 only_voter,
@@ -156,19 +162,18 @@ impl RaftCore {
                 transport: Arc::clone(&env.transport),
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
-                node_id: env.node_id,
                 positions: LogPositions {
-                    last_index: log_store.watch_last_index(),
+                    last_index: log_store.last_index.subscribe(),
                     applied: replica.watch(),
                     needed_index: replica.needed_index.watch(),
                 },
             };
-            let config = env.timing.raft_config(vote_guard.until().is_none(), tick)?;
+            let config = env.timing.raft_config(vote_guard.until.is_none(), tick)?;
             let raft =
                 Raft::new(env.node_id, config, network, log_store, machine).await.map_err(|error| {
                     Error::unavailable(format!("can't start Raft for shard {shard}: {error}"))
                 })?;
-            if let Some(until) = vote_guard.until() {
+            if let Some(until) = vote_guard.until {
                 let (raft, closing) = (raft.clone(), env.closing.clone());
                 task::spawn(async move {
                     tokio::select! {
@@ -185,7 +190,7 @@ impl RaftCore {
                 log,
                 is_first_on_node,
                 vote_guard,
-                committed_at_start: env.writer.segments().committed(shard),
+                committed_at_start: env.writer.segments.committed(shard),
                 active_transfers: AtomicUsize::new(0),
                 sends_heartbeats: AtomicBool::new(true),
                 ticks: AtomicBool::new(tick),

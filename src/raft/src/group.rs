@@ -18,7 +18,7 @@ use super::core::{Env, RaftCore};
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::replica::state_machine::{ApplyProgress, ReplicaData};
-use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
+use super::{LeaderToken, Leadership, Payload, Proposal};
 use crate::leadership::ReadPoint;
 use crate::{Opaque, task};
 use kvorum_core::shard::ShardState;
@@ -44,12 +44,12 @@ pub struct Group {
     core: Opaque<RwLock<Arc<RaftCore>>>,
     leadership: watch::Sender<Leadership>,
     /// Why the core last stopped, or empty if it never did.
-    fault: Mutex<String>,
-    restarts: AtomicU64,
-    activity: GroupActivity,
+    pub(super) fault: Mutex<String>,
+    pub(super) restarts: AtomicU64,
+    pub(super) activity: GroupActivity,
     pub(super) progress: GroupProgress,
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
-    closing: CancellationToken,
+    pub(super) closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
     pub(super) ended: CancellationToken,
 }
@@ -83,18 +83,6 @@ impl Group {
     pub(super) async fn stop(&self) {
         self.closing.cancel();
         self.ended.cancelled().await;
-    }
-
-    pub(super) fn closing(&self) -> &CancellationToken {
-        &self.closing
-    }
-
-    pub(super) fn activity(&self) -> &GroupActivity {
-        &self.activity
-    }
-
-    pub(super) fn env(&self) -> &Arc<Env> {
-        &self.env
     }
 
     pub(super) fn core(&self) -> Arc<RaftCore> {
@@ -180,11 +168,7 @@ impl Group {
         let core = self.core();
         let (responder, completion) = ProgressResponder::complete_only();
         let write = core.raft.write(Payload(body)).with_leader(token.0).responder(responder);
-        match write.await {
-            Ok(()) => Proposal::waiting(completion),
-            // The queue of the core is closed, so the core has not accepted the entry.
-            Err(_) => Proposal::failed(ProposeError::NotLeader { leader: None }),
-        }
+        Proposal(write.await.is_ok().then_some(completion))
     }
 
     /// Confirms that this replica leads, and waits until it has applied every write acknowledged before the
@@ -321,16 +305,26 @@ impl Group {
                 self.env.node_id, self.shard
             ));
         };
-        let hint = self.env.transport.peers().get(leader).map(|record| record.grpc_addr);
         let message = format!("node {leader} leads shard {}, not node {}", self.shard, self.env.node_id);
-        let leader = LeaderHint { node: leader, grpc_addr: hint.unwrap_or_default() };
+        let leader =
+            self.leader_hint(leader).unwrap_or(LeaderHint { node: leader, grpc_addr: String::new() });
         Error::moved(message, Moved { shard: None, leader: Some(leader) })
+    }
+
+    /// Returns `Moved` with the shard's descriptor, and with the address of `leader` if it is known.
+    pub fn moved(&self, message: String, leader: Option<NodeId>) -> Error {
+        let leader = leader.and_then(|node| self.leader_hint(node));
+        Error::moved(message, Moved { shard: Some(self.state().descriptor.clone()), leader })
+    }
+
+    fn leader_hint(&self, node: NodeId) -> Option<LeaderHint> {
+        Some(LeaderHint { node, grpc_addr: self.env.transport.peers.get(node)?.grpc_addr })
     }
 
     /// Returns how long the machine has been running since it was last suspended, or since the node was
     /// started. Information received before a suspension is older than the monotonic clock indicates.
     pub fn awake_for(&self) -> Duration {
-        self.env.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
+        self.env.awake_for()
     }
 
     /// Waits until this replica has applied `index`.
@@ -360,20 +354,6 @@ impl Group {
         self.core.read().replica.watch()
     }
 
-    pub fn status(&self) -> GroupStatus {
-        let core = self.core();
-        let fault = self.fault.lock().clone();
-        let restarts = self.restarts.load(Ordering::Relaxed);
-        let metrics = core.metrics();
-        let is_hibernating = self.is_hibernating();
-        let mut status =
-            GroupStatus::of(self.shard, &metrics, core.log.size_bytes(), is_hibernating, fault, restarts);
-        if matches!(*self.leadership.borrow(), Leadership::Stopped { .. }) {
-            status.role = Role::Stopped;
-        }
-        status
-    }
-
     pub fn log_bytes(&self) -> u64 {
         self.core.read().log.size_bytes()
     }
@@ -400,11 +380,7 @@ impl Group {
     /// leader that it doesn't know yet.
     pub(super) async fn campaign_until_led(self: Arc<Self>) {
         let mut leadership = self.watch_leadership();
-        let led = leadership.wait_for(|leadership| match leadership {
-            Leadership::Leading(_) | Leadership::Following { leader: Some(_) } => true,
-            Leadership::Following { leader: None } => false,
-            Leadership::Stopped { .. } => true,
-        });
+        let led = leadership.wait_for(|leadership| *leadership != Leadership::Following { leader: None });
         let campaigns = async {
             for attempt in 1.. {
                 if let Err(error) = self.elect().await {

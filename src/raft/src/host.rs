@@ -1,13 +1,11 @@
 //! The host: all Raft groups of a node, and the connections to other nodes.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -16,16 +14,15 @@ use super::health::{self, DamageState, LogWitness, PulseTable};
 use super::hibernation::{self, Hibernation};
 use super::log::purge::purge_logs;
 use super::log::writer::LogWriter;
-use super::net::inbound::RaftService;
 use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::bootstrap;
 use super::replica::removed_replicas::delete_removed_replicas;
 use super::support::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
-use crate::net::snapshot_server::{self, ReceiveGuard};
+use crate::net::snapshot_server;
 use crate::registry::{CallHandler, GroupRegistry};
-use crate::{Opaque, task};
+use crate::{KeyedLocks, Opaque, task};
 use kvorum_platform::reached;
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
@@ -54,11 +51,10 @@ pub struct HostConfig {
 pub struct Host {
     pub(super) env: Opaque<Arc<Env>>,
     pub(super) registry: Arc<GroupRegistry>,
-    inbound: Opaque<Arc<RaftService>>,
     /// Serializes the creation of groups, so that none is started twice.
     create_lock: tokio::sync::Mutex<()>,
     /// The shards that are currently receiving a snapshot.
-    receiving: Mutex<HashSet<ShardId>>,
+    receiving: KeyedLocks<ShardId>,
 }
 
 impl Host {
@@ -90,10 +86,10 @@ impl Host {
             let election_max_ms = timing.election_max.as_millis() as u64;
             let identity = LocalIdentity { cluster, node, election_max_ms, witness, version };
             let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone(), connector));
-            for peer in transport.peers().all() {
+            for peer in transport.peers.ids() {
                 // `link` connects in the background. A peer that accepts the connection learns this node's
                 // current address.
-                transport.link(peer.id);
+                transport.link(peer);
             }
             let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
             let suspend_detector = SuspendDetector::new(
@@ -114,24 +110,20 @@ impl Host {
                 suspend_detector,
                 hibernation: Hibernation::default(),
                 pulses: PulseTable::default(),
-                new_shards: Arc::default(),
-                absorbed: Arc::default(),
-                row_write_lock: Arc::default(),
-                reserved_ranges: Arc::default(),
+                rows: Arc::default(),
                 replica_removed: tokio::sync::Notify::new(),
                 closing,
             });
-            let registry = Arc::new(GroupRegistry::new(node_id));
-            task::spawn(purge_logs(Arc::clone(&registry), Arc::clone(&env)));
-            task::spawn(hibernation::run(Arc::clone(&registry), Arc::clone(&env)));
-            task::spawn(health::run(Arc::clone(&registry), Arc::clone(&env)));
+            let registry = Arc::new(GroupRegistry::new(Arc::clone(&env)));
+            task::spawn(purge_logs(Arc::clone(&registry)));
+            task::spawn(hibernation::run(Arc::clone(&registry)));
+            task::spawn(health::run(Arc::clone(&registry)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
             Ok(Arc::new(Self {
-                inbound: Opaque::new(Arc::new(RaftService { registry: registry.clone(), env: env.clone() })),
                 env: Opaque::new(env),
                 registry,
                 create_lock: tokio::sync::Mutex::new(()),
-                receiving: Mutex::new(HashSet::new()),
+                receiving: KeyedLocks::default(),
             }))
         })
     }
@@ -144,9 +136,8 @@ impl Host {
     /// `Corrupt` if a group can't be read.
     pub async fn open_groups(&self) -> Result<Vec<Arc<Group>>> {
         let _one_at_a_time = self.create_lock.lock().await;
-        let engine = Arc::clone(&self.env.engine);
         let shards =
-            task::run_blocking("listing the groups", move || bootstrap::list_groups(&*engine)).await?;
+            self.env.run_blocking("listing the groups", |env| bootstrap::list_groups(&*env.engine)).await?;
         let count = shards.len();
         let delay = |shard| hibernation::election_delay(&self.env.timing, shard, count);
         let opened = futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
@@ -158,11 +149,11 @@ impl Host {
     /// Starts a replica when the node starts. Does nothing if a replica that was started earlier has absorbed it,
     /// which can also happen during this call.
     async fn open_stored(&self, shard: ShardId, delay: Duration) -> Result<()> {
-        if self.env.absorbed.contains(shard) {
+        if self.env.rows.absorbed.contains(shard) {
             return Ok(());
         }
         match self.open_after(shard, delay).await {
-            Err(_) if self.env.absorbed.contains(shard) => Ok(()),
+            Err(_) if self.env.rows.absorbed.contains(shard) => Ok(()),
             opened => opened.map(drop),
         }
     }
@@ -205,9 +196,8 @@ impl Host {
         let _one_at_a_time = self.create_lock.lock().await;
         let shard = descriptor.id;
         let is_first_replica = descriptor.replicas.first() == Some(&node_id);
-        let engine = Arc::clone(&self.env.engine);
-        let create = move || bootstrap::create_group(engine.as_ref(), &descriptor);
-        let created = task::run_blocking("creating a shard", create).await?;
+        let create = move |env: &Env| bootstrap::create_group(&*env.engine, &descriptor);
+        let created = self.env.run_blocking("creating a shard", create).await?;
         let group = self.open(shard).await?;
         if created && is_first_replica {
             task::spawn(Arc::clone(&group).campaign_until_led());
@@ -225,13 +215,12 @@ impl Host {
     /// a split. Errors of the engine.
     pub async fn create_empty_replica(&self, shard: ShardId, range: KeyRange) -> Result<Arc<Group>> {
         let _one_at_a_time = self.create_lock.lock().await;
-        let engine = Arc::clone(&self.env.engine);
         // Every removed replica leaves a vote in the log (see `bootstrap::forget`). Without a vote, this is
         // therefore the first replica of the shard on this node.
-        let is_first_on_node = self.env.writer.segments().summary(shard).vote.is_none();
+        let is_first_on_node = self.env.writer.segments.summary(shard).vote.is_none();
         let create =
-            move || bootstrap::create_empty_replica(engine.as_ref(), shard, &range, is_first_on_node);
-        task::run_blocking("creating a replica", create).await?;
+            move |env: &Env| bootstrap::create_empty_replica(&*env.engine, shard, &range, is_first_on_node);
+        self.env.run_blocking("creating a replica", create).await?;
         reached("empty_replica_stored");
         self.open(shard).await
     }
@@ -239,12 +228,13 @@ impl Host {
     /// Waits until a replica on this node has split off a new shard, and returns the shard. Returns the same
     /// shard again until [`open_new_shard`](Self::open_new_shard) has started it.
     pub async fn next_new_shard(&self) -> NewShard {
-        self.env.new_shards.first().await
+        let mut waiting = self.env.rows.new_shards.subscribe();
+        waiting.wait_for(|waiting| !waiting.is_empty()).await.expect("the host owns the sender")[0]
     }
 
     /// Whether there are new shards whose Raft groups have not been started.
     pub fn has_new_shards(&self) -> bool {
-        !self.env.new_shards.is_empty()
+        !self.env.rows.new_shards.borrow().is_empty()
     }
 
     /// Starts this node's replica of a shard that was split off. If this node leads the shard that was split,
@@ -261,19 +251,19 @@ impl Host {
         if self.group(new.parent).is_some_and(|parent| parent.leadership().token().is_some()) {
             task::spawn(Arc::clone(&group).campaign_until_led());
         }
-        self.env.new_shards.remove(new);
+        self.env.rows.new_shards.send_modify(|waiting| waiting.retain(|other| *other != new));
         Ok(group)
     }
 
     /// Waits until a replica on this node has absorbed the replica of another shard, and returns that shard.
     /// Returns the same shard again until [`remove_absorbed`](Self::remove_absorbed) has removed its replica.
     pub async fn next_absorbed(&self) -> ShardId {
-        self.env.absorbed.first().await
+        self.env.rows.absorbed.first().await
     }
 
     /// Whether a replica on this node has absorbed the replica of a shard since the node was started.
     pub fn is_absorbed(&self, shard: ShardId) -> bool {
-        self.env.absorbed.contains(shard)
+        self.env.rows.absorbed.contains(shard)
     }
 
     /// Stops a replica that was absorbed, and deletes its log.
@@ -291,11 +281,11 @@ impl Host {
         // After a crash, the merge may have to be applied again. Keep the log until the merge is on disk.
         self.env.sync_rows().await?;
         reached("merge_synced");
-        let vote = self.env.writer.segments().summary(shard).vote;
+        let vote = self.env.writer.segments.summary(shard).vote;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         reached("absorbed_log_deleted");
         self.registry.remove(shard);
-        self.env.absorbed.remove(shard);
+        self.env.rows.absorbed.remove(shard);
         self.env.replica_removed.notify_one();
         Ok(())
     }
@@ -313,17 +303,17 @@ impl Host {
         let Some(group) = self.registry.group(shard) else { return Ok(()) };
         group.stop().await;
         group.replica().close();
-        let (env, range) = (Arc::clone(&self.env), group.state().stored_range().clone());
+        let range = group.state().stored_range().clone();
         let vote = group.core().log.state.lock().vote;
-        let begin = move || {
+        let begin = move |env: &Env| {
             let remove = || bootstrap::begin_removal(env.engine.as_ref(), shard, vote);
-            env.reserved_ranges.unless_reserved(&range, remove).unwrap_or_else(|| {
+            env.rows.reserved_ranges.unless_reserved(&range, remove).unwrap_or_else(|| {
                 Err(Error::unavailable(format!(
                     "a snapshot is about to replace the rows of shard {shard}: retry"
                 )))
             })
         };
-        task::run_blocking("removing a replica", begin).await?;
+        self.env.run_blocking("removing a replica", begin).await?;
         reached("leftover_removing");
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         self.registry.remove(shard);
@@ -384,9 +374,8 @@ impl Host {
     }
 
     async fn begin_removal(&self, shard: ShardId, vote: Option<Vote>) -> Result<()> {
-        let engine = Arc::clone(&self.env.engine);
-        let begin = move || bootstrap::begin_removal(engine.as_ref(), shard, vote);
-        task::run_blocking("removing a replica", begin).await?;
+        let begin = move |env: &Env| bootstrap::begin_removal(&*env.engine, shard, vote);
+        self.env.run_blocking("removing a replica", begin).await?;
         reached("removal_recorded");
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await
     }
@@ -404,8 +393,7 @@ impl Host {
 
     /// Like [`groups`](Self::groups), but returns only active replicas; see [`ReplicaScan`](super::ReplicaScan).
     pub fn active_groups(&self) -> Vec<Arc<Group>> {
-        let active = hibernation::active_groups(&self.registry, &self.env);
-        active.into_iter().filter(|group| group.has_data()).collect()
+        self.registry.active_groups().into_iter().filter(|group| group.has_data()).collect()
     }
 
     /// Waits until [`shutdown`](Self::shutdown) is called.
@@ -420,11 +408,11 @@ impl Host {
 
     /// The cluster version that this node has stored.
     pub fn version(&self) -> &Arc<StoredVersion> {
-        &self.env.transport.identity().version
+        &self.env.transport.identity.version
     }
 
     pub fn peers(&self) -> &Arc<PeerBook> {
-        self.env.transport.peers()
+        &self.env.transport.peers
     }
 
     /// Adds a node to the peer book, and connects to it. Does nothing if the node is known, because only the node
@@ -445,7 +433,7 @@ impl Host {
     /// writes until `act` returns. Returns `None` without calling `act` if a snapshot is being installed, or
     /// if the node is too busy.
     pub fn while_rows_are_unchanged<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
-        self.env.row_write_lock.exclude(act)
+        self.env.rows.write_lock.exclude(act)
     }
 
     /// The size of the node's table files, in bytes. The newest rows are only in the Raft log.
@@ -455,7 +443,7 @@ impl Host {
 
     /// The size of the files of the Raft log, in bytes.
     pub fn log_bytes(&self) -> u64 {
-        self.env.writer.segments().size_bytes()
+        self.env.writer.segments.size_bytes()
     }
 
     /// Waits until a write to the node's disk fails, and returns the error. The log writer accepts no writes
@@ -493,7 +481,7 @@ impl Host {
     }
 
     pub fn on_call(&self, handler: CallHandler) {
-        self.registry.set_handler(handler);
+        *self.registry.handler.write() = Some(handler);
     }
 
     pub fn is_connected(&self, to: NodeId) -> bool {
@@ -501,7 +489,7 @@ impl Host {
     }
 
     pub fn faults(&self) -> &Arc<Faults> {
-        self.env.transport.faults()
+        &self.env.transport.faults
     }
 
     /// Serves the `Channel` RPC of the node service: waits for the peer's Hello, answers it, then handles its
@@ -521,10 +509,7 @@ impl Host {
     /// `FAILED_PRECONDITION` if the peer expected another node, or uses another protocol version or lease
     /// length. After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
     pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
-        Box::pin(async move {
-            let handler = Arc::clone(&self.inbound);
-            accept(Arc::clone(&self.env.transport), handler, frames).await
-        })
+        Box::pin(accept(Arc::clone(&self.env.transport), self.registry.clone(), frames))
     }
 
     /// Serves the `Snapshot` RPC of the node service: receives, verifies and installs a snapshot.
@@ -545,7 +530,7 @@ impl Host {
             let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
                 Status::invalid_argument("the first chunk of a snapshot must contain its header")
             })?;
-            snapshot_server::check(self.env.transport.identity(), &head)?;
+            snapshot_server::check(&self.env.transport.identity, &head)?;
             if self.faults().is_blocked(NodeId(head.from_node)) {
                 return Err(Status::unavailable("blocked by an injected network fault"));
             }
@@ -554,7 +539,7 @@ impl Host {
                 .registry
                 .group(shard)
                 .ok_or_else(|| Status::not_found(format!("this node has no replica of shard {shard}")))?;
-            let _alone = ReceiveGuard::enter(&self.receiving, shard).ok_or_else(|| {
+            let _alone = self.receiving.try_lock(shard).ok_or_else(|| {
                 Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot"))
             })?;
             snapshot_server::receive(&group, head, chunks).await
@@ -573,9 +558,8 @@ impl Host {
         for group in self.all_groups() {
             group.stop().await;
         }
-        self.env.transport.close();
-        let env = Arc::clone(&self.env);
-        let flushing = task::run_blocking("flushing the store", move || {
+        self.env.transport.closing.cancel();
+        let flushing = self.env.run_blocking("flushing the store", |env| {
             env.writer.stop();
             env.save_marks();
             env.engine.flush()

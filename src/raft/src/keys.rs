@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use kvorum_storage::engine::{Engine, Family, WriteBatch};
+use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::codec::{self, Stored, ordered};
 use kvorum_types::{Result, ShardId};
 
@@ -40,6 +40,17 @@ pub fn read_node_record<T: Stored>(engine: &dyn Engine, number: u8, what: &str) 
 
 pub fn put_node_record(batch: &mut WriteBatch, number: u8, record: &impl Stored) {
     batch.put(Family::Group, record_key(NODE_GROUP, number), codec::encode(record));
+}
+
+pub fn write_node_record(
+    engine: &dyn Engine,
+    number: u8,
+    record: &impl Stored,
+    durability: Durability,
+) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    put_node_record(&mut batch, number, record);
+    engine.write(batch, durability)
 }
 
 fn record_key(group: ShardId, number: u8) -> Bytes {

@@ -86,33 +86,27 @@ pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{Host, HostConfig};
 pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
 pub use kvorum_raft_log::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
-pub use leadership::ReadPoint;
-pub use leadership::{LeaderToken, Leadership};
+pub use leadership::{LeaderToken, Leadership, ReadPoint};
 pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
-pub use log::writer::{LogWriter, LogWriterStats};
+pub use log::writer::LogWriter;
 pub use membership::GroupMembers;
 pub use net::impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
 pub use net::peers::PeerBook;
 pub use proposal::{Proposal, ProposeError};
 pub use registry::CallHandler;
-pub use replica::bootstrap::{
-    create_empty_replica, create_group, create_groups, exists, list_groups, put_group,
-};
+pub use replica::bootstrap::{create_empty_replica, create_group, create_groups, list_groups, put_group};
 pub use replica::key_subscribers::KeyChange;
 pub use replica::new_shards::NewShard;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
-pub use replica::snapshot::recover;
-pub use replica::snapshot::{
-    ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotSource, family_number,
-};
-pub use replica::state_machine::{
-    ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder,
-};
+pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, recover};
+pub use replica::state_machine::{ApplyProgress, ReplicaData, ReplicaStateMachine};
 pub use replica::stopped_replica::StoppedReplica;
 pub use status::{GroupStatus, Role};
 pub use stored_version::{StoredVersion, check_version};
 pub use support::aligned_timer::AlignedTimer;
+pub use support::byte_semaphore::ByteSemaphore;
+pub use support::keyed_locks::KeyedLocks;
 pub use support::opaque::Opaque;
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};

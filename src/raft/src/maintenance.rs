@@ -42,7 +42,7 @@ impl Host {
         purge(&self.env, due.clone()).await;
         let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
         for (group, index) in due {
-            while writer.segments().entry(group.id(), index).is_some() && Instant::now() < deadline {
+            while writer.segments.entry(group.id(), index).is_some() && Instant::now() < deadline {
                 tokio::time::sleep(PURGE_TIMEOUT / 100).await;
             }
         }
@@ -53,6 +53,6 @@ impl Host {
 impl ReplicaScan {
     /// Returns the replicas to check now, in order of their IDs. Omits new replicas that have no data yet.
     pub fn next(&mut self, host: &Host) -> Vec<Arc<Group>> {
-        if self.is_full_scan_due() { host.groups() } else { host.active_groups() }
+        self.next_in(&host.registry).into_iter().filter(|group| group.has_data()).collect()
     }
 }

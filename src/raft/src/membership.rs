@@ -86,7 +86,7 @@ impl Group {
 
     /// Returns how many snapshot transfers to a node have failed since this node was started.
     pub fn failed_snapshots(&self, node: NodeId) -> u64 {
-        self.env().snapshot_sender.failures(self.id(), node)
+        self.env.snapshot_sender.failures(self.id(), node)
     }
 
     /// Adds a node as a learner. The node must have an empty replica, or be a learner already.
@@ -110,13 +110,7 @@ impl Group {
     ///
     /// The same as for [`add_learner`](Self::add_learner).
     pub fn remove_learner(&self, node: NodeId) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            self.mark_used();
-            self.confirm_lease_after_wake().await;
-            let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-            let removed = self.core().raft.change_membership(change, false).await;
-            removed.map(drop).map_err(|error| self.change_error(error))
-        })
+        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([node])))
     }
 
     /// Replaces the voters. New voters must be learners that have caught up. Old voters that are not in the
@@ -129,18 +123,22 @@ impl Group {
     /// `Invalid` if the new voters don't include this node. Otherwise, the same as for
     /// [`add_learner`](Self::add_learner). After `Moved` or `Unavailable`, the change may be incomplete, or
     /// may still be completed by the next leader.
-    pub fn change_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<()>> {
+    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<()> {
+        if !voters.contains(&self.node()) {
+            return Err(Error::invalid(format!(
+                "node {} leads shard {} and can't remove its own replica: transfer the leadership first",
+                self.node(),
+                self.id()
+            )));
+        }
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters)).await
+    }
+
+    fn change_members(&self, change: ChangeMembers<NodeId, EmptyNode>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            if !voters.contains(&self.node()) {
-                return Err(Error::invalid(format!(
-                    "node {} leads shard {} and can't remove its own replica: transfer the leadership first",
-                    self.node(),
-                    self.id()
-                )));
-            }
             self.mark_used();
             self.confirm_lease_after_wake().await;
-            let changed = self.core().raft.change_membership(voters, false).await;
+            let changed = self.core().raft.change_membership(change, false).await;
             changed.map(drop).map_err(|error| self.change_error(error))
         })
     }

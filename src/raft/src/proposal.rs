@@ -1,6 +1,5 @@
 //! A pending proposal and its errors.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -36,42 +35,24 @@ type ResponseReceiver = OneshotReceiverOf<TypeConfig, ClientWriteResult<TypeConf
 /// an error if the entry was not proposed or its outcome can't be determined. Dropping it does not cancel the
 /// proposal.
 #[must_use = "the outcome of the proposal is only known after awaiting it"]
-pub struct Proposal(ProposalState);
-
-enum ProposalState {
-    Waiting(ResponseReceiver),
-    Failed(Option<ProposeError>),
-}
-
-impl Proposal {
-    pub(super) fn waiting(completion: ResponseReceiver) -> Self {
-        Self(ProposalState::Waiting(completion))
-    }
-
-    pub(super) fn failed(error: ProposeError) -> Self {
-        Self(ProposalState::Failed(Some(error)))
-    }
-}
+pub struct Proposal(pub(super) Option<ResponseReceiver>);
 
 impl Future for Proposal {
     type Output = Result<ApplyResponse, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        match &mut self.0 {
-            ProposalState::Waiting(completion) => {
-                Pin::new(completion).poll(context).map(|result| match result {
-                    Ok(result) => response_of(result),
-                    Err(_) => Err(unknown("the replica stopped before the proposal was applied")),
-                })
-            }
-            ProposalState::Failed(error) => {
-                Poll::Ready(Err(error.take().unwrap_or_else(|| unknown("the proposal was awaited twice"))))
-            }
-        }
+        // Without a receiver, the queue of the core was closed, so the core has not accepted the entry.
+        let Some(completion) = &mut self.0 else {
+            return Poll::Ready(Err(ProposeError::NotLeader { leader: None }));
+        };
+        Pin::new(completion).poll(context).map(|result| match result {
+            Ok(result) => response_of(result),
+            Err(_) => Err(unknown("the replica stopped before the proposal was applied")),
+        })
     }
 }
 
-pub(super) fn unknown(reason: impl Into<String>) -> ProposeError {
+fn unknown(reason: impl Into<String>) -> ProposeError {
     ProposeError::Unknown { reason: reason.into() }
 }
 

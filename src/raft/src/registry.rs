@@ -10,28 +10,24 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeader
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 
-use crate::core::RaftCore;
-use crate::transport::{FrameKind, HandlerError};
-use crate::{Group, TypeConfig};
+use crate::core::{Env, RaftCore};
+use crate::transport::{FrameKind, HandlerError, HandlerResult};
+use crate::{Group, Opaque, TypeConfig};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
 /// The groups of a node and the handler for calls from other nodes.
 pub(crate) struct GroupRegistry {
-    node_id: NodeId,
+    pub env: Opaque<Arc<Env>>,
     groups: RwLock<BTreeMap<ShardId, Arc<Group>>>,
-    handler: RwLock<Option<CallHandler>>,
+    pub handler: RwLock<Option<CallHandler>>,
     /// Whether all groups that were on disk when the node started have been opened.
     is_complete: AtomicBool,
 }
 
 impl GroupRegistry {
-    pub fn new(node_id: NodeId) -> Self {
-        Self {
-            node_id,
-            groups: RwLock::default(),
-            handler: RwLock::default(),
-            is_complete: AtomicBool::new(false),
-        }
+    pub fn new(env: Arc<Env>) -> Self {
+        let (groups, handler, is_complete) = Default::default();
+        Self { env: Opaque::new(env), groups, handler, is_complete }
     }
 
     pub fn group(&self, shard: ShardId) -> Option<Arc<Group>> {
@@ -61,31 +57,23 @@ impl GroupRegistry {
         self.is_complete.load(Ordering::Acquire)
     }
 
-    pub fn set_handler(&self, handler: CallHandler) {
-        *self.handler.write() = Some(handler);
-    }
-
     pub fn call(&self, from: NodeId, kind: u32, body: Bytes) -> BoxFuture<'static, Result<Bytes>> {
         match self.handler.read().as_ref() {
             Some(handler) => handler(from, kind, body),
             None => {
                 let error = Error::unavailable(format!(
                     "node {} is starting and does not answer calls yet",
-                    self.node_id
+                    self.env.node_id
                 ));
                 Box::pin(futures::future::ready(Err(error)))
             }
         }
     }
 
-    pub fn find(&self, group: u64) -> Result<Arc<Group>, HandlerError> {
-        let shard = ShardId(group);
-        self.group(shard).ok_or_else(|| {
-            HandlerError::Refused(Error::unavailable(format!(
-                "node {} has no replica of shard {shard}",
-                self.node_id
-            )))
-        })
+    pub fn find(&self, group: u64) -> Result<Arc<Group>> {
+        let (shard, node) = (ShardId(group), self.env.node_id);
+        self.group(shard)
+            .ok_or_else(|| Error::unavailable(format!("node {node} has no replica of shard {shard}")))
     }
 
     /// Returns the core that handles a vote request, or an error while this replica must not vote.
@@ -98,44 +86,39 @@ impl GroupRegistry {
     /// under its lease.
     ///
     /// A hibernating replica doesn't vote for another leader while its leader is running.
-    fn voting_core(
-        &self,
-        candidate: NodeId,
-        group: u64,
-        is_transfer: bool,
-    ) -> Result<Arc<RaftCore>, HandlerError> {
+    fn voting_core(&self, candidate: NodeId, group: u64, is_transfer: bool) -> Result<Arc<RaftCore>> {
         let replica = self.find(group)?;
         if !is_transfer {
-            replica.check_vote(candidate).map_err(HandlerError::Refused)?;
+            replica.check_vote(candidate)?;
         }
         let core = replica.core();
         if !core.can_vote() {
-            return Err(HandlerError::Refused(Error::unavailable(format!(
+            return Err(Error::unavailable(format!(
                 "node {} has not received the data of shard {group} yet, so it doesn't vote",
-                self.node_id
-            ))));
+                self.env.node_id
+            )));
         }
         match core.vote_guard.remaining(tokio::time::Instant::now()) {
-            Some(left) if !is_transfer => Err(HandlerError::Refused(Error::unavailable(format!(
+            Some(left) if !is_transfer => Err(Error::unavailable(format!(
                 "node {} was started recently and does not vote in shard {group} for another {left:?}",
-                self.node_id
-            )))),
+                self.env.node_id
+            ))),
             _ => Ok(core),
         }
     }
 
-    pub async fn handle_raft(
-        &self,
+    pub async fn handle(
+        self: Arc<Self>,
         from: NodeId,
         kind: FrameKind,
         group: u64,
         body: Bytes,
-    ) -> Result<Bytes, HandlerError> {
+    ) -> HandlerResult {
         let answer = match kind {
             FrameKind::Append => {
                 let request: AppendEntriesRequest<TypeConfig> = request(&body, "an append request")?;
                 let group = self.find(group)?;
-                group.check_append(&request).map_err(HandlerError::Refused)?;
+                group.check_append(&request)?;
                 // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
                 // still receive one that was meant for its predecessor.
                 let acknowledged = request.prev_log_id.filter(|_| group.has_data());
@@ -143,7 +126,7 @@ impl GroupRegistry {
                 if let (AppendEntriesResponse::Conflict, Some(acknowledged)) = (&answer, acknowledged) {
                     group.report_missing_entry(acknowledged);
                 }
-                group.env().check_quarantine().map_err(HandlerError::Refused)?;
+                group.env.check_quarantine()?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     group.receive_from_leader();
                 }
@@ -166,8 +149,12 @@ impl GroupRegistry {
                 group.wake();
                 codec::encode_message(&answer)
             }
-            FrameKind::Call
-            | FrameKind::Hibernation
+            FrameKind::Call => {
+                let invalid = |_| Error::invalid(format!("{group} is not a valid kind of call"));
+                let call_kind = u32::try_from(group).map_err(invalid).map_err(HandlerError::Malformed)?;
+                return Ok(self.call(from, call_kind, body).await?);
+            }
+            FrameKind::Hibernation
             | FrameKind::Pulse
             | FrameKind::Reply
             | FrameKind::AppendOpen

@@ -1,8 +1,10 @@
 //! The status of a replica.
 
-use openraft::{RaftMetrics, ServerState};
+use std::sync::atomic::Ordering;
 
-use super::TypeConfig;
+use openraft::ServerState;
+
+use super::{Group, Leadership};
 use kvorum_types::{NodeId, ShardId};
 
 kvorum_types::named_enum! {
@@ -42,40 +44,33 @@ pub struct GroupStatus {
     pub restarts: u64,
 }
 
-impl GroupStatus {
-    pub(super) fn of(
-        shard: ShardId,
-        metrics: &RaftMetrics<TypeConfig>,
-        log_bytes: u64,
-        is_hibernating: bool,
-        fault: String,
-        restarts: u64,
-    ) -> Self {
-        let index = |log_id: &Option<openraft::type_config::alias::LogIdOf<TypeConfig>>| {
-            log_id.as_ref().map_or(0, |log_id| log_id.index)
-        };
+impl Group {
+    pub fn status(&self) -> GroupStatus {
+        let core = self.core();
+        let metrics = core.metrics();
+        let is_stopped = matches!(self.leadership(), Leadership::Stopped { .. });
         let role = match metrics.state {
-            _ if metrics.running_state.is_err() => Role::Stopped,
+            _ if is_stopped || metrics.running_state.is_err() => Role::Stopped,
             ServerState::Leader => Role::Leader,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,
             ServerState::Learner => Role::Learner,
             ServerState::Shutdown => Role::Stopped,
         };
-        Self {
-            shard,
+        GroupStatus {
+            shard: self.id(),
             role,
             term: metrics.current_term,
             leader: metrics.current_leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            committed_index: index(&metrics.local_committed),
-            applied_index: index(&metrics.last_applied),
+            committed_index: metrics.local_committed.map_or(0, |log_id| log_id.index),
+            applied_index: metrics.last_applied.map_or(0, |log_id| log_id.index),
             first_log_index: metrics.purged.as_ref().map_or(0, |purged| purged.index + 1),
-            log_bytes,
+            log_bytes: core.log.size_bytes(),
             voters: metrics.membership_config.membership().voter_ids().collect(),
-            is_hibernating,
-            fault,
-            restarts,
+            is_hibernating: self.is_hibernating(),
+            fault: self.fault.lock().clone(),
+            restarts: self.restarts.load(Ordering::Relaxed),
         }
     }
 }

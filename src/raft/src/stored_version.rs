@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 
 use super::keys;
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_storage::engine::{Durability, SharedEngine};
 use kvorum_types::{ClusterVersion, Error, Result};
 
 /// The number of the record with the version: see [`keys::read_node_record`].
@@ -52,9 +52,7 @@ impl StoredVersion {
         check_version(version, "this node", self.max)?;
         let _raising = self.raising.lock();
         if version > self.get() {
-            let mut batch = WriteBatch::new();
-            keys::put_node_record(&mut batch, RECORD, &version);
-            self.engine.write(batch, Durability::Synced)?;
+            keys::write_node_record(&*self.engine, RECORD, &version, Durability::Synced)?;
             *self.stored.lock() = version;
         }
         Ok(())

@@ -29,19 +29,19 @@ pub(super) fn spawn(group: &Arc<Group>) {
 }
 
 async fn supervise(_ended: DropGuard, group: Arc<Group>) {
-    let env = Arc::clone(group.env());
+    let env = &group.env;
     let mut backoff = Backoff::new(env.timing.restart_min, RESTART_MAX);
     loop {
         let core = group.core();
         let started = Instant::now();
         let fault = tokio::select! {
             fault = watch_core(&group, &core) => fault,
-            () = group.closing().cancelled() => break,
+            () = group.closing.cancelled() => break,
         };
         // The next core starts with running timers.
         group.wake();
         group.publish(Leadership::Stopped { fault: fault.clone() });
-        if group.closing().is_cancelled() {
+        if group.closing.is_cancelled() {
             break;
         }
         tracing::error!(shard = %group.id(), %fault, "a replica has stopped and will be restarted");
@@ -70,13 +70,8 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
 
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
 async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
-    let env = group.env();
-    loop {
-        tokio::select! {
-            () = backoff.wait() => {}
-            () = group.closing().cancelled() => return false,
-        }
-        match RaftCore::start(env, group.id(), true).await {
+    while group.closing.run_until_cancelled(backoff.wait()).await.is_some() {
+        match RaftCore::start(&group.env, group.id(), true).await {
             Ok(core) => {
                 tracing::info!(shard = %group.id(), "the replica has been restarted");
                 group.replace_core(Arc::new(core));
@@ -88,6 +83,7 @@ async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
             }
         }
     }
+    false
 }
 
 /// Publishes the leadership until the core stops, and returns why it stopped.

@@ -1,7 +1,5 @@
 //! openraft's type configuration.
 
-use std::fmt;
-
 use openraft::impls::EmptyNode;
 use serde::{Deserialize, Serialize};
 
@@ -9,17 +7,11 @@ use kvorum_raft_log::entry::Payload;
 use kvorum_types::NodeId;
 
 /// What applying an entry has done. It is the same on all replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display, Serialize, Deserialize)]
 pub enum ApplyResponse {
     Applied,
     /// The entry had no effect, because it was evaluated on another state.
     Ignored,
-}
-
-impl fmt::Display for ApplyResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
 }
 
 openraft::declare_raft_types!(

@@ -30,7 +30,8 @@ use tokio::time::Instant;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct VoteGuard {
-    until: Option<Instant>,
+    /// The time from which the replica may vote, or `None` if it was allowed to vote from the start.
+    pub until: Option<Instant>,
 }
 
 impl VoteGuard {
@@ -43,11 +44,6 @@ impl VoteGuard {
     pub fn remaining(&self, now: Instant) -> Option<Duration> {
         let left = self.until?.saturating_duration_since(now);
         (!left.is_zero()).then_some(left)
-    }
-
-    /// The time from which the replica may vote, or `None` if it was allowed to vote from the start.
-    pub fn until(&self) -> Option<Instant> {
-        self.until
     }
 }
 

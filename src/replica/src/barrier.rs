@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -51,34 +51,25 @@ impl TouchedKeys {
 }
 
 struct OpenBatch {
-    id: u64,
     touched: TouchedKeys,
     /// The first timestamp of the batch. `None` until the timestamp oracle has replied.
     first: Option<Timestamp>,
-    outcome: watch::Sender<Option<BatchSettlement>>,
-}
-
-#[derive(Default)]
-struct BarrierState {
-    next_id: u64,
-    open: Vec<OpenBatch>,
+    settlement: Arc<SetOnce<BatchSettlement>>,
 }
 
 /// The open batches of one shard: batches of writes whose outcome is not known yet.
 #[derive(Default)]
 pub struct Barrier {
-    inner: Arc<Mutex<BarrierState>>,
+    open: Arc<Mutex<Vec<OpenBatch>>>,
 }
 
 impl Barrier {
     /// Registers a batch of writes. Must be called before the timestamps of the batch are requested.
     pub fn open(&self, mut touched: TouchedKeys) -> BatchTicket {
         touched.key_hashes.sort_unstable();
-        let mut inner = self.inner.lock();
-        let id = inner.next_id;
-        inner.next_id += 1;
-        inner.open.push(OpenBatch { id, touched, first: None, outcome: watch::Sender::new(None) });
-        BatchTicket { inner: self.inner.clone(), id, outcome: BatchSettlement::Settled }
+        let settlement = Arc::new(SetOnce::new());
+        self.open.lock().push(OpenBatch { touched, first: None, settlement: settlement.clone() });
+        BatchTicket { open: self.open.clone(), settlement, outcome: BatchSettlement::Settled }
     }
 
     /// Returns the open batches that touch one of `keys`. Reads of the newest value of one of these keys, and
@@ -94,10 +85,8 @@ impl Barrier {
     }
 
     fn collect(&self, mut filter: impl FnMut(&OpenBatch) -> bool) -> BarrierWait {
-        let inner = self.inner.lock();
-        BarrierWait(
-            inner.open.iter().filter(|batch| filter(batch)).map(|batch| batch.outcome.subscribe()).collect(),
-        )
+        let open = self.open.lock();
+        BarrierWait(open.iter().filter(|batch| filter(batch)).map(|batch| batch.settlement.clone()).collect())
     }
 }
 
@@ -105,15 +94,16 @@ impl Barrier {
 /// the ticket is dropped without this call, the reads continue only if the batch was never proposed to Raft.
 /// Otherwise, they fail, because the batch may still be applied.
 pub struct BatchTicket {
-    inner: Arc<Mutex<BarrierState>>,
-    id: u64,
+    open: Arc<Mutex<Vec<OpenBatch>>>,
+    /// Shared with the batch in `open`, and identifies it.
+    settlement: Arc<SetOnce<BatchSettlement>>,
     outcome: BatchSettlement,
 }
 
 impl BatchTicket {
     pub fn set_timestamp(&self, first: Timestamp) {
-        let mut inner = self.inner.lock();
-        if let Some(batch) = inner.open.iter_mut().find(|batch| batch.id == self.id) {
+        let mut open = self.open.lock();
+        if let Some(batch) = open.iter_mut().find(|batch| Arc::ptr_eq(&batch.settlement, &self.settlement)) {
             batch.first = Some(first);
         }
     }
@@ -132,17 +122,16 @@ impl BatchTicket {
 
 impl Drop for BatchTicket {
     fn drop(&mut self) {
-        let mut inner = self.inner.lock();
-        if let Some(at) = inner.open.iter().position(|batch| batch.id == self.id) {
-            let batch = inner.open.swap_remove(at);
-            batch.outcome.send_replace(Some(self.outcome));
+        let mut open = self.open.lock();
+        if let Some(at) = open.iter().position(|batch| Arc::ptr_eq(&batch.settlement, &self.settlement)) {
+            open.swap_remove(at).settlement.set(self.outcome).ok();
         }
     }
 }
 
 /// The open batches that a read must wait for.
 #[derive(Default)]
-pub struct BarrierWait(Vec<watch::Receiver<Option<BatchSettlement>>>);
+pub struct BarrierWait(Vec<Arc<SetOnce<BatchSettlement>>>);
 
 impl BarrierWait {
     pub fn is_empty(&self) -> bool {
@@ -155,18 +144,13 @@ impl BarrierWait {
     ///
     /// `Unavailable` if another leader may still apply one of the batches, or if the deadline is reached.
     pub async fn wait(self, deadline: Instant) -> Result<()> {
-        for mut batch in self.0 {
-            let outcome = match tokio::time::timeout_at(deadline, batch.wait_for(Option::is_some)).await {
-                Ok(Ok(outcome)) => *outcome,
-                // Can't happen: an outcome is always sent before the sender is dropped.
-                Ok(Err(_)) => Some(BatchSettlement::Unknown),
-                Err(_) => {
-                    return Err(Error::unavailable(
-                        "the read reached its deadline while waiting for a concurrent write: retry",
-                    ));
-                }
-            };
-            if outcome != Some(BatchSettlement::Settled) {
+        for batch in self.0 {
+            let outcome = tokio::time::timeout_at(deadline, batch.wait()).await.map_err(|_| {
+                Error::unavailable(
+                    "the read reached its deadline while waiting for a concurrent write: retry",
+                )
+            })?;
+            if *outcome != BatchSettlement::Settled {
                 return Err(Error::unavailable(
                     "the outcome of a concurrent write is unknown, because the leader of the shard has \
                      changed: retry",

@@ -199,7 +199,7 @@ impl Replica {
         read: impl Fn(&ShardState, &dyn View) -> Result<T>,
     ) -> Result<Option<T>> {
         let replica = self.group.replica();
-        let Ok(_hold) = self.gc_watermarks.protect(self.group.id(), after) else { return Ok(None) };
+        let Ok(_hold) = self.context.gc_watermarks.protect(self.group.id(), after) else { return Ok(None) };
         let (state, view) = replica.state_and_view_of(ViewReach::Memory, |shard| shard.covers(range))?;
         check_not_truncated(&replica.state(), after)?;
         let is_short = state.counts.locks == 0
@@ -219,7 +219,7 @@ impl Replica {
     ) -> Result<T> {
         let replica = self.group.replica();
         check_not_truncated(&replica.state(), after)?;
-        let hold = self.gc_watermarks.protect(self.group.id(), after);
+        let hold = self.context.gc_watermarks.protect(self.group.id(), after);
         let hold =
             hold.map_err(|error| check_not_truncated(&replica.state(), after).err().unwrap_or(error))?;
         let read = limit.run(move || {

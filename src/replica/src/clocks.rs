@@ -147,7 +147,7 @@ impl PeerClocks {
         let mut next_round = self.next_round.lock();
         let Some(host) = self.host.upgrade().filter(|_| *next_round <= Instant::now()) else { return };
         *next_round = Instant::now() + MIN_INTERVAL;
-        let peers: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        let peers = host.peers().ids();
         self.nodes.store(peers.len() + 1, Ordering::Relaxed);
         self.samples.lock().retain(|node, _| peers.contains(node));
         self.round_trips.retain(&peers);

@@ -13,15 +13,14 @@
 //! changes that were committed before the node sent the request. So the data is at most as old as the
 //! request, even if the reply was delayed.
 
-use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use kvorum_raft::ApplyProgress;
+use kvorum_raft::{ApplyProgress, KeyedLocks};
 use kvorum_types::{NodeId, Timestamp, limits};
 
 /// The maximum number of pending closed-timestamp updates of a replica. When this limit is reached, a new
@@ -101,7 +100,7 @@ impl TimestampAges {
         }
         // Keep the newer half, and delete some timestamps of the older half.
         let mut kept: VecDeque<(Timestamp, Instant)> = VecDeque::with_capacity(MAX_RECORDED + 1);
-        for (index, entry) in self.requested.drain(..).enumerate().collect::<Vec<_>>().into_iter().rev() {
+        for (index, entry) in self.requested.drain(..).enumerate().rev() {
             let age = requested.saturating_duration_since(entry.1);
             let distance = kept.front().map_or(age, |newer| newer.1.saturating_duration_since(entry.1));
             let is_new = index >= MAX_RECORDED / 2;
@@ -133,47 +132,18 @@ impl TimestampAges {
 /// Keeps track of closed timestamps and their age for all replicas of a node.
 #[derive(Default)]
 pub struct ClosedTimestamps {
-    /// The leaders that have not yet replied to this node's request for updates.
-    pending: Arc<Mutex<HashSet<NodeId>>>,
+    /// Held until a leader has replied to this node's request for updates, so that it is not asked again.
+    pub requests: KeyedLocks<NodeId>,
     node_wide: AtomicU64,
-    ages: Mutex<TimestampAges>,
-}
-
-/// A pending request for updates. Until this guard is dropped, the leader is not asked for updates again.
-pub struct RequestGuard {
-    pending: Arc<Mutex<HashSet<NodeId>>>,
-    leader: NodeId,
-}
-
-impl Drop for RequestGuard {
-    fn drop(&mut self) {
-        self.pending.lock().remove(&self.leader);
-    }
+    pub ages: Mutex<TimestampAges>,
 }
 
 impl ClosedTimestamps {
-    /// Registers a request to a leader. Returns `None` if the previous request to this leader is still
-    /// pending.
-    pub fn start_request(&self, leader: NodeId) -> Option<RequestGuard> {
-        let is_first = self.pending.lock().insert(leader);
-        is_first.then(|| RequestGuard { pending: Arc::clone(&self.pending), leader })
-    }
-
     /// Raises [`node_wide`](Self::node_wide) to the lowest timestamp in `resolved`. For each replica on this
     /// node, `resolved` contains the newest timestamp at which the replica can be read without finding locks.
     pub fn update_node_wide(&self, resolved: impl Iterator<Item = Timestamp>) {
         let minimum = resolved.min().unwrap_or(Timestamp::ZERO);
         self.node_wide.fetch_max(minimum.0, Ordering::AcqRel);
-    }
-
-    /// Records the time at which a timestamp was requested; see [`TimestampAges::record`].
-    pub fn record(&self, timestamp: Timestamp, requested: Instant) {
-        self.ages.lock().record(timestamp, requested);
-    }
-
-    /// Returns the maximum age of a snapshot; see [`TimestampAges::age`].
-    pub fn age(&self, at: Timestamp, now: Instant, awake: Duration) -> Option<Duration> {
-        self.ages.lock().age(at, now, awake)
     }
 
     /// Returns a timestamp at which all replicas of this node can be read without finding locks, or zero if

@@ -1,6 +1,7 @@
 //! The replicas on this node, indexed by key and by shard.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,7 +41,6 @@ impl LocalReplicas {
 
     /// Returns the replicas whose shards overlap a range, in key order.
     pub fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
-        use std::ops::Bound::{Excluded, Included, Unbounded};
         let replicas = self.0.read();
         // The replica with the last start key at or before the range may also overlap it. Skip frozen shards: if
         // they were merged, the replica before them contains their keys.
@@ -70,7 +70,7 @@ impl LocalReplicas {
 
     pub fn containing(&self, key: &[u8]) -> Option<Arc<Replica>> {
         let replicas = self.0.read();
-        let before = replicas.range::<[u8], _>((std::ops::Bound::Unbounded, std::ops::Bound::Included(key)));
+        let before = replicas.range::<[u8], _>((Unbounded, Included(key)));
         for (_, replica) in before.rev() {
             let state = replica.group().state();
             if state.descriptor.range.contains(key) {
@@ -87,18 +87,13 @@ impl LocalReplicas {
     /// Returns the replica in which a reverse scan from `end` starts. Its shard contains the largest keys
     /// below `end`. If `end` is `None`, this is the last shard.
     pub fn containing_below(&self, end: Option<&Bytes>) -> Option<Arc<Replica>> {
-        use std::ops::Bound::{Excluded, Unbounded};
         let replicas = self.0.read();
         let upper = end.map_or(Unbounded, |end| Excluded(end.as_ref()));
         // Skip frozen shards, because their ranges are empty.
         let mut before = replicas.range::<[u8], _>((Unbounded, upper)).rev().map(|(_, replica)| replica);
         let replica = before.find(|replica| replica.group().state().frozen.is_none())?;
         let range = replica.group().state().descriptor.range.clone();
-        let reaches = match (&range.end, end) {
-            (None, _) => true,
-            (Some(mine), Some(end)) => end <= mine,
-            (Some(_), None) => false,
-        };
+        let reaches = range.end.is_none_or(|own| end.is_some_and(|end| *end <= own));
         reaches.then(|| replica.clone())
     }
 }

@@ -62,19 +62,6 @@ struct KeyOwner {
     executing: bool,
 }
 
-struct WaitingFor {
-    /// The key for which the command waits, or `None` if the command doesn't write this key.
-    key: Option<Bytes>,
-    /// The locked key, or the start of the locked range. `None` if the command waits for another command.
-    lock: Option<Bytes>,
-    /// Whether the command acquires locks.
-    locks: bool,
-}
-
-fn acquires_locks(operation: &Operation) -> bool {
-    matches!(operation, Operation::Txn(TxnCommand::Prepare { .. }))
-}
-
 /// The place of a command in the queue. After the command has been woken, the commands behind it wait until
 /// this value is dropped. If [`hold`](Self::hold) is called, they wait until the command's transaction has
 /// ended.
@@ -109,8 +96,9 @@ impl LockQueue {
             queue.keys.insert(key.clone(), KeyOwner { id: lock.txn, executing: false });
             queue.lines.entry(lock.txn).or_default().keys.push(key);
         }
-        let what = WaitingFor { key, lock: Some(lock.key.clone()), locks: acquires_locks(operation) };
-        self.add(&mut queue, lock.txn, what, id)
+        let woken = queue.add(lock.txn, id, key, operation);
+        let awaited_lock = Some((lock.key.clone(), lock.txn));
+        LockWaiter { queue: self, id, awaited_lock, woken, state: WaiterState::Waiting }
     }
 
     /// Makes a new command wait if there is already a queue for a key that it writes. The command then waits
@@ -125,17 +113,9 @@ impl LockQueue {
         let behind = |key: &&Bytes| queue.keys.get(*key).is_some_and(|owner| owner.id < id);
         let key = operation.written_keys().into_iter().find(behind)?;
         let owner = *queue.keys.get(key)?;
-        let lock = (!owner.executing).then(|| key.clone());
-        let what = WaitingFor { key: Some(key.clone()), lock, locks: acquires_locks(operation) };
-        Some(self.add(&mut queue, owner.id, what, id))
-    }
-
-    fn add(&self, queue: &mut Queue, owner: RequestId, what: WaitingFor, id: RequestId) -> LockWaiter<'_> {
-        let (wake, woken) = oneshot::channel();
-        let waiting = WaitingCommand { id, key: what.key, locks: what.locks, wake };
-        queue.lines.entry(owner).or_default().waiting.push(waiting);
-        let awaited_lock = what.lock.map(|key| (key, owner));
-        LockWaiter { queue: self, id, awaited_lock, woken, state: WaiterState::Waiting }
+        let woken = queue.add(owner.id, id, Some(key.clone()), operation);
+        let awaited_lock = (!owner.executing).then(|| (key.clone(), owner.id));
+        Some(LockWaiter { queue: self, id, awaited_lock, woken, state: WaiterState::Waiting })
     }
 
     /// Wakes the commands that wait for a transaction. Must be called after the shard has applied the commit
@@ -161,9 +141,7 @@ impl LockQueue {
     /// which they wait.
     pub fn wake_all(&self) {
         let mut queue = self.0.lock();
-        let Queue { lines, keys } = std::mem::take(&mut *queue);
-        drop(keys);
-        for waiting in lines.into_values().flat_map(|line| line.waiting) {
+        for waiting in std::mem::take(&mut *queue).lines.into_values().flat_map(|line| line.waiting) {
             // An error means that the command has reached its deadline.
             let _ = waiting.wake.send(());
         }
@@ -177,6 +155,20 @@ impl LockQueue {
 }
 
 impl Queue {
+    /// Adds a command to the line of `owner`. Returns the channel that wakes it.
+    fn add(
+        &mut self,
+        owner: RequestId,
+        id: RequestId,
+        key: Option<Bytes>,
+        operation: &Operation,
+    ) -> oneshot::Receiver<()> {
+        let (wake, woken) = oneshot::channel();
+        let locks = matches!(operation, Operation::Txn(TxnCommand::Prepare { .. }));
+        self.lines.entry(owner).or_default().waiting.push(WaitingCommand { id, key, locks, wake });
+        woken
+    }
+
     fn release(&mut self, owner: RequestId) {
         let Some(line) = self.lines.remove(&owner) else { return };
         for key in &line.keys {

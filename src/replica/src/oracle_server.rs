@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::clocks::PeerClocks;
@@ -20,7 +20,7 @@ use crate::timestamps::MAX_COUNT;
 use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_core::shard::ShardEntry;
 use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError, task};
-use kvorum_types::{Error, Moved, Result, Timestamp};
+use kvorum_types::{Error, Result, Timestamp};
 
 /// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
 /// timestamps.
@@ -51,12 +51,11 @@ pub struct OracleServer {
 impl OracleServer {
     /// Starts the oracle. It allocates timestamps while this node leads the system shard.
     pub fn start(group: Arc<Group>, peer_clocks: Arc<PeerClocks>) -> Arc<Self> {
-        let started = Instant::now();
         let server = Arc::new(Self {
             group,
             peer_clocks,
             clock: Mutex::default(),
-            started,
+            started: Instant::now(),
             term: Mutex::new(None),
             raise_lock: tokio::sync::Mutex::new(()),
         });
@@ -80,11 +79,7 @@ impl OracleServer {
         self.start_term(token).await?;
         loop {
             let now = self.now();
-            let allocation = {
-                let mut term = self.term.lock();
-                let term = term.as_mut().filter(|term| term.token == token).ok_or_else(replaced)?;
-                term.oracle.allocate(now, count)
-            };
+            let allocation = self.term_of(token)?.oracle.allocate(now, count);
             match allocation {
                 Ok(block) => {
                     // The block depends on no entry that is still unapplied, so don't wait for a slow store.
@@ -106,7 +101,7 @@ impl OracleServer {
     /// `Invalid` if `ts` is too far ahead. Otherwise, the errors of [`allocate`](Self::allocate).
     pub async fn advance_past(&self, ts: Timestamp) -> Result<Timestamp> {
         let now = self.allocate(1).await?;
-        let ahead_days = ts.ms().saturating_sub(now.ms()) / 86_400_000;
+        let ahead_days = ts.ms().saturating_sub(now.ms()) / DAY_MS;
         if ahead_days > MAX_ADVANCE_DAYS {
             return Err(Error::invalid(format!(
                 "timestamp {ts} is {ahead_days} days ahead of the cluster's time, but the limit is \
@@ -127,12 +122,12 @@ impl OracleServer {
     fn leader_token(&self) -> Result<LeaderToken> {
         match self.group.leadership() {
             Leadership::Leading(token) => Ok(token),
-            Leadership::Following { leader } => Err(Error::moved(
+            Leadership::Following { leader } => Err(self.group.moved(
                 match leader {
                     Some(node) => format!("the timestamp oracle is on node {node}: send the request there"),
                     None => "the leader of the system shard is unknown: retry".to_string(),
                 },
-                Moved { shard: Some(self.group.state().descriptor.clone()), leader: None },
+                None,
             )),
             Leadership::Stopped { fault } => Err(Error::unavailable(format!(
                 "this node's replica of the system shard has stopped: {fault}"
@@ -140,10 +135,16 @@ impl OracleServer {
         }
     }
 
+    /// Locks the current term. Fails unless it belongs to `token`.
+    fn term_of(&self, token: LeaderToken) -> Result<MappedMutexGuard<'_, LeaderTerm>> {
+        MutexGuard::try_map(self.term.lock(), |term| term.as_mut().filter(|term| term.token == token))
+            .map_err(|_| replaced())
+    }
+
     /// Creates the oracle for a new leader term. The new oracle allocates timestamps above the ceiling of the
     /// previous leaders.
     async fn start_term(&self, token: LeaderToken) -> Result<()> {
-        if self.term.lock().as_ref().is_some_and(|term| term.token == token) {
+        if self.term_of(token).is_ok() {
             return Ok(());
         }
         // After this check, all entries of earlier leaders are applied, so their ceiling is final.
@@ -182,25 +183,14 @@ impl OracleServer {
     async fn raise(&self, token: LeaderToken) -> Result<()> {
         let _guard = self.raise_lock.lock().await;
         let now = self.now();
-        let ceiling = {
-            let term = self.term.lock();
-            let term = term.as_ref().filter(|term| term.token == token).ok_or_else(replaced)?;
-            term.oracle.next_ceiling(now)
-        };
-        match ceiling {
-            Some(ceiling) => self.propose_ceiling(token, ceiling).await,
-            // Another call has raised the ceiling while this call waited for the lock.
-            None => Ok(()),
-        }
-    }
-
-    async fn propose_ceiling(&self, token: LeaderToken, ceiling: Timestamp) -> Result<()> {
+        // Another call may have raised the ceiling while this call waited for the lock.
+        let Some(ceiling) = self.term_of(token)?.oracle.next_ceiling(now) else { return Ok(()) };
         let failed = |error: ProposeError| {
             Error::unavailable(format!("can't raise the timestamp ceiling ({error}): retry"))
         };
         let body = ShardEntry::RaiseCeiling { ceiling }.encode();
         self.group.propose_in_background(token, body).await.await.map_err(failed)?;
-        if let Some(term) = self.term.lock().as_mut().filter(|term| term.token == token) {
+        if let Ok(mut term) = self.term_of(token) {
             term.oracle.raise_ceiling(ceiling);
             term.last_at_raise = term.oracle.last();
         }
@@ -215,11 +205,8 @@ impl OracleServer {
             tick.tick().await;
             let Some(server) = server.upgrade() else { return };
             let Ok(token) = server.leader_token() else { continue };
-            let is_in_use =
-                |term: &&LeaderTerm| term.token == token && term.oracle.last() > term.last_at_raise;
-            if server.term.lock().as_ref().filter(is_in_use).is_some()
-                && let Err(error) = server.raise(token).await
-            {
+            let is_in_use = server.term_of(token).is_ok_and(|term| term.oracle.last() > term.last_at_raise);
+            if is_in_use && let Err(error) = server.raise(token).await {
                 tracing::debug!(%error, "can't raise the timestamp ceiling in advance; retrying");
             }
         }

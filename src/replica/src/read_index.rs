@@ -13,7 +13,6 @@
 //! for later reads.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -197,11 +196,13 @@ async fn run_tier(
         }
         let (host, slower) = (host.clone(), slower.clone());
         task::spawn(async move {
-            for pending in send(&host, leader, tier, message).await {
-                match &slower {
+            let replies = send(&host, leader, tier, &message).await;
+            for (position, pending) in message.into_iter().enumerate() {
+                match (replies.as_ref().map(|replies| &replies[position]), &slower) {
                     // Can't fail: the task of the slower tier runs as long as this one.
-                    Some(slower) => drop(slower.send(pending)),
-                    None => pending.complete(leader, ReadIndexReply::Timeout),
+                    (Ok(ReadIndexReply::Timeout), Some(slower)) => drop(slower.send(pending)),
+                    // An error means that the read has been abandoned.
+                    (reply, _) => drop(pending.result.send(index_in(reply, leader))),
                 }
             }
             drop(permit);
@@ -209,76 +210,39 @@ async fn run_tier(
     }
 }
 
-/// Sends the queries in `pending` to a leader in one message, and passes the results to the callers. Returns
-/// the queries that timed out at the leader, so that they can be sent again.
+/// Sends queries to a leader in one message. Returns one reply for each query.
 async fn send(
     host: &Weak<Host>,
     leader: NodeId,
     tier: &Tier,
-    pending: Vec<PendingQuery>,
-) -> Vec<PendingQuery> {
+    pending: &[PendingQuery],
+) -> Result<Vec<ReadIndexReply>> {
     metrics::counter!("kvorum_read_index_messages_total").increment(1);
     metrics::counter!("kvorum_read_index_requests_total").increment(pending.len() as u64);
-    let queries = pending.iter().map(|pending| pending.query.clone()).collect();
-    let replies = match call(host, leader, tier, queries).await {
-        Ok(replies) if replies.len() == pending.len() => replies,
-        Ok(replies) => {
-            let (queries, replies) = (pending.len(), replies.len());
-            let message =
-                format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
-            fail_all(pending, &Error::corrupt(message));
-            return Vec::new();
-        }
-        Err(error) => {
-            fail_all(pending, &error);
-            return Vec::new();
-        }
-    };
-    let mut timed_out = Vec::new();
-    for (pending, reply) in pending.into_iter().zip(replies) {
-        match reply {
-            ReadIndexReply::Timeout => timed_out.push(pending),
-            reply => pending.complete(leader, reply),
-        }
-    }
-    timed_out
-}
-
-async fn call(
-    host: &Weak<Host>,
-    leader: NodeId,
-    tier: &Tier,
-    queries: Vec<ReadIndexQuery>,
-) -> Result<Vec<ReadIndexReply>> {
     let host =
         host.upgrade().ok_or_else(|| Error::unavailable("the node is stopping: retry on another node"))?;
+    let queries = pending.iter().map(|pending| pending.query.clone()).collect();
     let request = ReadIndexRequest { timeout_ms: tier.timeout.as_millis() as u64, queries };
-    CALL.send(&host, leader, &request, tier.timeout + NETWORK_TIMEOUT).await
-}
-
-fn fail_all(queries: Vec<PendingQuery>, error: &Error) {
-    for query in queries {
-        // An error means that the read has been abandoned.
-        let _ = query.result.send(Err(Error::new(ErrorKind::Unavailable, error.message.clone())));
+    let replies = CALL.send(&host, leader, &request, tier.timeout + NETWORK_TIMEOUT).await?;
+    if replies.len() != pending.len() {
+        let (queries, replies) = (pending.len(), replies.len());
+        let message = format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
+        return Err(Error::corrupt(message));
     }
+    Ok(replies)
 }
 
-impl PendingQuery {
-    /// Sends the result to the caller of [`ReadIndexes::fetch`].
-    fn complete(self, leader: NodeId, reply: ReadIndexReply) {
-        let result = match reply {
-            ReadIndexReply::Index(index) => Ok(index),
-            ReadIndexReply::Timeout => Err(Error::unavailable(format!(
-                "node {leader} can't return a read index yet, because the outcome of a concurrent write is \
-                 still unknown: retry"
-            ))),
-            // Always `Unavailable`, because a retry may find another leader.
-            ReadIndexReply::Failed { message, .. } => {
-                Err(Error::unavailable(format!("node {leader} can't return a read index: {message}")))
-            }
-        };
-        // An error means that the read has been abandoned.
-        let _ = self.result.send(result);
+/// Returns the index in a reply. Errors are always `Unavailable`, because a retry may find another leader.
+fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<u64> {
+    match reply.map_err(|error| Error::unavailable(&error.message))? {
+        ReadIndexReply::Index(index) => Ok(*index),
+        ReadIndexReply::Timeout => Err(Error::unavailable(format!(
+            "node {leader} can't return a read index yet, because the outcome of a concurrent write is \
+             still unknown: retry"
+        ))),
+        ReadIndexReply::Failed { message, .. } => {
+            Err(Error::unavailable(format!("node {leader} can't return a read index: {message}")))
+        }
     }
 }
 
@@ -302,8 +266,9 @@ where
 async fn with_deadline(read_index: impl Future<Output = Result<u64>>, deadline: Instant) -> ReadIndexReply {
     match tokio::time::timeout_at(deadline, read_index).await {
         Ok(Ok(index)) => ReadIndexReply::Index(index),
-        Ok(Err(_)) | Err(_) if Instant::now() >= deadline => ReadIndexReply::Timeout,
-        Ok(Err(error)) => ReadIndexReply::Failed { kind: error.kind, message: error.message },
-        Err(_) => ReadIndexReply::Timeout,
+        Ok(Err(error)) if Instant::now() < deadline => {
+            ReadIndexReply::Failed { kind: error.kind, message: error.message }
+        }
+        Ok(Err(_)) | Err(_) => ReadIndexReply::Timeout,
     }
 }

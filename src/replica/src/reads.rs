@@ -13,14 +13,12 @@ use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_core::shard::{
-    self, CountPage, KeyCounter, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage,
-};
+use kvorum_core::shard::{self, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_raft::{Leadership, ReplicaData};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    Error, ErrorKind, KeyRange, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
+    Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
 };
 
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
@@ -32,13 +30,6 @@ const MAX_SHORT_READ_KEYS: usize = 4;
 
 /// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
 static COLD_GETS: BlockingReads = BlockingReads::new(16);
-
-/// The result of reading rows that may be locked.
-pub enum ReadAttempt<T> {
-    Read(T),
-    /// Locks that hide the data. The reader must first determine the outcome of their transactions.
-    Locked(Vec<Lock>),
-}
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,7 +69,8 @@ impl Replica {
         // Read the clock before calling `awake_for`. If the machine is suspended between the two calls,
         // `awake_for` detects this.
         let now = Instant::now();
-        let age = self.closed_timestamps.age(at, now, self.group.awake_for())?;
+        let awake = self.group.awake_for();
+        let age = self.context.closed_timestamps.ages.lock().age(at, now, awake)?;
         // Round up, because this is an upper bound.
         Some(age.as_millis() as u64 + 1)
     }
@@ -212,7 +204,7 @@ impl Replica {
             return Ok(ready);
         }
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let index = self.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
+        let index = self.context.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
             self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
@@ -259,11 +251,7 @@ impl Replica {
             let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
             shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
         };
-        let seen = match read_rows(1, read).await? {
-            KeyRead::Value(record) => ReadAttempt::Read(record),
-            KeyRead::Locked(lock) => ReadAttempt::Locked(vec![lock]),
-        };
-        Ok((seen, ready))
+        Ok((read_rows(1, read).await?, ready))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -284,7 +272,7 @@ impl Replica {
     ) -> Result<(ReadAttempt<Vec<Option<Record>>>, ReadSource)> {
         let ready = self.wait_readable_at(read_ts, deadline).await?;
         let at = read_ts.at;
-        let hold = self.gc_watermarks.protect(self.group.id(), at)?;
+        let hold = self.context.gc_watermarks.protect(self.group.id(), at)?;
         let replica = self.group.replica();
         let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
         let read = move |reach| {
@@ -309,7 +297,7 @@ impl Replica {
         let ready = self.wait_readable_at(ReadTimestamp { at: request.at, confirm }, deadline).await?;
         let replica = self.group.replica();
         let resolved = resolved.clone();
-        let hold = self.gc_watermarks.protect(self.group.id(), request.at)?;
+        let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
         // A page can cause many disk reads, which would block other tasks on this thread.
         let seen = PAGE_READS.run(move || {
             let _hold = hold;
@@ -320,11 +308,7 @@ impl Replica {
             shard::check_readable(&replica.state(), request.at)?;
             shard::scan_page(&*view, state.counts, &request, &resolved)
         });
-        let seen = match seen.await? {
-            PageRead::Page(page) => ReadAttempt::Read(page),
-            PageRead::Locked(locks) => ReadAttempt::Locked(locks),
-        };
-        Ok((seen, ready))
+        Ok((seen.await?, ready))
     }
 
     /// Counts the user keys in the first part of a range. The replica must be [readable](Self::wait_readable_at) at `at`.
@@ -339,7 +323,7 @@ impl Replica {
         resolved: ResolvedTxns,
     ) -> Result<CountPage> {
         let (replica, spans) = (self.group.replica(), self.counted_spans.clone());
-        let watermarks = self.gc_watermarks.clone();
+        let watermarks = self.context.gc_watermarks.clone();
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
             let known = spans.lock().within(&range);
@@ -402,9 +386,9 @@ fn read_keys(
     let mut locks = Vec::new();
     for key in keys {
         let record = match shard::read_key(&*view, state.counts, key, at, resolved)? {
-            KeyRead::Value(record) => record,
-            KeyRead::Locked(lock) => {
-                locks.push(lock);
+            ReadAttempt::Read(record) => record,
+            ReadAttempt::Locked(found) => {
+                locks.extend(found);
                 continue;
             }
         };

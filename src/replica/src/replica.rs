@@ -9,43 +9,35 @@ use tokio::time::Instant;
 
 use crate::barrier::{Barrier, BarrierWait};
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
-use crate::lock_queue::{LockQueue, LockWaiter};
+use crate::lock_queue::LockWaiter;
 use crate::read_index::ReadIndexes;
 use crate::recent_keys::RecentKeys;
 use crate::round_trips::RoundTrips;
-use crate::sequencer::{ClaimTurn, KeyClaims, RowAllowance, Sequencer, WaitGraph};
+use crate::sequencer::{ClaimTurn, KeyClaims, Sequencer, WaitGraph, leader_token, not_leader};
 use crate::timestamps::Timestamps;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard;
-use kvorum_raft::{Group, LeaderToken, Leadership, ReadPoint};
+use kvorum_raft::{ByteSemaphore, Group, LeaderToken, ReadPoint};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    Error, ErrorKind, LeaderHint, Lock, Moved, NodeId, Operation, Outcome, Refusal, RequestId, Result,
-    Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,
+    Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp, TxnCommand,
+    TxnId, TxnOutcome, TxnStatus,
 };
 
 /// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
 /// time until the commit's deadline is reserved for reporting the lock to the client.
 const REPLY_SHARE: u32 = 4;
 
-/// A function that returns the address of a node, or `None` if the node is unknown.
-pub type AddressResolver = Arc<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
-
 /// A replica of a shard on this node.
 pub struct Replica {
     pub(crate) group: Arc<Group>,
     sequencer: Sequencer,
-    locks: Arc<LockQueue>,
     pub claims: KeyClaims,
     /// The waits for claims in all shards. Only used in the system shard.
     pub waits: Mutex<WaitGraph>,
-    pub(crate) timestamps: Timestamps,
-    pub gc_watermarks: Arc<GcWatermarks>,
-    pub(crate) read_indexes: Arc<ReadIndexes>,
+    pub context: ReplicaContext,
     pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
-    pub(crate) closed_timestamps: Arc<ClosedTimestamps>,
     pub(crate) counted_spans: Arc<Mutex<shard::CountedSpans>>,
-    resolve: AddressResolver,
     /// The reads of this replica. On the leader, this includes the reads for which followers request a read
     /// index.
     pub recent_reads: RecentKeys,
@@ -56,13 +48,14 @@ pub struct Replica {
 #[derive(Clone)]
 pub struct ReplicaContext {
     pub timestamps: Timestamps,
-    pub rows: RowAllowance,
+    /// Limits the rows that the large commands of all shards write at the same time. These rows can be much larger than
+    /// the requests, because they contain the replaced versions.
+    pub row_allowance: ByteSemaphore,
     /// Protects versions from garbage collection while they are read.
     pub gc_watermarks: Arc<GcWatermarks>,
     pub read_indexes: Arc<ReadIndexes>,
     pub closed_timestamps: Arc<ClosedTimestamps>,
     pub round_trips: Arc<RoundTrips>,
-    pub resolve: AddressResolver,
 }
 
 /// The result of waiting for a lock.
@@ -79,37 +72,14 @@ enum LockWait<'a> {
 impl Replica {
     /// Starts a replica on a running Raft group.
     pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
-        let ReplicaContext {
-            timestamps,
-            rows,
-            gc_watermarks,
-            read_indexes,
-            closed_timestamps,
-            round_trips,
-            resolve,
-        } = context;
-        let hint = resolve.clone();
-        let locks = Arc::new(LockQueue::default());
-        let sequencer = Sequencer::start(
-            group.clone(),
-            timestamps.clone(),
-            round_trips,
-            rows,
-            locks.clone(),
-            move |node| hint(node),
-        );
+        let ReplicaContext { timestamps, round_trips, row_allowance, .. } = context.clone();
         Self {
+            sequencer: Sequencer::start(group.clone(), timestamps, round_trips, row_allowance),
             group,
-            sequencer,
-            locks,
+            context,
             claims: KeyClaims::default(),
             waits: Mutex::default(),
-            timestamps,
-            gc_watermarks,
-            read_indexes,
             closed_timestamp_tracker: Mutex::default(),
-            closed_timestamps,
-            resolve,
             counted_spans: Arc::default(),
             recent_reads: RecentKeys::default(),
             recent_writes: RecentKeys::default(),
@@ -202,7 +172,7 @@ impl Replica {
         operation: &Operation,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
-        if self.locks.has_queued_keys() {
+        if self.sequencer.locks.has_queued_keys() {
             return None;
         }
         let turn = if self.has_claims() {
@@ -234,12 +204,14 @@ impl Replica {
         let wait = |waiter, lock| {
             Box::pin(self.execute_after(waiter, lock, (id, operation), deadline, lock_deadline))
         };
-        if let Some(waiting) = self.locks.join_others(id, operation).map(|waiter| wait(waiter, None)) {
+        if let Some(waiting) =
+            self.sequencer.locks.join_others(id, operation).map(|waiter| wait(waiter, None))
+        {
             return waiting.await;
         }
         let waiting = match self.sequencer.execute(id, operation, deadline).await? {
             Outcome::Refused(Refusal::Locked(lock)) => {
-                wait(self.locks.join(id, operation, &lock), Some(lock))
+                wait(self.sequencer.locks.join(id, operation, &lock), Some(lock))
             }
             outcome => return Ok(outcome),
         };
@@ -269,7 +241,7 @@ impl Replica {
                 }
                 return Ok(outcome);
             };
-            (waiter, found) = (self.locks.join(id, operation, &lock), Some(lock));
+            (waiter, found) = (self.sequencer.locks.join(id, operation, &lock), Some(lock));
             // Wake the commands behind this one, because they might not need the locked key.
             drop(turn);
         }
@@ -362,22 +334,18 @@ impl Replica {
     }
 
     pub fn barrier(&self) -> &Barrier {
-        self.sequencer.barrier()
-    }
-
-    fn has_transactions(&self) -> bool {
-        let counts = self.group.state().counts;
-        counts.locks > 0 || counts.committed > 0
+        &self.sequencer.barrier
     }
 
     /// Whether this replica is the leader and may have locks or status records of transactions.
     pub fn may_hold_locks(&self) -> bool {
-        self.group.leadership().token().is_some() && self.has_transactions()
+        let counts = self.group.state().counts;
+        self.group.leadership().token().is_some() && (counts.locks > 0 || counts.committed > 0)
     }
 
     /// Returns the timestamp for a read; see [`read_timestamp`].
     pub async fn read_timestamp(&self, at: Timestamp) -> Result<Timestamp> {
-        read_timestamp(&self.timestamps, at).await
+        read_timestamp(&self.context.timestamps, at).await
     }
 
     /// Waits for the given batches, and then confirms that this replica is still the leader. When this
@@ -400,8 +368,7 @@ impl Replica {
     }
 
     pub fn leader_token(&self) -> Result<LeaderToken> {
-        self.check_leads()?;
-        self.group.leadership().token().ok_or_else(|| self.moved(None))
+        leader_token(&self.group, |leader| self.moved(leader))
     }
 
     /// Checks that no new leader term has started since the caller got `token`. The caller has waited only
@@ -426,13 +393,7 @@ impl Replica {
     ///
     /// `Moved`, with the address of the leader if it is known; `Unavailable` if the replica has stopped.
     pub fn check_leads(&self) -> Result<()> {
-        match self.group.leadership() {
-            Leadership::Leading(_) => Ok(()),
-            Leadership::Following { leader } => Err(self.moved(leader)),
-            Leadership::Stopped { fault } => {
-                Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
-            }
-        }
+        self.leader_token().map(drop)
     }
 
     /// Adds the address of the leader to `error` if it is a `Moved` error.
@@ -444,16 +405,14 @@ impl Replica {
     }
 
     pub fn moved(&self, leader: Option<NodeId>) -> Error {
-        let shard = self.group.state().descriptor.clone();
-        let message = match leader {
-            Some(node) => format!("shard {} is led by node {node}: send the request there", shard.id),
-            None => format!(
-                "the leader of shard {} is unknown, or the shard does not contain the key: refresh the cluster map",
-                shard.id
-            ),
-        };
-        let leader = leader.and_then(|node| (self.resolve)(node));
-        Error::moved(message, Moved { shard: Some(shard), leader })
+        if leader.is_some() {
+            return not_leader(&self.group, leader);
+        }
+        let message = format!(
+            "the leader of shard {} is unknown, or the shard does not contain the key: refresh the cluster map",
+            self.group.id()
+        );
+        self.group.moved(message, None)
     }
 }
 

@@ -10,10 +10,9 @@ use tokio::time::Instant;
 
 use crate::read_index::ReadIndexes;
 use crate::replica::{Replica, ReplicaContext};
-use crate::sequencer::RowAllowance;
 use crate::timestamps::{TimestampSource, Timestamps};
 use kvorum_core::shard;
-use kvorum_raft::{Host, HostConfig, MemorySegments, SegmentLog, StoredVersion, Timing};
+use kvorum_raft::{ByteSemaphore, Host, HostConfig, MemorySegments, SegmentLog, StoredVersion, Timing};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::codec::keyspace;
@@ -48,18 +47,17 @@ impl SingleReplica {
         let oracle = CountingOracle(AtomicU64::new(Timestamp::from_ms(1_000_000_000).0));
         let context = ReplicaContext {
             timestamps: Timestamps::start(Arc::new(oracle)),
-            rows: RowAllowance::new(1024 * 1024),
+            row_allowance: ByteSemaphore::new(1024 * 1024),
             gc_watermarks: GcWatermarks::new(shard::may_drop),
             read_indexes: Arc::new(ReadIndexes::new(&host)),
             closed_timestamps: Arc::default(),
             round_trips: Arc::default(),
-            resolve: Arc::new(|_| None),
         };
         Self { host, replica: Replica::start(group, context) }
     }
 
     pub async fn timestamp(&self) -> Timestamp {
-        self.replica.timestamps.take(1).await.expect("a timestamp")
+        self.replica.context.timestamps.take(1).await.expect("a timestamp")
     }
 
     /// Writes a user key, and returns the commit timestamp.

@@ -47,6 +47,7 @@ pub struct Timestamps {
     newest: Arc<NewestTimestamp>,
 }
 
+#[derive(Default)]
 struct NewestTimestamp {
     timestamp: AtomicU64,
     received: Mutex<Option<Instant>>,
@@ -56,7 +57,7 @@ impl Timestamps {
     /// Starts the task that sends the requests. It runs until all clones are dropped.
     pub fn start(source: Arc<dyn TimestampSource>) -> Self {
         let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
-        let newest = Arc::new(NewestTimestamp { timestamp: AtomicU64::new(0), received: Mutex::new(None) });
+        let newest = Arc::new(NewestTimestamp::default());
         task::spawn(run(requests, source, newest.clone()));
         Self { queue, newest }
     }
@@ -69,12 +70,9 @@ impl Timestamps {
     /// `Unavailable` if the oracle does not reply in time.
     pub async fn take(&self, count: u64) -> Result<Timestamp> {
         let (result, receiver) = oneshot::channel();
-        let stopping = |_| Error::unavailable("the node is stopping: retry on another node");
-        self.queue
-            .send(QueuedRequest { count, result })
-            .await
-            .map_err(|error| stopping(error.to_string()))?;
-        receiver.await.map_err(|error| stopping(error.to_string()))?
+        let stopping = || Error::unavailable("the node is stopping: retry on another node");
+        self.queue.send(QueuedRequest { count, result }).await.map_err(|_| stopping())?;
+        receiver.await.map_err(|_| stopping())?
     }
 
     /// The newest timestamp that this node has received, or zero if it has not received any.
@@ -122,22 +120,15 @@ async fn run(
                 REQUEST_TIMEOUT.as_millis()
             ))),
         };
-        match reply {
-            Ok(mut next) => {
-                newest.timestamp.fetch_max(next.plus(total).prev().0, Ordering::Relaxed);
-                *newest.received.lock() = Some(Instant::now());
-                for request in requests {
-                    let first = next;
-                    next = next.plus(request.count);
-                    // An error means that the caller was cancelled. Its timestamps remain unused.
-                    let _ = request.result.send(Ok(first));
-                }
-            }
-            Err(error) => {
-                for request in requests {
-                    let _ = request.result.send(Err(error.clone()));
-                }
-            }
+        if let Ok(first) = &reply {
+            newest.timestamp.fetch_max(first.plus(total).prev().0, Ordering::Relaxed);
+            *newest.received.lock() = Some(Instant::now());
+        }
+        let mut used = 0;
+        for request in requests {
+            // An error means that the caller was cancelled. Its timestamps remain unused.
+            let _ = request.result.send(reply.clone().map(|first| first.plus(used)));
+            used += request.count;
         }
     }
 }
@@ -151,10 +142,8 @@ fn next_batch(waiting: &mut VecDeque<QueuedRequest>) -> (Vec<QueuedRequest>, u64
         total += request.count;
         total <= MAX_COUNT
     });
-    let requests: Vec<QueuedRequest> = {
-        let count = fitting.count().max(1);
-        waiting.drain(..count).collect()
-    };
+    let count = fitting.count().max(1);
+    let requests: Vec<QueuedRequest> = waiting.drain(..count).collect();
     let total = requests.iter().map(|request| request.count).sum();
     (requests, total)
 }

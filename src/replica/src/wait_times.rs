@@ -4,28 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WaitCause {
-    Lock,
-    Replication,
-    ReadBarrier,
-    Timestamp,
-    OtherNode,
-    AccessRules,
+kvorum_types::named_enum! {
+    /// The names appear in the log of slow requests.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum WaitCause {
+        Lock = "waiting for the locks of another transaction",
+        Replication = "waiting until a majority of the replicas had written the command to disk",
+        ReadBarrier = "waiting until the replica was up to date",
+        Timestamp = "waiting for a timestamp from the leader of the system shard",
+        OtherNode = "waiting for a shard of the transaction on another node",
+        AccessRules = "waiting for the users and roles from the leader of the system shard",
+    }
 }
-
-const DESCRIPTIONS: [(WaitCause, &str); 6] = [
-    (WaitCause::Lock, "waiting for the locks of another transaction"),
-    (WaitCause::Replication, "waiting until a majority of the replicas had written the command to disk"),
-    (WaitCause::ReadBarrier, "waiting until the replica was up to date"),
-    (WaitCause::Timestamp, "waiting for a timestamp from the leader of the system shard"),
-    (WaitCause::OtherNode, "waiting for a shard of the transaction on another node"),
-    (WaitCause::AccessRules, "waiting for the users and roles from the leader of the system shard"),
-];
 
 /// The time that a request has waited for each cause, in microseconds. Concurrent waits are added up.
 #[derive(Clone, Default)]
-pub struct WaitTimes(Arc<[AtomicU64; DESCRIPTIONS.len()]>);
+pub struct WaitTimes(Arc<[AtomicU64; WaitCause::ALL.len()]>);
 
 tokio::task_local! {
     static CURRENT: WaitTimes;
@@ -45,7 +39,7 @@ impl WaitTimes {
     /// Explains why a request took as long as `total`. Returns the main reason, and the time spent on it.
     pub fn main_reason(&self, total: Duration) -> (&'static str, Duration) {
         let waited = |cause: WaitCause| Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed));
-        let waits = DESCRIPTIONS.map(|(cause, description)| (description, waited(cause).min(total)));
+        let waits = WaitCause::ALL.map(|cause| (cause.name(), waited(cause).min(total)));
         let rest = total.saturating_sub(waits.iter().map(|(_, time)| *time).sum());
         let rest = ("reading from disk, computing, or waiting for the CPU", rest);
         waits.into_iter().fold(rest, |main, wait| if wait.1 > main.1 { wait } else { main })

@@ -9,7 +9,7 @@ use kvorum_types::{Error, ShardId};
 impl Host {
     /// Returns the current health. Sends no messages, wakes no groups, and doesn't wait for the disk.
     pub fn health(&self) -> HostHealth {
-        assess(&self.registry, &self.env)
+        assess(&self.registry)
     }
 
     /// Returns the shards whose replicas on this node vote, are up to date, and can store further entries.

@@ -32,7 +32,7 @@ pub(super) use witness::LogWitness;
 pub use witness::stored_damage;
 
 use super::core::Env;
-use super::{AlignedTimer, hibernation, task};
+use super::{AlignedTimer, task};
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
@@ -56,7 +56,7 @@ pub struct HostHealth {
 
 impl Env {
     pub fn witness(&self) -> &Arc<LogWitness> {
-        &self.transport.identity().witness
+        &self.transport.identity.witness
     }
 
     /// Returns `Unavailable` if this node must not take part in its cluster.
@@ -85,26 +85,23 @@ impl Env {
         health.slow_write.is_none() && !self.writer.has_failed() && !self.witness().damage.is_quarantined()
     }
 
-    fn peer_ids(&self) -> Vec<NodeId> {
-        self.transport.peers().all().into_iter().map(|peer| peer.id).collect()
-    }
-
     /// Writes what this node knows about the logs of the others. Can block.
     pub fn save_marks(&self) {
-        if let Err(error) = self.witness().save_marks(&self.peer_ids()) {
+        if let Err(error) = self.witness().save_marks(&self.transport.peers.ids()) {
             self.writer.fail(&error);
         }
     }
 }
 
-fn assess(registry: &GroupRegistry, env: &Env) -> HostHealth {
+fn assess(registry: &GroupRegistry) -> HostHealth {
+    let env = &registry.env;
     let pulses = env.pulses.recent(env.timing.health_limit());
-    let mut silent_nodes = env.peer_ids();
+    let mut silent_nodes = env.transport.peers.ids();
     silent_nodes.retain(|node| !pulses.contains_key(node));
     // A replica hibernates only when it is up to date. After that, only trouble on another node can affect it.
     let are_others_well = silent_nodes.is_empty()
         && pulses.values().all(|pulse| pulse.stores_entries && pulse.stuck.is_empty());
-    let groups = if are_others_well { hibernation::active_groups(registry, env) } else { registry.groups() };
+    let groups = if are_others_well { registry.active_groups() } else { registry.groups() };
     let voters = groups.iter().filter(|group| group.is_voter());
     let reaches_system = registry.group(ShardId::SYSTEM).is_some_and(|group| group.is_voter())
         || pulses.values().any(|pulse| pulse.leads_system && !pulse.stuck.contains(&ShardId::SYSTEM));
@@ -119,13 +116,13 @@ fn assess(registry: &GroupRegistry, env: &Env) -> HostHealth {
 }
 
 /// Returns the encoded [`Pulse`] of this node.
-pub(super) fn answer(registry: &GroupRegistry, env: &Env) -> Bytes {
-    let health = assess(registry, env);
+pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
+    let health = assess(registry);
     let leads =
         |shard: &ShardId| registry.group(*shard).is_some_and(|group| group.leadership().token().is_some());
     let pulse = Pulse {
-        mark: env.witness().own_mark(),
-        stores_entries: env.stores_entries(&health),
+        mark: registry.env.witness().own_mark(),
+        stores_entries: registry.env.stores_entries(&health),
         is_damaged: health.damage.is_some(),
         leads_system: leads(&ShardId::SYSTEM),
         stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
@@ -134,29 +131,30 @@ pub(super) fn answer(registry: &GroupRegistry, env: &Env) -> Bytes {
 }
 
 /// Requests the pulses of the other nodes, and observes the progress of the replicas, until the node stops.
-pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
+pub(super) async fn run(registry: Arc<GroupRegistry>) {
+    let env: &Arc<Env> = &registry.env;
     let mut timer = AlignedTimer::new(env.timing.heartbeat * 2);
     let mut saving: Option<tokio::task::JoinHandle<()>> = None;
     while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
-        for node in env.peer_ids() {
-            let env = Arc::clone(&env);
+        for node in env.transport.peers.ids() {
+            let env = Arc::clone(env);
             task::spawn(async move {
                 if let Some(Err(error)) = env.closing.run_until_cancelled(request_pulse(&env, node)).await {
                     tracing::debug!(%node, %error, "a node has not sent its pulse");
                 }
             });
         }
-        if let Some(error) = env.writer.segments().corruption() {
+        if let Some(error) = env.writer.segments.corruption() {
             env.report_corruption(error);
         }
         if registry.is_complete() {
-            let health = assess(&registry, &env);
+            let health = assess(&registry);
             if health.outages.is_empty() && !health.lacks_system_shard {
                 env.witness().has_caught_up.store(true, Ordering::Relaxed);
             }
         }
         if saving.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
-            let env = Arc::clone(&env);
+            let env = Arc::clone(env);
             saving = Some(task::spawn_blocking(move || env.save_marks()));
         }
     }

@@ -81,7 +81,7 @@ impl Group {
 
     fn follower_outage(&self, leader: NodeId, pulses: &RecentPulses) -> Option<ReplicaOutage> {
         let receives_heartbeats = self.hibernates_under(leader)
-            || self.activity().leader_silence() < self.env.timing.health_limit();
+            || self.activity.leader_message.elapsed() < self.env.timing.health_limit();
         let Some(pulse) = pulses.get(&leader).filter(|_| receives_heartbeats) else {
             return Some(ReplicaOutage::LeaderSilent(leader));
         };
@@ -119,7 +119,7 @@ impl Group {
             let sent = metrics.heartbeat.as_ref().and_then(|all| all.get(node)?.as_ref());
             sent.is_some_and(|sent| sent.elapsed() < limit)
         };
-        let expects_no_answers = self.is_hibernating() || self.activity().quorum_check_time() < limit;
+        let expects_no_answers = self.is_hibernating() || self.activity.quorum_check_start.elapsed() < limit;
         let has_pulse = |node: &NodeId| pulses.get(node).is_some_and(|pulse| pulse.stores_entries);
         is_majority(&|node| {
             has_log(node) && (answers_heartbeats(node) || (expects_no_answers && has_pulse(node)))

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::damage::{DamageKind, DamageState, NodeDamage};
 use crate::keys::{self, NODE_GROUP};
 use kvorum_raft_log::{LogChange, RecordPosition, SegmentLog};
-use kvorum_storage::engine::{Durability, Engine, SharedEngine, WriteBatch};
+use kvorum_storage::engine::{Durability, Engine, SharedEngine};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 
 /// The numbers of this module's records; see [`keys::read_node_record`]. Each record names its cluster, and has no
@@ -165,8 +165,8 @@ impl LogWitness {
             return Ok(());
         }
         self.marks.lock().retain(|node, _| peers.contains(node));
-        let marks = self.marks.lock().clone();
-        self.write(MARKS, &HealthRecord(self.cluster, marks), Durability::Buffered)
+        let record = HealthRecord(self.cluster, self.marks.lock().clone());
+        keys::write_node_record(&*self.engine, MARKS, &record, Durability::Buffered)
     }
 
     /// Records the damage at once. Also stores it in the background, so that a restart doesn't hide it.
@@ -176,18 +176,12 @@ impl LogWitness {
         }
         let witness = Arc::clone(self);
         crate::task::spawn_blocking(move || {
-            if let Err(error) =
-                witness.write(DAMAGE, &HealthRecord(witness.cluster, damage), Durability::Synced)
+            let record = HealthRecord(witness.cluster, damage);
+            if let Err(error) = keys::write_node_record(&*witness.engine, DAMAGE, &record, Durability::Synced)
             {
                 tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
             }
         });
-    }
-
-    fn write(&self, number: u8, record: &impl codec::Stored, durability: Durability) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        keys::put_node_record(&mut batch, number, record);
-        self.engine.write(batch, durability)
     }
 }
 

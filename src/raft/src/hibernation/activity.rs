@@ -10,71 +10,59 @@ const AWAKE: u8 = 0;
 const WOKEN: u8 = 1;
 const HIBERNATING: u8 = 2;
 
+const NEVER: u64 = 0;
+
+/// When an event last happened, in milliseconds since `started`.
+pub struct EventTime {
+    started: Instant,
+    ms: AtomicU64,
+}
+
+impl EventTime {
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX).max(1)
+    }
+
+    pub fn set_now(&self) {
+        self.ms.store(self.now_ms(), Ordering::SeqCst);
+    }
+
+    /// Returns [`Duration::MAX`] if the event has not happened since the replica was started.
+    pub fn elapsed(&self) -> Duration {
+        match self.ms.load(Ordering::SeqCst) {
+            NEVER => Duration::MAX,
+            ms => Duration::from_millis(self.now_ms().saturating_sub(ms)),
+        }
+    }
+}
+
 /// When a replica was last used, and whether it hibernates.
 ///
 /// A replica must not start to hibernate while it is being used. A request therefore first stores the time of
 /// use, and then reads the state. A replica that starts to hibernate first stores the state, and then reads
 /// the time of use. So at least one side notices the other.
 pub struct GroupActivity {
-    started: Instant,
     state: AtomicU8,
-    /// When a client last used the replica. All times are in milliseconds since `started`, and 0 means never.
-    last_used_ms: AtomicU64,
-    last_background_use_ms: AtomicU64,
-    leader_message_ms: AtomicU64,
-    quorum_checked_from_ms: AtomicU64,
+    /// The last use by a client.
+    pub used: EventTime,
+    /// The last use by a background task of any node, which keeps the replica awake only briefly.
+    pub used_in_background: EventTime,
+    pub leader_message: EventTime,
+    /// The time without replies from a quorum is measured from here, for example after the group has hibernated.
+    pub quorum_check_start: EventTime,
 }
 
 impl GroupActivity {
     pub fn new() -> Self {
+        let started = Instant::now();
+        let at = |ms| EventTime { started, ms: AtomicU64::new(ms) };
         Self {
-            started: Instant::now(),
             state: AtomicU8::new(AWAKE),
-            last_used_ms: AtomicU64::new(0),
-            last_background_use_ms: AtomicU64::new(0),
-            leader_message_ms: AtomicU64::new(0),
-            quorum_checked_from_ms: AtomicU64::new(1),
+            used: at(NEVER),
+            used_in_background: at(NEVER),
+            leader_message: at(NEVER),
+            quorum_check_start: at(1),
         }
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX).max(1)
-    }
-
-    fn since(&self, time_ms: &AtomicU64) -> Duration {
-        match time_ms.load(Ordering::SeqCst) {
-            0 => Duration::MAX,
-            time_ms => Duration::from_millis(self.now_ms().saturating_sub(time_ms)),
-        }
-    }
-
-    pub fn mark_used(&self) {
-        self.last_used_ms.store(self.now_ms(), Ordering::SeqCst);
-    }
-
-    /// Records a use by a background task of any node, which keeps the replica awake only briefly.
-    pub fn mark_used_in_background(&self) {
-        self.last_background_use_ms.store(self.now_ms(), Ordering::SeqCst);
-    }
-
-    /// The time since the replica was last used, or [`Duration::MAX`] if it has not been used since the node
-    /// was started.
-    pub fn idle_time(&self) -> Duration {
-        self.since(&self.last_used_ms)
-    }
-
-    /// The time since the replica was last used in the background.
-    pub fn background_idle_time(&self) -> Duration {
-        self.since(&self.last_background_use_ms)
-    }
-
-    pub fn receive_from_leader(&self) {
-        self.leader_message_ms.store(self.now_ms(), Ordering::SeqCst);
-    }
-
-    /// The time since the last message from the leader, or [`Duration::MAX`] if there was none.
-    pub fn leader_silence(&self) -> Duration {
-        self.since(&self.leader_message_ms)
     }
 
     pub fn is_hibernating(&self) -> bool {
@@ -87,7 +75,7 @@ impl GroupActivity {
 
     /// Records that the replica is awake. If it leads its group, it needs a new lease before it accepts writes.
     pub fn set_woken(&self) {
-        self.restart_quorum_check();
+        self.quorum_check_start.set_now();
         self.state.store(WOKEN, Ordering::SeqCst);
     }
 
@@ -100,16 +88,5 @@ impl GroupActivity {
         // This fails if the replica hibernates again, or is already awake. In both cases, nothing has to
         // change.
         let _ = self.state.compare_exchange(WOKEN, AWAKE, Ordering::SeqCst, Ordering::SeqCst);
-    }
-
-    /// Restarts the measurement of the time without replies from a quorum, for example after the group has
-    /// hibernated.
-    pub fn restart_quorum_check(&self) {
-        self.quorum_checked_from_ms.store(self.now_ms(), Ordering::SeqCst);
-    }
-
-    /// The time since the last call of [`restart_quorum_check`](Self::restart_quorum_check).
-    pub fn quorum_check_time(&self) -> Duration {
-        self.since(&self.quorum_checked_from_ms)
     }
 }

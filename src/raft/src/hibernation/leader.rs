@@ -38,6 +38,14 @@ async fn call(
     codec::decode_message(&reply, "a reply about hibernation")
 }
 
+/// Asks a node to let its replicas of these groups hibernate. Returns the groups for which it agrees.
+async fn ask(env: &Env, to: NodeId, groups: Vec<IdleGroup>, timeout: Duration) -> Result<HashSet<ShardId>> {
+    match call(env, to, &HibernationRequest::Hibernate(groups), timeout).await? {
+        HibernationReply::Hibernating(agreed) => Ok(agreed.into_iter().collect()),
+        _ => Err(Error::corrupt("unexpected reply to a request to hibernate")),
+    }
+}
+
 /// Asks the followers of the groups to hibernate. Wakes the groups whose followers don't all agree.
 pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
     let mut by_node: BTreeMap<NodeId, Vec<IdleGroup>> = BTreeMap::new();
@@ -46,28 +54,21 @@ pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
             by_node.entry(*node).or_default().push(preparing.idle.clone());
         }
     }
-    let ask = async |(node, idle): (NodeId, Vec<IdleGroup>)| {
-        let lock = env.hibernation.node_locks.of(node);
-        let _guard = lock.lock().await;
+    let ask_node = async |(node, idle): (NodeId, Vec<IdleGroup>)| {
+        let _guard = env.hibernation.node_locks.of(node).lock_owned().await;
         // The followers wait for at least `election_max` before they campaign.
-        let timeout = env.timing.election_max / 2;
-        let reply = call(&env, node, &HibernationRequest::Hibernate(idle), timeout).await;
-        let agreed: HashSet<ShardId> = match reply {
-            Ok(HibernationReply::Hibernating(agreed)) => agreed.into_iter().collect(),
-            Ok(_) => HashSet::new(),
-            Err(error) => {
-                tracing::debug!(%node, %error, "can't ask a node to let its replicas hibernate");
-                HashSet::new()
-            }
-        };
-        let mut table = env.hibernation.table();
+        let agreed = ask(&env, node, idle, env.timing.election_max / 2).await.unwrap_or_else(|error| {
+            tracing::debug!(%node, %error, "can't ask a node to let its replicas hibernate");
+            HashSet::new()
+        });
+        let mut table = env.hibernation.table.lock();
         for shard in &agreed {
             table.add_follower(*shard, node);
         }
         (node, agreed)
     };
     let agreed: HashMap<NodeId, HashSet<ShardId>> =
-        join_all(by_node.into_iter().map(ask)).await.into_iter().collect();
+        join_all(by_node.into_iter().map(ask_node)).await.into_iter().collect();
     for PreparingGroup { group, idle, others } in groups {
         let agrees = |node: &NodeId| agreed.get(node).is_some_and(|shards| shards.contains(&idle.shard));
         if !others.iter().all(agrees) {
@@ -77,14 +78,14 @@ pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
 }
 
 /// Sends a heartbeat to each node with hibernating followers, without waiting for the replies.
-pub fn send_heartbeats(registry: &Arc<GroupRegistry>, env: &Arc<Env>) {
-    let nodes = env.hibernation.table().followers();
+pub fn send_heartbeats(registry: &Arc<GroupRegistry>) {
+    let nodes = registry.env.hibernation.table.lock().led.nodes();
     for node in nodes {
         // A message that is still being sent also shows that this node is running.
-        let Ok(guard) = env.hibernation.node_locks.of(node).try_lock_owned() else { continue };
-        let (registry, env) = (Arc::clone(registry), Arc::clone(env));
+        let Some(guard) = registry.env.hibernation.node_locks.try_lock(node) else { continue };
+        let registry = Arc::clone(registry);
         task::spawn(async move {
-            if let Err(error) = send_heartbeat(&registry, &env, node).await {
+            if let Err(error) = send_heartbeat(&registry, node).await {
                 tracing::debug!(%node, %error, "a node has not replied to a heartbeat for hibernating groups");
             }
             drop(guard);
@@ -92,16 +93,17 @@ pub fn send_heartbeats(registry: &Arc<GroupRegistry>, env: &Arc<Env>) {
     }
 }
 
-async fn send_heartbeat(registry: &GroupRegistry, env: &Env, node: NodeId) -> Result<()> {
-    let digest = env.hibernation.table().led_digest(node);
+async fn send_heartbeat(registry: &GroupRegistry, node: NodeId) -> Result<()> {
+    let env = &registry.env;
+    let digest = env.hibernation.table.lock().led.digest(node);
     let followed = match call(env, node, &HibernationRequest::Heartbeat(digest), env.timing.heartbeat).await?
     {
         HibernationReply::Ok => return Ok(()),
         HibernationReply::Different(followed) => followed,
         HibernationReply::Hibernating(_) => return Err(Error::corrupt("unexpected reply to a heartbeat")),
     };
-    let differences = env.hibernation.table().compare(node, &followed);
-    ask_again(registry, env, node, &differences.only_here).await?;
+    let differences = env.hibernation.table.lock().compare(node, &followed);
+    ask_again(registry, node, &differences.only_here).await?;
     if !differences.only_there.is_empty() {
         call(env, node, &HibernationRequest::Wake(differences.only_there), env.timing.heartbeat).await?;
     }
@@ -111,15 +113,11 @@ async fn send_heartbeat(registry: &GroupRegistry, env: &Env, node: NodeId) -> Re
 /// Asks a node again to let its replicas of these groups hibernate, for example after the node was restarted.
 /// Wakes the groups for which the node doesn't agree. If it doesn't reply, it is asked again after the next
 /// heartbeat.
-async fn ask_again(registry: &GroupRegistry, env: &Env, node: NodeId, shards: &[ShardId]) -> Result<()> {
+async fn ask_again(registry: &GroupRegistry, node: NodeId, shards: &[ShardId]) -> Result<()> {
     for shards in shards.chunks(MAX_GROUPS_PER_MESSAGE) {
         let groups: Vec<Arc<Group>> = shards.iter().filter_map(|shard| registry.group(*shard)).collect();
         let idle = groups.iter().filter_map(|group| Some(group.idle_state()?.0)).collect();
-        let request = HibernationRequest::Hibernate(idle);
-        let HibernationReply::Hibernating(agreed) = call(env, node, &request, env.timing.heartbeat).await?
-        else {
-            return Err(Error::corrupt("unexpected reply to a request to hibernate"));
-        };
+        let agreed = ask(&registry.env, node, idle, registry.env.timing.heartbeat).await?;
         groups.iter().filter(|group| !agreed.contains(&group.id())).for_each(|group| group.wake());
     }
     Ok(())

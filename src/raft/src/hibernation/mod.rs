@@ -30,7 +30,6 @@ mod group;
 mod leader;
 mod messages;
 mod scan;
-mod silence;
 mod state;
 mod table;
 mod timers;
@@ -44,7 +43,6 @@ use tokio::time::Instant;
 
 pub(super) use activity::GroupActivity;
 pub use scan::ReplicaScan;
-pub(super) use scan::active_groups;
 pub(super) use state::Hibernation;
 
 use super::core::Env;
@@ -61,32 +59,24 @@ pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs the timers of all groups, lets idle groups hibernate, and wakes the groups of failed nodes, until the node
 /// stops.
-pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
+pub(super) async fn run(registry: Arc<GroupRegistry>) {
+    let env: &Arc<Env> = &registry.env;
     let interval = env.timing.heartbeat;
     let mut last_round = Instant::now();
     let mut preparing = Vec::new();
     let mut timer = AlignedTimer::new(interval);
-    loop {
-        tokio::select! {
-            () = timer.tick() => {}
-            () = env.closing.cancelled() => return,
-        }
+    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
         // If this process was paused, messages of other nodes may be waiting. So don't count the whole pause.
         let passed = last_round.elapsed().min(interval * 2);
         last_round = Instant::now();
-        let leaders = env.hibernation.table().leaders();
-        for (leader, silence) in env.hibernation.silent.lock().pass(&leaders, passed) {
-            if silence >= env.timing.election_max {
-                wake_followers_of(&registry, &env, leader, silence);
-            }
-        }
+        check_leaders(&registry, passed);
         // These leaders turned off their timers in the previous round. By now, the followers have received
         // all earlier heartbeats, which would otherwise wake them again.
         if !preparing.is_empty() {
-            task::spawn(leader::ask_followers(Arc::clone(&env), std::mem::take(&mut preparing)));
+            task::spawn(leader::ask_followers(Arc::clone(env), std::mem::take(&mut preparing)));
         }
-        scan::remove_inactive(&registry, &env);
-        let mut awake = active_groups(&registry, &env);
+        registry.remove_inactive();
+        let mut awake = registry.active_groups();
         awake.retain(|group| !group.is_hibernating());
         env.hibernation.awake.store(awake.len(), Ordering::Relaxed);
         for group in awake {
@@ -97,7 +87,21 @@ pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
                 preparing.push(leader::PreparingGroup { group, idle, others });
             }
         }
-        leader::send_heartbeats(&registry, &env);
+        leader::send_heartbeats(&registry);
+    }
+}
+
+/// Adds `passed` to the time since the last message of each node that leads hibernating groups.
+fn check_leaders(registry: &GroupRegistry, passed: Duration) {
+    let leaders = registry.env.hibernation.table.lock().followed.nodes();
+    let mut silences = registry.env.hibernation.silences.lock();
+    silences.retain(|node, _| leaders.contains(node));
+    for leader in leaders {
+        let silence = silences.entry(leader).or_default();
+        *silence += passed;
+        if *silence >= registry.env.timing.election_max {
+            wake_followers_of(registry, leader, *silence);
+        }
     }
 }
 
@@ -115,10 +119,10 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
 
 /// Wakes all groups that `leader` leads, because it has sent no heartbeats for `silence`. The groups then elect
 /// new leaders.
-fn wake_followers_of(registry: &GroupRegistry, env: &Env, leader: NodeId, silence: Duration) {
-    let shards = env.hibernation.table().followed(leader);
+fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration) {
+    let shards = registry.env.hibernation.table.lock().followed.shards(leader);
     tracing::info!(%leader, groups = shards.len(), "a node sends no heartbeats: waking the groups that it leads");
-    let timing = &env.timing;
+    let timing = &registry.env.timing;
     let count = shards.len();
     for group in shards.into_iter().filter_map(|shard| registry.group(shard)) {
         let delay = timing.election_max + election_delay(timing, group.id(), count);
@@ -130,14 +134,14 @@ impl Group {
     /// Wakes the replica after `delay`, or earlier if it is used or receives a message from its group. Until
     /// then, it doesn't campaign, but it may already vote for other candidates.
     pub(super) fn wake_after(self: Arc<Self>, delay: Duration) {
-        self.env().hibernation.table().remove(self.id());
+        self.env.hibernation.table.lock().remove(self.id());
         task::spawn(async move {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                () = self.closing().cancelled() => return,
+                () = self.closing.cancelled() => return,
             }
             // If the replica is in the table, it was woken in the meantime and hibernates again.
-            if self.is_hibernating() && self.env().hibernation.role(self.id()).is_none() {
+            if self.is_hibernating() && self.env.hibernation.role(self.id()).is_none() {
                 self.wake_to_campaign();
             }
         });
@@ -146,7 +150,7 @@ impl Group {
     /// Returns an error if this replica must not vote for `candidate`, because the group hibernates and its
     /// leader is running.
     pub(super) fn check_vote(&self, candidate: NodeId) -> Result<()> {
-        let leader = match self.env().hibernation.role(self.id()) {
+        let leader = match self.env.hibernation.role(self.id()) {
             Some(HibernatingRole::Leader) => {
                 // The candidate doesn't know that the group has a leader. After waking up, this replica sends
                 // it heartbeats.
@@ -170,9 +174,10 @@ impl Group {
 /// # Errors
 ///
 /// `Corrupt` if the message can't be decoded.
-pub(super) fn answer(registry: &GroupRegistry, env: &Env, from: NodeId, body: &[u8]) -> Result<Bytes> {
+pub(super) fn answer(registry: &GroupRegistry, from: NodeId, body: &[u8]) -> Result<Bytes> {
+    let env = &registry.env;
     let request: HibernationRequest = codec::decode_message(body, "a message about hibernation")?;
-    env.hibernation.silent.lock().receive(from);
+    env.hibernation.silences.lock().insert(from, Duration::ZERO);
     let reply = match request {
         HibernationRequest::Hibernate(groups) => {
             let agreed = groups.iter().filter(|idle| {
@@ -182,18 +187,16 @@ pub(super) fn answer(registry: &GroupRegistry, env: &Env, from: NodeId, body: &[
             HibernationReply::Hibernating(agreed.map(|idle| idle.shard).collect())
         }
         HibernationRequest::Heartbeat(digest) => {
-            let table = env.hibernation.table();
-            if table.followed_digest(from) == digest {
+            let table = env.hibernation.table.lock();
+            if table.followed.digest(from) == digest {
                 HibernationReply::Ok
             } else {
-                HibernationReply::Different(table.followed(from))
+                HibernationReply::Different(table.followed.shards(from))
             }
         }
         HibernationRequest::Wake(shards) => {
-            let follows = |shard: &ShardId| {
-                env.hibernation.role(*shard) == Some(HibernatingRole::Follower { leader: from })
-            };
-            for group in shards.into_iter().filter(follows).filter_map(|shard| registry.group(shard)) {
+            let groups = shards.into_iter().filter_map(|shard| registry.group(shard));
+            for group in groups.filter(|group| group.hibernates_under(from)) {
                 // Usually, the leader is awake and sends a heartbeat very soon.
                 group.wake_after(env.timing.election_max);
             }

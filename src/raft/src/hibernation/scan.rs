@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use super::table::HibernationTable;
 use crate::Group;
-use crate::core::Env;
 use crate::registry::GroupRegistry;
 
 /// How often a [`ReplicaScan`] returns all replicas.
@@ -26,33 +25,31 @@ pub struct ReplicaScan {
 
 impl ReplicaScan {
     /// Like [`next`](Self::next), but includes replicas without data.
-    pub(crate) fn next_in(&mut self, registry: &GroupRegistry, env: &Env) -> Vec<Arc<Group>> {
-        if self.is_full_scan_due() { registry.groups() } else { active_groups(registry, env) }
-    }
-
-    pub(crate) fn is_full_scan_due(&mut self) -> bool {
-        let is_due = self.last_full_scan.is_none_or(|last| last.elapsed() >= FULL_SCAN_INTERVAL);
-        if is_due {
-            self.last_full_scan = Some(Instant::now());
+    pub(crate) fn next_in(&mut self, registry: &GroupRegistry) -> Vec<Arc<Group>> {
+        if self.last_full_scan.is_some_and(|last| last.elapsed() < FULL_SCAN_INTERVAL) {
+            return registry.active_groups();
         }
-        is_due
+        self.last_full_scan = Some(Instant::now());
+        registry.groups()
     }
 }
 
-/// Returns the active replicas. The result may include replicas that have just become inactive.
-pub fn active_groups(registry: &GroupRegistry, env: &Env) -> Vec<Arc<Group>> {
-    let shards = env.hibernation.table().active();
-    shards.into_iter().filter_map(|shard| registry.group(shard)).collect()
-}
+impl GroupRegistry {
+    /// Returns the active replicas. The result may include replicas that have just become inactive.
+    pub fn active_groups(&self) -> Vec<Arc<Group>> {
+        let shards = self.env.hibernation.table.lock().active();
+        shards.into_iter().filter_map(|shard| self.group(shard)).collect()
+    }
 
-/// Removes the replicas that are no longer active from the table.
-pub fn remove_inactive(registry: &GroupRegistry, env: &Env) {
-    let shards = env.hibernation.table().active();
-    for shard in shards {
-        // Check under the lock. A task first makes a replica active, and then takes the lock to record this.
-        let mut table = env.hibernation.table();
-        if !registry.group(shard).is_some_and(|group| group.is_active(&table)) {
-            table.set_inactive(shard, STAYS_ACTIVE);
+    /// Removes the replicas that are no longer active from the table.
+    pub fn remove_inactive(&self) {
+        let shards = self.env.hibernation.table.lock().active();
+        for shard in shards {
+            // Check under the lock. A task first makes a replica active, and then takes the lock to record this.
+            let mut table = self.env.hibernation.table.lock();
+            if !self.group(shard).is_some_and(|group| group.is_active(&table)) {
+                table.set_inactive(shard, STAYS_ACTIVE);
+            }
         }
     }
 }
@@ -60,7 +57,7 @@ pub fn remove_inactive(registry: &GroupRegistry, env: &Env) {
 impl Group {
     /// Includes this replica in the next scans. Call this after the change that has made it active.
     pub fn mark_active(&self) {
-        self.env().hibernation.table().set_active(self.id());
+        self.env.hibernation.table.lock().set_active(self.id());
     }
 
     fn is_active(&self, table: &HibernationTable) -> bool {

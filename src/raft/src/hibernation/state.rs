@@ -1,26 +1,14 @@
 //! The state of hibernation that a node's groups share.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use super::silence::SilentNodes;
 use super::table::{HibernatingRole, HibernationTable};
+use crate::KeyedLocks;
 use kvorum_types::{NodeId, ShardId};
-
-/// One lock for each other node. It is held while a message is sent to the node and its reply is processed.
-/// Otherwise, a summary could be compared with groups that have changed in the meantime.
-#[derive(Default)]
-pub struct NodeLocks(Mutex<HashMap<NodeId, Arc<tokio::sync::Mutex<()>>>>);
-
-impl NodeLocks {
-    pub(super) fn of(&self, node: NodeId) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.0.lock().entry(node).or_default())
-    }
-}
 
 /// If more replicas than this are awake on a node, they hibernate sooner.
 const MANY_AWAKE: usize = 50;
@@ -28,18 +16,17 @@ const MANY_AWAKE: usize = 50;
 /// The hibernating replicas of a node, and the nodes from which it expects heartbeats.
 #[derive(Default)]
 pub(crate) struct Hibernation {
-    table: Mutex<HibernationTable>,
-    pub(super) silent: Mutex<SilentNodes>,
-    pub(super) node_locks: NodeLocks,
+    pub(super) table: Mutex<HibernationTable>,
+    /// For each node from which heartbeats are expected, the time since its last message.
+    pub(super) silences: Mutex<HashMap<NodeId, Duration>>,
+    /// Held while a message is sent to a node and its reply is processed. Otherwise, a summary could be compared with
+    /// groups that have changed in the meantime.
+    pub(super) node_locks: KeyedLocks<NodeId>,
     /// The number of replicas that are awake.
     pub(super) awake: AtomicUsize,
 }
 
 impl Hibernation {
-    pub(super) fn table(&self) -> MutexGuard<'_, HibernationTable> {
-        self.table.lock()
-    }
-
     /// Returns the time after which an unused group hibernates. This is `usual` if few replicas are awake,
     /// and less if many are awake, for example after a client has scanned all shards. This limits the CPU
     /// time for heartbeats.
@@ -49,6 +36,6 @@ impl Hibernation {
     }
 
     pub(super) fn role(&self, shard: ShardId) -> Option<HibernatingRole> {
-        self.table().role(shard)
+        self.table.lock().role(shard)
     }
 }

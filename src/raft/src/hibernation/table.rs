@@ -22,41 +22,45 @@ pub struct ShardSetDigest {
     hash: u64,
 }
 
-impl ShardSetDigest {
-    fn toggle(&mut self, shard: ShardId) {
-        self.hash ^= xxhash_rust::xxh3::xxh3_64(&shard.0.to_le_bytes());
-    }
+fn hash(shard: ShardId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&shard.0.to_le_bytes())
 }
 
+/// For each other node, a set of hibernating groups and its summary.
 #[derive(Default)]
-struct ShardSet {
-    shards: BTreeSet<ShardId>,
-    digest: ShardSetDigest,
-}
+pub struct ShardsByNode(BTreeMap<NodeId, (BTreeSet<ShardId>, ShardSetDigest)>);
 
-impl ShardSet {
-    fn insert(&mut self, shard: ShardId) {
-        if self.shards.insert(shard) {
-            self.digest.count += 1;
-            self.digest.toggle(shard);
+impl ShardsByNode {
+    fn insert(&mut self, node: NodeId, shard: ShardId) {
+        let (shards, digest) = self.0.entry(node).or_default();
+        if shards.insert(shard) {
+            digest.count += 1;
+            digest.hash ^= hash(shard);
         }
     }
 
     fn remove(&mut self, shard: ShardId) {
-        if self.shards.remove(&shard) {
-            self.digest.count -= 1;
-            self.digest.toggle(shard);
-        }
+        self.0.retain(|_, (shards, digest)| {
+            if shards.remove(&shard) {
+                digest.count -= 1;
+                digest.hash ^= hash(shard);
+            }
+            !shards.is_empty()
+        });
     }
-}
 
-/// The hibernating groups that this node shares with one other node.
-#[derive(Default)]
-struct SharedGroups {
-    /// The groups that this node leads, and whose replicas on the other node hibernate.
-    led: ShardSet,
-    /// The groups that the other node leads, and whose replicas on this node hibernate.
-    followed: ShardSet,
+    /// Returns the nodes with at least one group.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.0.keys().copied().collect()
+    }
+
+    pub fn shards(&self, node: NodeId) -> Vec<ShardId> {
+        self.0.get(&node).map_or(Vec::new(), |(shards, _)| shards.iter().copied().collect())
+    }
+
+    pub fn digest(&self, node: NodeId) -> ShardSetDigest {
+        self.0.get(&node).map_or_else(ShardSetDigest::default, |(_, digest)| *digest)
+    }
 }
 
 /// The differences between the views of a leader's node and of a follower's node.
@@ -72,7 +76,10 @@ pub struct HibernationDifferences {
 #[derive(Default)]
 pub struct HibernationTable {
     roles: HashMap<ShardId, HibernatingRole>,
-    nodes: HashMap<NodeId, SharedGroups>,
+    /// The groups that this node leads, and whose replicas on the other node hibernate.
+    pub led: ShardsByNode,
+    /// The groups that the other node leads, and whose replicas on this node hibernate.
+    pub followed: ShardsByNode,
     /// The replicas that periodic tasks check, and when each of them last changed; see
     /// [`ReplicaScan`](super::ReplicaScan).
     active: BTreeMap<ShardId, Instant>,
@@ -102,7 +109,7 @@ impl HibernationTable {
         self.remove(shard);
         self.roles.insert(shard, role);
         if let HibernatingRole::Follower { leader } = role {
-            self.nodes.entry(leader).or_default().followed.insert(shard);
+            self.followed.insert(leader, shard);
         }
     }
 
@@ -110,64 +117,25 @@ impl HibernationTable {
     /// the group, is awake.
     pub fn add_follower(&mut self, shard: ShardId, follower: NodeId) {
         if self.role(shard) == Some(HibernatingRole::Leader) {
-            self.nodes.entry(follower).or_default().led.insert(shard);
+            self.led.insert(follower, shard);
         }
     }
 
     /// Removes a replica that is awake, and returns its previous role.
     pub fn remove(&mut self, shard: ShardId) -> Option<HibernatingRole> {
         self.set_active(shard);
-        let role = self.roles.remove(&shard);
-        match role {
-            Some(HibernatingRole::Leader) => {
-                self.nodes.values_mut().for_each(|shared| shared.led.remove(shard))
-            }
-            Some(HibernatingRole::Follower { leader }) => {
-                if let Some(shared) = self.nodes.get_mut(&leader) {
-                    shared.followed.remove(shard);
-                }
-            }
-            None => {}
-        }
-        role
+        self.led.remove(shard);
+        self.followed.remove(shard);
+        self.roles.remove(&shard)
     }
 
-    /// Returns the nodes with hibernating followers of groups that this node leads.
-    pub fn followers(&self) -> Vec<NodeId> {
-        let with_followers = self.nodes.iter().filter(|(_, shared)| !shared.led.shards.is_empty());
-        with_followers.map(|(node, _)| *node).collect()
-    }
-
-    /// Returns a summary of the groups that this node leads, and whose replicas on `follower` hibernate.
-    pub fn led_digest(&self, follower: NodeId) -> ShardSetDigest {
-        self.nodes.get(&follower).map_or_else(ShardSetDigest::default, |shared| shared.led.digest)
-    }
-
-    /// Returns the nodes that lead groups whose replicas on this node hibernate.
-    pub fn leaders(&self) -> Vec<NodeId> {
-        let leading = self.nodes.iter().filter(|(_, shared)| !shared.followed.shards.is_empty());
-        leading.map(|(node, _)| *node).collect()
-    }
-
-    /// Returns the groups that `leader` leads, and whose replicas on this node hibernate.
-    pub fn followed(&self, leader: NodeId) -> Vec<ShardId> {
-        self.nodes.get(&leader).map_or(Vec::new(), |shared| shared.followed.shards.iter().copied().collect())
-    }
-
-    /// Returns a summary of [`followed`](Self::followed).
-    pub fn followed_digest(&self, leader: NodeId) -> ShardSetDigest {
-        self.nodes.get(&leader).map_or_else(ShardSetDigest::default, |shared| shared.followed.digest)
-    }
-
-    /// Compares the groups that this node leads with `followed`, the result of [`followed`](Self::followed) on
-    /// the node `follower`.
+    /// Compares the groups that this node leads with `followed`, the groups in which `follower` follows it.
     pub fn compare(&self, follower: NodeId, followed: &[ShardId]) -> HibernationDifferences {
-        let empty = ShardSet::default();
-        let led = &self.nodes.get(&follower).map_or(&empty, |shared| &shared.led).shards;
+        let led = BTreeSet::from_iter(self.led.shards(follower));
         let followed: BTreeSet<ShardId> = followed.iter().copied().collect();
         HibernationDifferences {
             only_here: led.difference(&followed).copied().collect(),
-            only_there: followed.difference(led).copied().collect(),
+            only_there: followed.difference(&led).copied().collect(),
         }
     }
 }
@@ -188,21 +156,21 @@ mod tests {
             leader.add_follower(shard, two);
             follower.insert(shard, HibernatingRole::Follower { leader: one });
         }
-        assert_eq!(leader.followers(), [two]);
-        assert_eq!(leader.led_digest(two), follower.followed_digest(one));
-        assert_eq!(leader.compare(two, &follower.followed(one)), HibernationDifferences::default());
+        assert_eq!(leader.led.nodes(), [two]);
+        assert_eq!(leader.led.digest(two), follower.followed.digest(one));
+        assert_eq!(leader.compare(two, &follower.followed.shards(one)), HibernationDifferences::default());
 
         follower.remove(A);
-        assert_ne!(leader.led_digest(two), follower.followed_digest(one));
-        let differences = leader.compare(two, &follower.followed(one));
+        assert_ne!(leader.led.digest(two), follower.followed.digest(one));
+        let differences = leader.compare(two, &follower.followed.shards(one));
         assert_eq!(differences, HibernationDifferences { only_here: vec![A], only_there: vec![] });
 
         leader.remove(A);
         leader.remove(B);
-        assert_eq!(leader.followers(), []);
-        let differences = leader.compare(two, &follower.followed(one));
+        assert_eq!(leader.led.nodes(), []);
+        let differences = leader.compare(two, &follower.followed.shards(one));
         assert_eq!(differences, HibernationDifferences { only_here: vec![], only_there: vec![B] });
-        assert_eq!(follower.leaders(), [one]);
+        assert_eq!(follower.followed.nodes(), [one]);
     }
 
     #[test]
@@ -223,6 +191,6 @@ mod tests {
         table.insert(A, HibernatingRole::Leader);
         table.remove(A);
         table.add_follower(A, NodeId(2));
-        assert_eq!(table.followers(), []);
+        assert_eq!(table.led.nodes(), []);
     }
 }

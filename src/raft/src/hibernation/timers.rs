@@ -50,26 +50,26 @@ impl Group {
     /// Records a message from the leader of the group, and wakes the replica. Call this after the Raft core has
     /// processed the message, so that the replica knows that it has a leader, and doesn't campaign.
     pub(crate) fn receive_from_leader(&self) {
-        self.activity().receive_from_leader();
+        self.activity.leader_message.set_now();
         self.wake();
     }
 
     /// Called for each replica that is awake when the node's timer fires.
     pub(super) fn fire_timer(&self) {
         let core = self.core();
-        let timing = &self.env().timing;
+        let timing = &self.env.timing;
         let silence = {
             let metrics = core.metrics.borrow_watched();
             let acknowledged = metrics.last_quorum_acked.as_ref().map(|sent| sent.elapsed());
             metrics.state.is_leader().then_some(acknowledged)
         };
         let Some(acknowledged) = silence else {
-            self.activity().restart_quorum_check();
-            core.set_tick(self.activity().leader_silence() >= timing.election_max);
+            self.activity.quorum_check_start.set_now();
+            core.set_tick(self.activity.leader_message.elapsed() >= timing.election_max);
             return;
         };
         core.set_tick(false);
-        let checked = self.activity().quorum_check_time();
+        let checked = self.activity.quorum_check_start.elapsed();
         let silence = acknowledged.map_or(checked, |acknowledged| acknowledged.min(checked));
         let sends = sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
         core.sends_heartbeats.store(sends, Ordering::Relaxed);

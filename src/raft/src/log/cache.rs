@@ -47,14 +47,10 @@ impl LogCache {
         self.entries.front().map(|cached| cached.entry.log_id.index)
     }
 
-    fn offset(&self, index: u64) -> Option<usize> {
-        let offset = index.checked_sub(self.first_index()?)?;
-        usize::try_from(offset).ok().filter(|offset| *offset < self.entries.len())
-    }
-
     /// Returns the entry at an index, and the position in the log at which the entry ends, in bytes.
     pub(crate) fn get(&self, index: u64) -> Option<(&LogEntry, u64)> {
-        let cached = self.entries.get(self.offset(index)?)?;
+        let offset = index.checked_sub(self.first_index()?)?;
+        let cached = self.entries.get(usize::try_from(offset).ok()?)?;
         Some((&cached.entry, cached.end_position))
     }
 

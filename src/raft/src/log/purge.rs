@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::core::Env;
 use crate::registry::GroupRegistry;
-use crate::{AlignedTimer, Group, ReplicaScan, SegmentLog, Timing, task};
+use crate::{AlignedTimer, Group, ReplicaScan, SegmentLog};
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result, ShardId};
 
@@ -55,35 +55,30 @@ struct AppliedMark {
 }
 
 /// Checks the logs of all groups periodically until the node shuts down.
-pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
-    let timing = &env.timing;
+pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
+    let (env, timing) = (&registry.env, &registry.env.timing);
     let mut marks: HashMap<ShardId, AppliedMark> = HashMap::new();
     let mut timer = AlignedTimer::new(timing.log_check_interval);
     let mut scan = ReplicaScan::default();
     let mut schedule = PurgeSchedule::default();
-    loop {
-        tokio::select! {
-            () = timer.tick() => {}
-            () = env.closing.cancelled() => return,
-        }
+    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
-        env.suspend_detector.observe(Instant::now(), kvorum_platform::wall_time());
+        env.awake_for();
         let (segments, written_bytes) =
-            (env.writer.segments(), env.writer.stats().bytes.load(Ordering::Relaxed));
+            (&env.writer.segments, env.writer.status.bytes.load(Ordering::Relaxed));
         let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
-        let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry, &env) };
-        let targets = if is_too_large { targets_by_size(&groups, &env) } else { HashMap::new() };
+        let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry) };
+        let targets = if is_too_large { targets_by_size(&groups, env) } else { HashMap::new() };
         let mut due = Vec::new();
         for group in groups {
-            let (target, limit) =
-                (targets.get(&group.id()).copied(), env.snapshot_sender.purge_limit(group.id()));
-            due.extend(purge_index(&group, timing, &mut marks, target, limit).map(|index| (group, index)));
+            let target = targets.get(&group.id()).copied();
+            due.extend(purge_index(&group, &mut marks, target).map(|index| (group, index)));
         }
-        purge(&env, due).await;
+        purge(env, due).await;
         if segments.size_bytes() > timing.log_keep_bytes
             && !env.closing.is_cancelled()
-            && let Err(error) = change_files(&env, SegmentLog::finish_cleaning).await
+            && let Err(error) = change_files(env, SegmentLog::finish_cleaning).await
         {
             tracing::warn!(%error, "failed to delete old files of the log");
         }
@@ -101,7 +96,7 @@ fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
         total_bytes <= limit_bytes / 16
     });
     let targets = large.filter_map(|(_, group)| {
-        let point = |kept_bytes: u64| env.writer.segments().purge_point(group.id(), kept_bytes);
+        let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
         Some((group.id(), size_target(point, limit_bytes, last_unneeded(group, env))?))
     });
     targets.collect()
@@ -114,17 +109,16 @@ fn size_target(point: impl Fn(u64) -> Option<u64>, limit_bytes: u64, unneeded: O
 
 /// Runs `change` on a blocking thread. If it fails, the node shuts down.
 pub(crate) async fn change_files(
-    env: &Env,
+    env: &Arc<Env>,
     change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
 ) -> Result<()> {
-    let writer = env.writer.clone();
-    let shrink = move || change(writer.segments()).inspect_err(|error| writer.fail(error));
-    task::run_blocking("shrinking the log", shrink).await
+    let shrink = |env: &Env| change(&env.writer.segments).inspect_err(|error| env.writer.fail(error));
+    env.run_blocking("shrinking the log", shrink).await
 }
 
 /// Purges the log of each group up to and including its index, which the group must have applied. The groups share one
 /// sync of the engine, because each sync creates files. Failures are only logged: the next check repeats the purge.
-pub(crate) async fn purge(env: &Env, due: Vec<(Arc<Group>, u64)>) {
+pub(crate) async fn purge(env: &Arc<Env>, due: Vec<(Arc<Group>, u64)>) {
     let warn = |group: &Group, error: Error| {
         tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
     };
@@ -152,16 +146,12 @@ pub(crate) async fn purge(env: &Env, due: Vec<(Arc<Group>, u64)>) {
 
 /// Returns the index up to which a group's log should be purged, or `None` if the log is within all limits.
 /// `target` is the index that the size of all logs calls for.
-///
-/// `limit` is the highest index up to which the log may be purged, or `None` if there is no limit.
 fn purge_index(
     group: &Group,
-    timing: &Timing,
     marks: &mut HashMap<ShardId, AppliedMark>,
     mut target: Option<u64>,
-    limit: Option<u64>,
 ) -> Option<u64> {
-    let core = group.core();
+    let (core, timing) = (group.core(), &group.env.timing);
     let applied = core.replica.applied().index();
     let (first, _) = core.log.bounds()?;
     if applied.saturating_sub(first) >= timing.log_keep_entries {
@@ -172,7 +162,7 @@ fn purge_index(
         target = target.max(Some(mark.applied));
         *mark = AppliedMark { at: Instant::now(), applied };
     }
-    let limit = applied.min(limit.unwrap_or(u64::MAX));
+    let limit = applied.min(group.env.snapshot_sender.purge_limit(group.id()).unwrap_or(u64::MAX));
     target.map(|index| index.min(limit)).filter(|index| *index >= first)
 }
 

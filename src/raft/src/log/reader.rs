@@ -116,24 +116,16 @@ impl Log {
     /// useless: the entries up to the applied index are not needed any more, and all later entries follow the
     /// different entry, which can't be committed.
     fn repair(&self, applied: LogId) -> Result<()> {
-        let (last, purged) = {
-            let state = self.state.lock();
-            (state.last, state.purged)
-        };
+        let mut state = self.state.lock();
+        let (last, purged) = (state.last, state.purged);
         if let Some(purged) = purged.filter(|purged| purged.index > applied.index) {
             return Err(Error::corrupt(format!(
                 "the log of group {} is purged up to {purged}, but its rows on disk end with {applied}",
                 self.group
             )));
         }
-        let fits = match last {
-            Some(last) if last.index >= applied.index => match self.segments.entry(self.group, applied.index)
-            {
-                Some(stored) => stored.log_id == applied,
-                None => true,
-            },
-            _ => false,
-        };
+        let fits = last.is_some_and(|last| last.index >= applied.index)
+            && self.segments.entry(self.group, applied.index).is_none_or(|stored| stored.log_id == applied);
         if fits {
             return Ok(());
         }
@@ -146,16 +138,11 @@ impl Log {
             &[LogChange::Truncate { group, from: 0 }, LogChange::Purge { group, upto: applied }],
             true,
         )?;
-        let mut state = self.state.lock();
         state.purged = Some(applied);
         state.last = Some(applied);
         state.first = applied.index + 1;
         state.start_position = state.end_position;
         Ok(())
-    }
-
-    pub fn group(&self) -> ShardId {
-        self.group
     }
 
     /// The approximate size of all retained entries, in bytes.
@@ -222,21 +209,17 @@ impl Log {
     /// Removes the entries up to and including `upto` from memory. The caller must then remove the entries
     /// from disk. Returns `false` if the entries have already been purged.
     pub(crate) fn purge_to(&self, upto: LogId) -> bool {
-        let (first, last) = {
-            let state = self.state.lock();
-            (state.first, state.last)
-        };
-        if first > upto.index {
-            return false;
-        }
         let position = self.position(upto.index);
         let mut state = self.state.lock();
+        if state.first > upto.index {
+            return false;
+        }
         state.changes += 1;
         state.cache.purge_to(upto.index);
         state.start_position = position.unwrap_or(state.end_position);
         state.first = upto.index + 1;
         state.purged = Some(upto);
-        if last.is_none_or(|last| last.index < upto.index) {
+        if state.last.is_none_or(|last| last.index < upto.index) {
             state.last = Some(upto);
         }
         true
@@ -254,66 +237,40 @@ impl Log {
                     return Ok(Vec::new());
                 }
                 let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
-                let mut tail = Vec::new();
-                let mut bytes = 0;
-                for index in cached_from..end {
-                    if bytes >= limit_bytes {
-                        break;
-                    }
-                    let Some((entry, _)) = state.cache.get(index) else {
-                        return Err(self.hole(index));
-                    };
-                    bytes += entry::counted_bytes(entry);
-                    tail.push(entry.clone());
-                }
-                (start, cached_from, state.changes, tail)
+                let cached = |index| Ok(state.cache.get(index).ok_or_else(|| self.hole(index))?.0.clone());
+                (start, cached_from, state.changes, take_bytes((cached_from..end).map(cached), limit_bytes)?)
             };
             if start == cached_from {
                 return Ok(tail);
             }
-            match self.read_stored(start, cached_from, limit_bytes)? {
-                Ok((mut entries, mut bytes)) => {
-                    let whole = entries.len() as u64 == cached_from - start;
-                    for entry in tail.into_iter().filter(|_| whole) {
-                        if bytes >= limit_bytes {
-                            break;
-                        }
-                        bytes += entry::counted_bytes(&entry);
-                        entries.push(entry);
-                    }
-                    return Ok(entries);
-                }
+            let stored =
+                |index| Ok(self.segments.read(self.group, index)?.ok_or_else(|| self.hole(index))?.entry);
+            match take_bytes((start..cached_from).map(stored).chain(tail.into_iter().map(Ok)), limit_bytes) {
                 // The log was purged or truncated during the read, so read again.
                 Err(_) if self.state.lock().changes != changes => {}
-                Err(missing) => return Err(self.hole(missing)),
+                result => return result,
             }
         }
-    }
-
-    /// Reads entries from the segments, and returns them with their total size. If an entry is missing,
-    /// returns `Ok(Err(index))` with the index of this entry.
-    fn read_stored(
-        &self,
-        start: u64,
-        end: u64,
-        limit_bytes: u64,
-    ) -> Result<Result<(Vec<LogEntry>, u64), u64>> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for index in start..end {
-            if bytes >= limit_bytes {
-                break;
-            }
-            let Some(stored) = self.segments.read(self.group, index)? else { return Ok(Err(index)) };
-            bytes += entry::counted_bytes(&stored.entry);
-            entries.push(stored.entry);
-        }
-        Ok(Ok((entries, bytes)))
     }
 
     fn hole(&self, index: u64) -> Error {
         Error::corrupt(format!("the log of group {} has a gap: entry {index} is missing", self.group))
     }
+}
+
+/// Collects entries until their total size reaches `limit_bytes`.
+fn take_bytes(
+    mut entries: impl Iterator<Item = Result<LogEntry>>,
+    limit_bytes: u64,
+) -> Result<Vec<LogEntry>> {
+    let (mut taken, mut size_bytes) = (Vec::new(), 0);
+    while size_bytes < limit_bytes
+        && let Some(entry) = entries.next().transpose()?
+    {
+        size_bytes += entry::counted_bytes(&entry);
+        taken.push(entry);
+    }
+    Ok(taken)
 }
 
 fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {

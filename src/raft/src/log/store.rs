@@ -22,11 +22,12 @@ pub const DEFAULT_CACHE_BYTES: u64 = 4 * 1024 * 1024;
 
 pub struct LogStore {
     log: Arc<Log>,
-    writer: Arc<LogWriter>,
+    pub(crate) writer: Arc<LogWriter>,
     /// The number of the last append, counted from 1. The log cache uses it to find out which entries are on
     /// disk.
     sequence: u64,
-    last_index: watch::Sender<u64>,
+    /// The index of the last entry that this store has appended.
+    pub(crate) last_index: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -43,23 +44,13 @@ impl LogStore {
         group: ShardId,
         cache_bytes: u64,
     ) -> Result<Self> {
-        let log = Log::open(engine, writer.segments().clone(), group, cache_bytes)?;
+        let log = Log::open(engine, writer.segments.clone(), group, cache_bytes)?;
         Ok(Self { log, writer, sequence: 0, last_index: watch::Sender::new(0) })
     }
 
     /// Returns the log, so that its size and bounds can be read while openraft owns the store.
     pub fn log(&self) -> Arc<Log> {
         self.log.clone()
-    }
-
-    /// Returns a receiver for the index of the last entry that this store has appended.
-    pub(crate) fn watch_last_index(&self) -> watch::Receiver<u64> {
-        self.last_index.subscribe()
-    }
-
-    #[cfg(test)]
-    pub(crate) fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 
     fn append_entries(
@@ -92,19 +83,19 @@ impl LogStore {
         let last_index = state.end().saturating_sub(1);
         drop(state);
         let done = WriteCompletion::Appended { log: self.log.clone(), sequence: self.sequence, callback };
-        self.writer.push(changes, true, done);
+        self.writer.push(changes, Some(done));
         self.last_index.send_replace(last_index);
         Ok(())
     }
 
-    fn truncate_to(&mut self, last: Option<LogId>) -> Result<()> {
+    fn truncate_to(&mut self, last: Option<LogId>) {
         let (first, end, purged) = {
             let state = self.log.state.lock();
             (state.first, state.end(), state.purged)
         };
         let from = last.map_or(first, |last| last.index + 1).max(first);
         if from >= end {
-            return Ok(());
+            return;
         }
         let position = if from > first { self.log.position(from - 1) } else { None };
         let mut state = self.log.state.lock();
@@ -117,7 +108,6 @@ impl LogStore {
         }
         drop(state);
         self.writer.write_ordered(LogChange::Truncate { group: self.log.group, from });
-        Ok(())
     }
 }
 
@@ -151,11 +141,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        self.truncate_to(last_log_id).map_err(io::Error::other)
+        self.truncate_to(last_log_id);
+        Ok(())
     }
 
     /// Call this only after the rows that the purged entries have written are on disk (see
-    /// `log_purge::purge`).
+    /// `log::purge::purge`).
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         if self.log.purge_to(log_id) {
             self.writer.write_ordered(LogChange::Purge { group: self.log.group, upto: log_id });

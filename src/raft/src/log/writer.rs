@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{SetOnce, oneshot};
 
 use super::reader::Log;
 use crate::TypeConfig;
@@ -40,23 +40,16 @@ pub(crate) enum WriteCompletion {
     Appended { log: Arc<Log>, sequence: u64, callback: IOFlushed<TypeConfig> },
     /// Sends the result to the caller that waits for the write.
     Reply(oneshot::Sender<Result<()>>),
-    /// No caller waits for the write.
-    Nothing,
-}
-
-struct QueuedWrite {
-    changes: Vec<LogChange>,
-    sync: bool,
-    done: WriteCompletion,
 }
 
 enum WriterMessage {
-    Write(QueuedWrite),
+    /// The changes are synced if a caller waits for their completion.
+    Write(Vec<LogChange>, Option<WriteCompletion>),
     Stop,
 }
 
 #[derive(Default, Debug)]
-pub struct LogWriterStats {
+pub(crate) struct LogWriterStatus {
     pub records: AtomicU64,
     pub entries: AtomicU64,
     pub bytes: AtomicU64,
@@ -64,14 +57,31 @@ pub struct LogWriterStats {
     pub syncs: AtomicU64,
     /// When the write in progress began.
     writing_since: Mutex<Option<Instant>>,
+    failure: SetOnce<Error>,
+}
+
+impl LogWriterStatus {
+    /// Publishes the first failure.
+    fn report(&self, error: &Error) {
+        if self.failure.set(error.clone()).is_ok() {
+            tracing::error!(%error, "a write to the disk failed, so this node accepts no further writes");
+        }
+    }
+
+    fn count_record(&self, changes: &[LogChange], size_bytes: u64, sync: bool) {
+        let entries = changes.iter().filter(|change| matches!(change, LogChange::Append { .. })).count();
+        self.records.fetch_add(1, Ordering::Relaxed);
+        self.entries.fetch_add(entries as u64, Ordering::Relaxed);
+        self.bytes.fetch_add(size_bytes, Ordering::Relaxed);
+        self.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
+    }
 }
 
 /// The log writer of a node, shared by the log stores of all groups.
 pub struct LogWriter {
-    segments: Arc<SegmentLog>,
+    pub(crate) segments: Arc<SegmentLog>,
     queue: ThreadQueue<WriterMessage>,
-    stats: Arc<LogWriterStats>,
-    failure: watch::Sender<Option<Error>>,
+    pub(crate) status: Arc<LogWriterStatus>,
     thread: Mutex<DedicatedThread>,
 }
 
@@ -83,51 +93,32 @@ impl LogWriter {
     /// `Unavailable` if the thread can't be created.
     pub fn start(segments: Arc<SegmentLog>) -> Result<Arc<Self>> {
         let (queue, receiver) = thread::queue();
-        let stats = Arc::new(LogWriterStats::default());
-        let failure = watch::Sender::new(None);
-        let writer = WriterThread {
-            segments: segments.clone(),
-            queue: receiver,
-            stats: stats.clone(),
-            failure: failure.clone(),
-        };
-        let thread = DedicatedThread::spawn("log-writer", writer.run())
+        let status = Arc::new(LogWriterStatus::default());
+        let thread = DedicatedThread::spawn("log-writer", run(receiver, segments.clone(), status.clone()))
             .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
-        Ok(Arc::new(Self { segments, queue, stats, failure, thread: Mutex::new(thread) }))
-    }
-
-    pub(crate) fn segments(&self) -> &Arc<SegmentLog> {
-        &self.segments
-    }
-
-    pub fn stats(&self) -> &LogWriterStats {
-        &self.stats
+        Ok(Arc::new(Self { segments, queue, status, thread: Mutex::new(thread) }))
     }
 
     /// How long the write in progress has taken so far, or `None` if the writer is idle.
     pub(crate) fn current_write_time(&self) -> Option<Duration> {
-        self.stats.writing_since.lock().map(|since| since.elapsed())
+        self.status.writing_since.lock().map(|since| since.elapsed())
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.failure.borrow().is_some()
+        self.status.failure.initialized()
     }
 
     /// Waits until a write fails, and returns its error. Never returns if the writer is stopped without a
     /// failure.
     pub async fn failed(&self) -> Error {
-        let mut failure = self.failure.subscribe();
-        match failure.wait_for(Option::is_some).await.map(|failed| failed.clone()) {
-            Ok(Some(error)) => error,
-            _ => std::future::pending().await,
-        }
+        self.status.failure.wait().await.clone()
     }
 
     /// Stops the log after the storage engine has failed to write to the node's disk. The log then accepts no
     /// more writes, and `failed` returns the error.
     pub(crate) fn fail(&self, error: &Error) {
         self.segments.stop(error);
-        report(&self.failure, error);
+        self.status.report(error);
     }
 
     /// Returns when all queued changes are on disk.
@@ -146,20 +137,20 @@ impl LogWriter {
     /// The same as for [`sync`](Self::sync).
     pub(crate) async fn write_synced(&self, changes: Vec<LogChange>) -> Result<()> {
         let (reply, replied) = oneshot::channel();
-        self.push(changes, true, WriteCompletion::Reply(reply));
+        self.push(changes, Some(WriteCompletion::Reply(reply)));
         replied.await.unwrap_or_else(|_| Err(stopped()))
     }
 
     /// Queues a change and returns immediately. The change is written in order, but not synced: a crash can
     /// lose it until a later write is synced.
     pub(crate) fn write_ordered(&self, change: LogChange) {
-        self.push(vec![change], false, WriteCompletion::Nothing);
+        self.push(vec![change], None);
     }
 
-    pub(crate) fn push(&self, changes: Vec<LogChange>, sync: bool, done: WriteCompletion) {
-        let item = QueuedWrite { changes, sync, done };
-        if let Err(WriterMessage::Write(item)) = self.queue.send(WriterMessage::Write(item)) {
-            item.done.complete(&Err(stopped()));
+    pub(crate) fn push(&self, changes: Vec<LogChange>, done: Option<WriteCompletion>) {
+        if let Err(WriterMessage::Write(_, Some(done))) = self.queue.send(WriterMessage::Write(changes, done))
+        {
+            done.complete(&Err(stopped()));
         }
     }
 
@@ -197,95 +188,37 @@ impl WriteCompletion {
             }
             // An error means that the caller no longer waits.
             Self::Reply(reply) => drop(reply.send(result.clone())),
-            Self::Nothing => {}
         }
     }
 }
 
-struct WriterThread {
-    segments: Arc<SegmentLog>,
-    queue: ThreadInbox<WriterMessage>,
-    stats: Arc<LogWriterStats>,
-    failure: watch::Sender<Option<Error>>,
-}
-
-impl WriterThread {
-    async fn run(mut self) {
-        while let Some(message) = self.queue.recv().await {
-            let (items, stop) = self.gather(message);
-            self.write(items).await;
-            if stop {
-                return;
-            }
-        }
-    }
-
-    /// Takes queued writes until the queue is empty or the record is full. Also returns whether the writer
-    /// must stop.
-    fn gather(&mut self, first: WriterMessage) -> (Vec<QueuedWrite>, bool) {
-        let mut items = Vec::new();
-        let mut bytes = 0;
+async fn run(mut queue: ThreadInbox<WriterMessage>, segments: Arc<SegmentLog>, status: Arc<LogWriterStatus>) {
+    while let Some(first @ WriterMessage::Write(..)) = queue.recv().await {
+        let (mut changes, mut completions, mut size_bytes) = (Vec::new(), Vec::new(), 0);
+        // Take queued writes until the queue is empty or the record is full.
         let mut next = Some(first);
-        while let Some(message) = next {
-            match message {
-                WriterMessage::Stop => return (items, true),
-                WriterMessage::Write(item) => {
-                    bytes += item.changes.iter().map(payload_bytes).sum::<u64>();
-                    items.push(item);
-                }
-            }
-            next = if bytes < RECORD_BYTES { self.queue.try_recv() } else { None };
+        while let Some(WriterMessage::Write(more, done)) = next {
+            size_bytes += more.iter().map(payload_bytes).sum::<u64>();
+            changes.extend(more);
+            completions.extend(done);
+            next = if size_bytes < RECORD_BYTES { queue.try_recv() } else { None };
         }
-        (items, false)
-    }
-
-    async fn write(&mut self, items: Vec<QueuedWrite>) {
-        if items.is_empty() {
-            return;
-        }
-        let mut changes = Vec::new();
-        let mut sync = false;
-        let mut done = Vec::with_capacity(items.len());
-        for mut item in items {
-            changes.append(&mut item.changes);
-            sync |= item.sync;
-            done.push(item.done);
-        }
-        *self.stats.writing_since.lock() = Some(Instant::now());
+        let sync = !completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
+        *status.writing_since.lock() = Some(Instant::now());
         thread::disk_delay().await;
         // After a failure, the log rejects all further writes with the same error.
-        let result = self.write_record(&changes, sync);
-        *self.stats.writing_since.lock() = None;
+        let result = segments.write(&changes, sync).map(|bytes| status.count_record(&changes, bytes, sync));
+        *status.writing_since.lock() = None;
         if let Err(error) = &result {
-            report(&self.failure, error);
+            status.report(error);
         }
-        for done in done {
+        for done in completions {
             done.complete(&result);
         }
-    }
-
-    fn write_record(&self, changes: &[LogChange], sync: bool) -> Result<()> {
-        let sync = sync && !bugs::on(Bug::AcknowledgeBeforeSync);
-        let bytes = self.segments.write(changes, sync)?;
-        let entries = changes.iter().filter(|change| matches!(change, LogChange::Append { .. })).count();
-        self.stats.records.fetch_add(1, Ordering::Relaxed);
-        self.stats.entries.fetch_add(entries as u64, Ordering::Relaxed);
-        self.stats.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.stats.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
-        Ok(())
-    }
-}
-
-/// Publishes the first failure.
-fn report(failure: &watch::Sender<Option<Error>>, error: &Error) {
-    failure.send_if_modified(|first| {
-        let is_first = first.is_none();
-        if is_first {
-            tracing::error!(%error, "a write to the disk failed, so this node accepts no further writes");
-            *first = Some(error.clone());
+        if matches!(next, Some(WriterMessage::Stop)) {
+            return;
         }
-        is_first
-    });
+    }
 }
 
 fn payload_bytes(change: &LogChange) -> u64 {

@@ -239,19 +239,21 @@ where
             }
             window.record_sent(&request, body.len(), permit);
             drop(request);
-            match tokio::time::timeout(stall, call.send(body)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    yield Err(unreachable(error));
-                    return;
-                }
-                Err(_) => {
-                    yield Err(unreachable("the send queue is full"));
-                    return;
-                }
+            if let Err(error) = send_within(stall, call.send(body)).await {
+                yield Err(error);
+                return;
             }
         }
     }
+}
+
+/// Waits until `sending` has queued its frame, but not longer than `timeout`.
+pub(super) async fn send_within<T>(
+    timeout: Duration,
+    sending: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, RPCError<TypeConfig>> {
+    let sent = tokio::time::timeout(timeout, sending).await;
+    sent.map_err(|_| unreachable("the send queue is full"))?.map_err(unreachable)
 }
 
 fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {

@@ -5,7 +5,7 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord};
@@ -66,24 +66,19 @@ struct ForeignCaller {
 }
 
 /// What a node has recently learned from the connections that it has refused, and from those that others have refused.
+#[derive(Default)]
 pub struct Impostors {
     /// The cluster that this one has replaced on purpose. Its callers are not recorded.
     predecessor: Option<ClusterId>,
     founded: OnceLock<Instant>,
     last_copy: Mutex<Option<(NodeCopy, Instant)>>,
     callers: Mutex<BTreeMap<(ClusterId, NodeId), ForeignCaller>>,
-    own_refusal: watch::Sender<Option<Error>>,
+    own_refusal: SetOnce<Error>,
 }
 
 impl Impostors {
     pub(crate) fn new(predecessor: Option<ClusterId>) -> Self {
-        Self {
-            predecessor,
-            founded: OnceLock::new(),
-            last_copy: Mutex::default(),
-            callers: Mutex::default(),
-            own_refusal: watch::Sender::new(None),
-        }
+        Self { predecessor, ..Self::default() }
     }
 
     /// Records that this node has created a cluster, because it had neither data nor addresses to join.
@@ -104,16 +99,12 @@ impl Impostors {
     }
 
     pub(crate) fn record_own_refusal(&self, error: Error) {
-        self.own_refusal.send_replace(Some(error));
+        self.own_refusal.set(error).ok();
     }
 
     /// Waits until another node has found that this process is a copy. All connections are closed then.
     pub async fn refused_as_copy(&self) -> Error {
-        let refusal = self.own_refusal.subscribe().wait_for(Option::is_some).await.map(|error| error.clone());
-        match refusal {
-            Ok(Some(error)) => error,
-            _ => std::future::pending().await,
-        }
+        self.own_refusal.wait().await.clone()
     }
 
     pub(crate) fn record_foreign_caller(&self, cluster: ClusterId, node: NodeId, address: &str) {

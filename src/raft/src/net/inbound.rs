@@ -10,70 +10,43 @@ use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 
-use crate::core::Env;
 use crate::registry::{GroupRegistry, request, stopped};
-use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError};
+use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError, HandlerResult};
 use crate::{LogId, TypeConfig, health, hibernation};
 use kvorum_types::codec;
-use kvorum_types::{Error, NodeId, Result};
+use kvorum_types::{Error, NodeId};
 
-pub(crate) struct RaftService {
-    pub registry: Arc<GroupRegistry>,
-    pub env: Arc<Env>,
-}
-
-impl FrameHandler for RaftService {
+impl FrameHandler for GroupRegistry {
     fn answer(
-        &self,
+        self: Arc<Self>,
         from: NodeId,
         kind: FrameKind,
         group: u64,
         body: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        let registry = Arc::clone(&self.registry);
-        if kind == FrameKind::Pulse {
-            return Box::pin(futures::future::ready(Ok(health::answer(&registry, &self.env))));
-        }
-        if let Err(error) = self.env.check_quarantine() {
-            return Box::pin(futures::future::ready(Err(HandlerError::Refused(error))));
-        }
-        if kind == FrameKind::Hibernation {
-            if !registry.is_complete() {
-                let starting = Error::unavailable("the node is starting");
-                return Box::pin(futures::future::ready(Err(HandlerError::Refused(starting))));
+    ) -> BoxFuture<'static, HandlerResult> {
+        let answer = match (kind, self.env.check_quarantine()) {
+            (FrameKind::Pulse, _) => Ok(health::answer(&self)),
+            (_, Err(quarantine)) => Err(quarantine.into()),
+            (FrameKind::Hibernation, _) if self.is_complete() => {
+                hibernation::answer(&self, from, &body).map_err(HandlerError::Malformed)
             }
-            let answer = hibernation::answer(&registry, &self.env, from, &body);
-            return Box::pin(futures::future::ready(answer.map_err(HandlerError::Malformed)));
-        }
-        Box::pin(async move {
-            if kind != FrameKind::Call {
-                return registry.handle_raft(from, kind, group, body).await;
-            }
-            let Ok(call_kind) = u32::try_from(group) else {
-                return Err(HandlerError::Malformed(Error::invalid(format!(
-                    "{group} is not a valid kind of call"
-                ))));
-            };
-            registry.call(from, call_kind, body).await.map_err(HandlerError::Refused)
-        })
+            (FrameKind::Hibernation, _) => Err(Error::unavailable("the node is starting").into()),
+            _ => return Box::pin(self.handle(from, kind, group, body)),
+        };
+        Box::pin(futures::future::ready(answer))
     }
 
-    fn append(
-        &self,
-        _from: NodeId,
-        group: u64,
-        requests: AppendRequests,
-    ) -> BoxStream<'static, Result<Bytes, HandlerError>> {
-        let group = match self.registry.find(group) {
+    fn append(&self, group: u64, requests: AppendRequests) -> BoxStream<'static, HandlerResult> {
+        let group = match self.find(group) {
             Ok(group) => group,
-            Err(failure) => return futures::stream::once(futures::future::ready(Err(failure))).boxed(),
+            Err(failure) => return futures::stream::iter([Err(failure.into())]).boxed(),
         };
         // The error of the first request that can't be decoded or is refused. The input ends at this request. The
         // responses to all earlier requests are sent before the error.
         let failure = Arc::new(Mutex::new(None));
         let input = (requests, Arc::clone(&group), Arc::clone(&failure));
         let decoded = futures::stream::unfold(input, |(mut requests, group, failure)| async {
-            let checked = request(&requests.next().await?, "an append request").and_then(|request| {
+            let checked = request(&requests.recv().await?, "an append request").and_then(|request| {
                 group.check_append(&request).map(|()| request).map_err(HandlerError::Refused)
             });
             match checked {
@@ -99,10 +72,7 @@ impl FrameHandler for RaftService {
                 (Ok(Err(StreamAppendError::Conflict(id))), Some(probed)) => *id = *probed,
                 _ => {}
             }
-            match answer {
-                Ok(result) => Ok(Bytes::from(codec::encode_message(&result))),
-                Err(fatal) => Err(stopped(fatal)),
-            }
+            answer.map(|result| Bytes::from(codec::encode_message(&result))).map_err(stopped)
         });
         let end = futures::stream::once(async move { failure.lock().take() })
             .filter_map(|error| futures::future::ready(error.map(Err)));

@@ -1,6 +1,5 @@
 //! openraft's network interface: requests from one replica to another of the same group.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use openraft::{RPCTypes, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::append_stream::{AppendResult, stream_appends, unreachable};
+use super::append_stream::{AppendResult, send_within, stream_appends, unreachable};
 use super::send_times::LogPositions;
 use super::snapshot_transfer::SnapshotSender;
 use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
@@ -39,7 +38,6 @@ pub(crate) struct NetworkFactory {
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
     pub group: ShardId,
-    pub node_id: NodeId,
     pub positions: LogPositions,
 }
 
@@ -85,16 +83,14 @@ impl PeerNetwork {
         let body = Bytes::from(codec::encode_message(request));
         match self.local.transport.call(self.target, kind, self.local.group.0, body, timeout).await {
             // The handshake for this very call may have shown that the node must not be elected.
-            Ok(_) if self.local.transport.identity().witness.damage.is_quarantined() => {
+            Ok(_) if self.local.transport.identity.witness.damage.is_quarantined() => {
                 Err(unreachable("this node has damaged data"))
             }
             Ok(answer) => codec::decode_message(&answer, "a response from another node").map_err(unreachable),
-            Err(CallError::Timeout { timeout, .. }) => Err(RPCError::Timeout(Timeout {
-                action,
-                id: self.local.node_id,
-                target: self.target,
-                timeout,
-            })),
+            Err(CallError::Timeout { timeout, .. }) => {
+                let id = self.local.transport.identity.node.id;
+                Err(RPCError::Timeout(Timeout { action, id, target: self.target, timeout }))
+            }
             Err(error) => Err(unreachable(error)),
         }
     }
@@ -154,7 +150,8 @@ impl PeerNetwork {
             };
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
-            let answers = stream_appends(call, input, self.local.positions.clone(), self.link.large_appends(), stall);
+            let large_appends = self.link.large_appends.clone();
+            let answers = stream_appends(call, input, self.local.positions.clone(), large_appends, stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;
@@ -177,10 +174,7 @@ impl PeerNetwork {
 
     async fn open_append(&self, timeout: Duration) -> Result<AppendCall, RPCError<TypeConfig>> {
         let connection = self.link.connection(timeout).await.map_err(unreachable)?;
-        tokio::time::timeout(timeout, connection.open_append(self.local.group.0))
-            .await
-            .map_err(|_| unreachable("the send queue is full"))?
-            .map_err(unreachable)
+        send_within(timeout, connection.open_append(self.local.group.0)).await
     }
 }
 
@@ -222,10 +216,12 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let (sender, group) = (&self.local.snapshot_sender, self.local.group);
         tokio::select! {
-            sent = self.local.snapshot_sender.send(self.target, self.local.group, vote, snapshot) => {
-                sent.map_err(|error| StreamingError::Unreachable(Unreachable::from_string(error)))
-            }
+            sent = sender.send(self.target, group, vote, snapshot) => sent.map_err(|error| {
+                sender.count_failure(group, self.target);
+                StreamingError::Unreachable(Unreachable::from_string(error))
+            }),
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }

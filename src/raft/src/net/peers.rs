@@ -91,6 +91,10 @@ impl PeerBook {
         self.records.read().values().cloned().collect()
     }
 
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.records.read().keys().copied().collect()
+    }
+
     pub fn impostors(&self) -> &Impostors {
         &self.impostors
     }
@@ -132,9 +136,7 @@ impl PeerBook {
     ///
     /// Errors of the engine.
     pub fn set_own_address(&self, address: &str) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        keys::put_node_record(&mut batch, OWN_ADDRESS, &address.to_owned());
-        self.engine.write(batch, Durability::Synced)
+        keys::write_node_record(&*self.engine, OWN_ADDRESS, &address.to_owned(), Durability::Synced)
     }
 
     /// Deletes the addresses of all peers. Blocks until the change is synced.
@@ -231,9 +233,8 @@ impl PeerBook {
     }
 
     fn store(&self, book: BTreeMap<NodeId, NodeRecord>, durability: Durability) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        keys::put_node_record(&mut batch, BOOK, &StoredPeers(book.values().cloned().collect()));
-        self.engine.write(batch, durability)?;
+        let stored = StoredPeers(book.values().cloned().collect());
+        keys::write_node_record(&*self.engine, BOOK, &stored, durability)?;
         // Update memory only after the write has succeeded.
         *self.records.write() = book;
         Ok(())

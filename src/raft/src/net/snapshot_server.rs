@@ -1,12 +1,9 @@
 //! Receives the snapshots that other nodes send.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
-use openraft::type_config::alias::VoteOf;
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -14,7 +11,7 @@ use tonic::{Status, Streaming};
 use super::snapshot_transfer::CHUNKS_WAITING;
 use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotReceiver};
 use crate::transport::{LocalIdentity, refusal};
-use crate::{Group, TypeConfig};
+use crate::{Group, TypeConfig, Vote};
 use kvorum_platform::{reached, thread};
 use kvorum_rpc::internal::v1;
 use kvorum_storage::engine::SharedEngine;
@@ -44,33 +41,24 @@ pub async fn receive(
     head: v1::SnapshotHead,
     mut chunks: Streaming<v1::SnapshotChunk>,
 ) -> Result<v1::SnapshotReply, Status> {
-    let vote: VoteOf<TypeConfig> =
+    let vote: Vote =
         codec::decode_message(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
     let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
     let (engine, shard, meta) = (Arc::clone(group.engine()), group.id(), head.meta);
-    let (ranges, stall) = (Arc::clone(&group.env().reserved_ranges), group.env().timing.snapshot_stall);
+    let (ranges, stall) = (Arc::clone(&group.env.rows.reserved_ranges), group.env.timing.snapshot_stall);
     let staging = thread::spawn_blocking_future(move || async move {
         stage(&engine, shard, &meta, waiting).await.and_then(|received| received.reserve(&ranges))
     });
-    let mut room = group.env().disk_room.for_snapshot();
-    loop {
-        let chunk = tokio::time::timeout(stall, chunks.message()).await;
-        match chunk {
-            Ok(Ok(Some(chunk))) => {
-                room.grow(chunk.encoded_len() as u64).map_err(|error| {
-                    tracing::warn!(%shard, %error, "refusing a snapshot");
-                    Status::unavailable(error.message)
-                })?;
-                // If staging has failed, its error is returned below.
-                if parts.send(chunk).await.is_err() {
-                    break;
-                }
-            }
-            Ok(Ok(None)) => break,
-            Ok(Err(status)) => return Err(status),
-            Err(_) => {
-                return Err(Status::deadline_exceeded(format!("no chunk received for {stall:?}")));
-            }
+    let mut room = group.env.disk_room.for_snapshot();
+    let stalled = |_| Status::deadline_exceeded(format!("no chunk received for {stall:?}"));
+    while let Some(chunk) = tokio::time::timeout(stall, chunks.message()).await.map_err(stalled)?? {
+        room.grow(chunk.encoded_len() as u64).map_err(|error| {
+            tracing::warn!(%shard, %error, "refusing a snapshot");
+            Status::unavailable(error.message)
+        })?;
+        // If staging has failed, its error is returned below.
+        if parts.send(chunk).await.is_err() {
+            break;
         }
     }
     drop(parts);
@@ -84,7 +72,7 @@ pub async fn receive(
 
 async fn install(
     group: &Group,
-    vote: VoteOf<TypeConfig>,
+    vote: Vote,
     received: ReceivedSnapshot,
 ) -> Result<SnapshotResponse<TypeConfig>, Status> {
     // If openraft drops the snapshot without installing it, the staged rows are discarded.
@@ -113,39 +101,4 @@ async fn stage(
         }
     }
     Err(Error::unavailable(format!("the snapshot of shard {shard} is incomplete: the stream ended early")))
-}
-
-/// Ensures that only one snapshot at a time is received for a shard.
-pub(crate) struct ReceiveGuard<'a> {
-    shards: &'a Mutex<HashSet<ShardId>>,
-    shard: ShardId,
-}
-
-impl<'a> ReceiveGuard<'a> {
-    pub fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
-        // Create no guard for a refused snapshot: dropping it would release the shard.
-        if shards.lock().insert(shard) { Some(Self { shards, shard }) } else { None }
-    }
-}
-
-impl Drop for ReceiveGuard<'_> {
-    fn drop(&mut self) {
-        self.shards.lock().remove(&self.shard);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn further_snapshots_are_refused_until_the_first_one_ends() {
-        let shards = Mutex::default();
-        let first = ReceiveGuard::enter(&shards, ShardId(1)).expect("the first snapshot");
-        for _ in 0..2 {
-            assert!(ReceiveGuard::enter(&shards, ShardId(1)).is_none());
-        }
-        drop(first);
-        assert!(ReceiveGuard::enter(&shards, ShardId(1)).is_some());
-    }
 }

@@ -1,13 +1,12 @@
 //! Transfer of snapshots between nodes, over dedicated connections.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
-use openraft::type_config::alias::VoteOf;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
@@ -17,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::replica::snapshot::{SnapshotData, SnapshotPart};
 use crate::replica::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, Transport};
-use crate::{Timing, TypeConfig};
+use crate::{Timing, TypeConfig, Vote};
 use kvorum_pacing::RateLimiter;
 use kvorum_platform::{reached, thread};
 use kvorum_rpc::internal::v1;
@@ -44,7 +43,8 @@ pub(crate) struct SnapshotSender {
     /// Counts the KiB of all transfers, so that they leave disk and network bandwidth for clients.
     throttle: Arc<Mutex<RateLimiter>>,
     stall: Duration,
-    kept_logs: KeptLogs,
+    /// A running transfer holds a second reference to its entry.
+    kept_logs: Mutex<Vec<Arc<KeptLog>>>,
     /// The number of failed transfers, for each group and receiver.
     failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
 }
@@ -52,52 +52,11 @@ pub(crate) struct SnapshotSender {
 /// The log entries that replicas will need after they have installed a snapshot. If these entries were purged
 /// during the transfer, the replica would need another snapshot. While clients write, this could repeat
 /// forever.
-#[derive(Default)]
-struct KeptLogs(Mutex<Vec<KeptLog>>);
-
 struct KeptLog {
     group: ShardId,
     /// The entries after this index are kept.
     after: u64,
-    /// The time at which the entries may be purged. `None` while the transfer is running.
-    until: Option<Instant>,
-}
-
-/// Keeps log entries until it is dropped. If the snapshot was installed, keeps them for another
-/// [`KEEP_LOG_AFTER`].
-struct KeptLogGuard<'a> {
-    logs: &'a KeptLogs,
-    group: ShardId,
-    after: u64,
-    installed: bool,
-}
-
-impl KeptLogs {
-    fn keep(&self, group: ShardId, after: u64) -> KeptLogGuard<'_> {
-        self.0.lock().push(KeptLog { group, after, until: None });
-        KeptLogGuard { logs: self, group, after, installed: false }
-    }
-
-    fn oldest(&self, group: ShardId) -> Option<u64> {
-        let now = Instant::now();
-        let mut logs = self.0.lock();
-        logs.retain(|log| log.until.is_none_or(|until| until > now));
-        logs.iter().filter(|log| log.group == group).map(|log| log.after).min()
-    }
-}
-
-impl Drop for KeptLogGuard<'_> {
-    fn drop(&mut self) {
-        let mut logs = self.logs.0.lock();
-        let is_own =
-            |log: &KeptLog| log.group == self.group && log.after == self.after && log.until.is_none();
-        let Some(position) = logs.iter().position(is_own) else { return };
-        if self.installed {
-            logs[position].until = Some(Instant::now() + KEEP_LOG_AFTER)
-        } else {
-            logs.swap_remove(position);
-        }
-    }
+    installed: OnceLock<Instant>,
 }
 
 impl SnapshotSender {
@@ -110,7 +69,7 @@ impl SnapshotSender {
                 1,
             ))),
             stall: timing.snapshot_stall,
-            kept_logs: KeptLogs::default(),
+            kept_logs: Mutex::default(),
             failures: Mutex::default(),
         }
     }
@@ -118,11 +77,21 @@ impl SnapshotSender {
     /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no
     /// limit.
     pub fn purge_limit(&self, group: ShardId) -> Option<u64> {
-        self.kept_logs.oldest(group)
+        let mut logs = self.kept_logs.lock();
+        // Unlike `strong_count`, `get_mut` also makes the last write of an ended transfer visible.
+        logs.retain_mut(|log| {
+            Arc::get_mut(log)
+                .is_none_or(|ended| ended.installed.get().is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER))
+        });
+        logs.iter().filter(|log| log.group == group).map(|log| log.after).min()
     }
 
     pub fn failures(&self, group: ShardId, to: NodeId) -> u64 {
         self.failures.lock().get(&(group, to)).copied().unwrap_or(0)
+    }
+
+    pub fn count_failure(&self, group: ShardId, to: NodeId) {
+        *self.failures.lock().entry((group, to)).or_default() += 1;
     }
 
     /// Sends a snapshot and waits until the receiver has installed it. Dropping the future cancels the
@@ -131,27 +100,15 @@ impl SnapshotSender {
         &self,
         to: NodeId,
         group: ShardId,
-        vote: VoteOf<TypeConfig>,
-        snapshot: GroupSnapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>> {
-        let sent = self.try_send(to, group, vote, snapshot).await;
-        if sent.is_err() {
-            *self.failures.lock().entry((group, to)).or_default() += 1;
-        }
-        sent
-    }
-
-    async fn try_send(
-        &self,
-        to: NodeId,
-        group: ShardId,
-        vote: VoteOf<TypeConfig>,
+        vote: Vote,
         snapshot: GroupSnapshot,
     ) -> Result<SnapshotResponse<TypeConfig>> {
         let SnapshotData::Source(source) = snapshot.snapshot else {
             return Err(Error::invalid("can't send a received snapshot: it has to be installed"));
         };
-        let mut kept = self.kept_logs.keep(group, snapshot.meta.last_log_id.map_or(0, |last| last.index));
+        let after = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        let kept = Arc::new(KeptLog { group, after, installed: OnceLock::new() });
+        self.kept_logs.lock().push(Arc::clone(&kept));
         let _permit =
             self.permits.acquire().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
         tracing::info!(shard = %group, %to, "sending a snapshot");
@@ -175,7 +132,7 @@ impl SnapshotSender {
                 sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
             };
             source.stream(Some(under), send).await?;
-            counted.all_read.store(1, Ordering::Relaxed);
+            counted.all_read.store(true, Ordering::Relaxed);
             Ok(())
         });
         let reply = tokio::select! {
@@ -187,19 +144,16 @@ impl SnapshotSender {
         };
         match reply {
             Ok(reply) => {
-                kept.installed = true;
+                kept.installed.get_or_init(Instant::now);
                 codec::decode_message(&reply.into_inner().body, "the response to a snapshot")
             }
             Err(status) => {
                 // If this node failed to read the snapshot, return the read error instead of the receiver's
                 // error, which it probably caused. `PermissionDenied` is an exception, because a read error
                 // can't cause it.
-                let read: Result<()> = match reading.await {
-                    Ok(read) => read,
-                    Err(error) => {
-                        Err(Error::unavailable(format!("reading the snapshot was interrupted: {error}")))
-                    }
-                };
+                let read: Result<()> = reading.await.unwrap_or_else(|error| {
+                    Err(Error::unavailable(format!("reading the snapshot was interrupted: {error}")))
+                });
                 let refused =
                     Error::unavailable(format!("node {to} rejected the snapshot: {}", status.message()));
                 Err(read.err().filter(|_| status.code() != tonic::Code::PermissionDenied).unwrap_or(refused))
@@ -207,8 +161,8 @@ impl SnapshotSender {
         }
     }
 
-    fn head(&self, to: NodeId, group: ShardId, vote: &VoteOf<TypeConfig>) -> v1::SnapshotHead {
-        let identity = self.transport.identity();
+    fn head(&self, to: NodeId, group: ShardId, vote: &Vote) -> v1::SnapshotHead {
+        let identity = &self.transport.identity;
         v1::SnapshotHead {
             cluster_id: identity.cluster.to_string(),
             from_node: identity.node.id.0,
@@ -236,7 +190,7 @@ fn chunk(part: SnapshotPart, head: &v1::SnapshotHead) -> v1::SnapshotChunk {
 #[derive(Default)]
 struct TransferProgress {
     parts: AtomicU64,
-    all_read: AtomicU64,
+    all_read: AtomicBool,
 }
 
 impl TransferProgress {
@@ -246,7 +200,7 @@ impl TransferProgress {
         let mut seen = 0;
         loop {
             tokio::time::sleep(stall).await;
-            if self.all_read.load(Ordering::Relaxed) != 0 {
+            if self.all_read.load(Ordering::Relaxed) {
                 tokio::time::sleep(stall * INSTALL_FACTOR).await;
                 return;
             }

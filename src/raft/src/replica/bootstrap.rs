@@ -27,7 +27,6 @@ use kvorum_raft_log::entry::{LeaderId, LogId};
 use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_storage::mvcc::ShardExtent;
-use kvorum_types::codec;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
 
 /// Creates this node's replica of a new group and syncs it to disk. Every node must pass the same
@@ -86,7 +85,7 @@ pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
         membership: StoredMembership::new(Some(seed), Membership::new_with_defaults(vec![voters], [])),
         state: Arc::new(state),
     };
-    put_replica(batch, group, true);
+    records::put(batch, group, RecordKind::Replica, &ReplicaRecord { is_first_on_node: true });
     applied.put(batch);
 }
 
@@ -111,14 +110,9 @@ pub fn create_empty_replica(
         return Ok(false);
     }
     let mut batch = WriteBatch::new();
-    put_replica(&mut batch, group, is_first_on_node);
+    records::put(&mut batch, group, RecordKind::Replica, &ReplicaRecord { is_first_on_node });
     engine.write(batch, Durability::Synced)?;
     Ok(true)
-}
-
-fn put_replica(batch: &mut WriteBatch, group: ShardId, is_first_on_node: bool) {
-    let record = codec::encode(&ReplicaRecord { is_first_on_node });
-    batch.put(Family::Group, keys::record(group, RecordKind::Replica), record);
 }
 
 /// Marks a replica as removed, and syncs the mark to disk. The log must then be deleted with [`forget`], and
@@ -136,11 +130,6 @@ pub(crate) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vo
     engine.write(batch, Durability::Synced)
 }
 
-/// Adds the mark of a replica that differs from the other replicas to `batch`.
-pub(crate) fn put_diverged(batch: &mut WriteBatch, group: ShardId) {
-    batch.put(Family::Group, keys::record(group, RecordKind::Diverged), codec::encode(&()));
-}
-
 /// Adds the deletion of an absorbed replica's records to `batch`. The replica that has absorbed it keeps the
 /// rows. After `batch` is synced, the caller must delete the log with [`forget`].
 pub(crate) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {
@@ -149,7 +138,7 @@ pub(crate) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {
 }
 
 fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
-    batch.put(Family::Group, keys::record(group, RecordKind::Removing), codec::encode(&record));
+    records::put(batch, group, RecordKind::Removing, &record);
     for kind in [
         RecordKind::Replica,
         RecordKind::Applied,
@@ -274,33 +263,22 @@ pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
     a.into_iter().chain(b).reduce(|a, b| if b.leader_id > a.leader_id { b } else { a })
 }
 
+pub(super) fn exists(engine: &dyn Engine, group: ShardId) -> Result<bool> {
+    Ok(engine.get(Family::Group, &keys::record(group, RecordKind::Replica))?.is_some())
+}
+
+pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
+    groups_with(engine, RecordKind::Replica)
+}
+
 /// Returns the groups that have a record of the given kind.
 pub(super) fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec<ShardId>> {
     let view = engine.view();
     let mut groups = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
-        if let Some((group, kind)) = keys::parse_record(&row?.0)
-            && group != NODE_GROUP
-            && kind == wanted as u8
-        {
-            groups.push(group);
-        }
-    }
-    Ok(groups)
-}
-
-pub fn exists(engine: &dyn Engine, group: ShardId) -> Result<bool> {
-    Ok(engine.get(Family::Group, &keys::record(group, RecordKind::Replica))?.is_some())
-}
-
-pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
-    let view = engine.view();
-    let mut groups = Vec::new();
-    for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
         let (key, _) = row?;
         match keys::parse_record(&key) {
-            Some((NODE_GROUP, _)) => {}
-            Some((group, kind)) if kind == RecordKind::Replica as u8 => groups.push(group),
+            Some((group, kind)) if group != NODE_GROUP && kind == wanted as u8 => groups.push(group),
             Some(_) => {}
             None => {
                 return Err(Error::corrupt(format!(

@@ -92,8 +92,7 @@ impl AppliedRecord {
     }
 
     pub(crate) fn put(&self, batch: &mut WriteBatch) {
-        let group = self.state.descriptor.id;
-        batch.put(Family::Group, keys::record(group, RecordKind::Applied), codec::encode(self));
+        put(batch, self.state.descriptor.id, RecordKind::Applied, self);
     }
 
     /// Reads the record of a group. Returns `None` if the group has not applied anything.
@@ -145,8 +144,14 @@ pub(crate) fn read<T: codec::Stored>(
     group: ShardId,
     kind: RecordKind,
 ) -> Result<Option<T>> {
-    match engine.get(Family::Group, &keys::record(group, kind))? {
-        Some(bytes) => codec::decode(&bytes, &format!("record {kind:?} of group {group}")).map(Some),
-        None => Ok(None),
-    }
+    let stored = engine.get(Family::Group, &keys::record(group, kind))?;
+    stored.map(|bytes| codec::decode(&bytes, &format!("record {kind:?} of group {group}"))).transpose()
+}
+
+pub(crate) fn has(view: &dyn View, group: ShardId, kind: RecordKind) -> Result<bool> {
+    Ok(view.get(Family::Group, &keys::record(group, kind))?.is_some())
+}
+
+pub(crate) fn put(batch: &mut WriteBatch, group: ShardId, kind: RecordKind, record: &impl codec::Stored) {
+    batch.put(Family::Group, keys::record(group, kind), codec::encode(record));
 }

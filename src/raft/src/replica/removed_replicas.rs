@@ -10,10 +10,10 @@ use crate::task;
 /// interrupted when the node last stopped.
 pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
     loop {
-        let (task, closing) = (Arc::clone(&env), env.closing.clone());
+        let task = Arc::clone(&env);
         let delete = move || {
-            let has_log = |shard| task.absorbed.is_waiting(shard);
-            bootstrap::delete_removed(task.engine.as_ref(), &task.row_write_lock, &has_log, &|| {
+            let has_log = |shard| task.rows.absorbed.is_waiting(shard);
+            bootstrap::delete_removed(task.engine.as_ref(), &task.rows.write_lock, &has_log, &|| {
                 task.closing.is_cancelled()
             })
         };
@@ -26,7 +26,7 @@ pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
         }
         tokio::select! {
             () = env.replica_removed.notified() => {}
-            () = closing.cancelled() => return,
+            () = env.closing.cancelled() => return,
         }
     }
 }

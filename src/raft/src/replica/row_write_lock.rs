@@ -1,6 +1,5 @@
 //! A lock with which garbage collection briefly blocks all writes to this node's rows.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
@@ -12,26 +11,19 @@ const PAUSE_TIMEOUT: Duration = Duration::from_millis(20);
 pub(crate) struct RowWriteLock {
     /// Read-locked while the results of applied entries are written.
     applying: RwLock<()>,
-    /// The number of snapshots that are being installed.
-    installs: AtomicUsize,
+    /// Read-locked while a snapshot is installed.
+    installing: tokio::sync::RwLock<()>,
     /// See `row_deletion::delete_unshared_journals`.
     deleting_journals: Mutex<()>,
 }
-
-/// As long as this value exists, a snapshot is being installed.
-pub(crate) struct Install<'a>(&'a RowWriteLock);
 
 impl RowWriteLock {
     pub fn begin_apply(&self) -> RwLockReadGuard<'_, ()> {
         self.applying.read()
     }
 
-    pub fn begin_install(&self) -> Install<'_> {
-        self.installs.fetch_add(1, Ordering::SeqCst);
-        let install = Install(self);
-        // Wait for a running call of `exclude`, which may not have seen this installation.
-        drop(self.applying.read());
-        install
+    pub async fn begin_install(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+        self.installing.read().await
     }
 
     pub fn begin_journal_deletion(&self) -> MutexGuard<'_, ()> {
@@ -42,13 +34,8 @@ impl RowWriteLock {
     /// or if entries are applied for too long.
     pub fn exclude<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
         let _nothing_is_applied = self.applying.try_write_for(PAUSE_TIMEOUT)?;
-        (self.installs.load(Ordering::SeqCst) == 0).then(act)
-    }
-}
-
-impl Drop for Install<'_> {
-    fn drop(&mut self) {
-        self.0.installs.fetch_sub(1, Ordering::SeqCst);
+        let _nothing_is_installed = self.installing.try_write().ok()?;
+        Some(act())
     }
 }
 
@@ -56,14 +43,14 @@ impl Drop for Install<'_> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn rows_do_not_change_during_garbage_collection() {
+    #[tokio::test]
+    async fn rows_do_not_change_during_garbage_collection() {
         let changes = RowWriteLock::default();
         assert_eq!(changes.exclude(|| 1), Some(1));
         let applying = changes.begin_apply();
         assert_eq!(changes.exclude(|| 1), None);
         drop(applying);
-        let install = changes.begin_install();
+        let install = changes.begin_install().await;
         assert_eq!(changes.exclude(|| 1), None);
         drop(install);
         assert_eq!(changes.exclude(|| changes.applying.try_read().is_none()), Some(true));

@@ -16,7 +16,6 @@
 //! A crash leaves either the old replica or the new one: if the "installing" record exists when the group is
 //! opened, the installation is repeated.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,7 +23,7 @@ use futures::FutureExt;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::bootstrap::{check_free, groups_with};
-use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta};
+use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta, SnapshotRecord};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
 use super::row_deletion;
 use crate::keys::{self, RecordKind};
@@ -37,7 +36,7 @@ use kvorum_storage::engine::{
 };
 use kvorum_storage::mvcc::{ShardExtent, ShardRows};
 use kvorum_types::codec;
-use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardId};
+use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
 
 /// The approximate size of the chunks in which rows are sent.
 const CHUNK_BYTES: u64 = 256 * 1024;
@@ -57,7 +56,7 @@ pub enum SnapshotPart {
 
 /// Returns the number of a family in the network protocol, or `None` if snapshots don't contain the family.
 /// The numbers must never change.
-pub const fn family_number(family: Family) -> Option<u32> {
+const fn family_number(family: Family) -> Option<u32> {
     match family {
         Family::Current => Some(1),
         Family::History => Some(2),
@@ -79,27 +78,18 @@ fn family_of(number: u32) -> Result<Family> {
     })
 }
 
-fn rows_of(range: &KeyRange) -> Vec<ShardRows> {
-    Family::SHARD_DATA.into_iter().map(|family| ShardRows::new(family, range)).collect()
+fn hash_row(hasher: &mut Xxh3, row: &SnapshotRow) {
+    hasher.update(&row.family.to_be_bytes());
+    for bytes in [&row.key, &row.value] {
+        hasher.update(&(bytes.len() as u64).to_be_bytes());
+        hasher.update(bytes);
+    }
 }
 
-struct RowHasher(Xxh3);
-
-impl RowHasher {
-    fn new() -> Self {
-        Self(Xxh3::new())
-    }
-
-    fn add(&mut self, family: u32, key: &[u8], value: &[u8]) {
-        self.0.update(&family.to_be_bytes());
-        self.0.update(&(key.len() as u64).to_be_bytes());
-        self.0.update(key);
-        self.0.update(&(value.len() as u64).to_be_bytes());
-        self.0.update(value);
-    }
-
-    fn digest(&self) -> u64 {
-        self.0.digest()
+fn check_group(group: ShardId, received: &AppliedRecord) -> Result<()> {
+    match received.state.descriptor.id {
+        id if id == group => Ok(()),
+        id => Err(Error::corrupt(format!("group {group} received a snapshot of group {id}"))),
     }
 }
 
@@ -113,23 +103,14 @@ pub enum SnapshotData {
 }
 
 /// A handle for sending a snapshot of the live replica.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct SnapshotSource {
-    group: ShardId,
-    engine: SharedEngine,
-}
-
-impl fmt::Debug for SnapshotSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SnapshotSource(group {})", self.group)
-    }
+    pub(super) group: ShardId,
+    #[debug(skip)]
+    pub(super) engine: SharedEngine,
 }
 
 impl SnapshotSource {
-    pub(crate) fn new(group: ShardId, engine: SharedEngine) -> Self {
-        Self { group, engine }
-    }
-
     /// Checks that this replica has applied the entry that added `node` to the group. Without this check, the
     /// snapshot could be older than a merge that the new replica would then apply without having the rows.
     ///
@@ -166,13 +147,13 @@ impl SnapshotSource {
         // otherwise delete rows that the receiver needs.
         let _kept = self.engine.pause_gc();
         let view = self.engine.view();
-        if view.get(Family::Group, &keys::record(self.group, RecordKind::Installing))?.is_some() {
+        if records::has(&*view, self.group, RecordKind::Installing)? {
             return Err(Error::unavailable(format!(
                 "group {} is installing a snapshot and can't send one",
                 self.group
             )));
         }
-        if view.get(Family::Group, &keys::record(self.group, RecordKind::Diverged))?.is_some() {
+        if records::has(&*view, self.group, RecordKind::Diverged)? {
             return Err(Error::unavailable(format!(
                 "this replica of group {} differs from the others and must not send a snapshot",
                 self.group
@@ -195,24 +176,22 @@ impl SnapshotSource {
 
     /// Copies the snapshot to a replica on the same node.
     pub(crate) fn copy_to(&self, engine: &SharedEngine) -> Result<ReceivedSnapshot> {
-        let mut receiver = None;
-        let mut received = None;
+        let (mut receiver, mut checksum) = (None, 0);
         let copy = self.stream(None, async |part| {
-            match (part, receiver.as_mut()) {
-                (SnapshotPart::Head(head), _) => {
+            match part {
+                SnapshotPart::Head(head) => {
                     receiver = Some(SnapshotReceiver::begin(engine, self.group, &head)?)
                 }
-                (SnapshotPart::Rows(rows), Some(receiver)) => receiver.rows(&rows)?,
-                (SnapshotPart::End(checksum), Some(_)) => {
-                    received = receiver.take().map(|receiver| receiver.finish(checksum)).transpose()?;
+                SnapshotPart::Rows(rows) => {
+                    receiver.as_mut().map_or(Ok(()), |receiver| receiver.rows(&rows))?
                 }
-                _ => {}
+                SnapshotPart::End(sent) => checksum = sent,
             }
             Ok(())
         });
         // The copy never waits.
         copy.now_or_never().transpose()?;
-        received.ok_or_else(|| Error::corrupt("the snapshot is incomplete"))
+        receiver.ok_or_else(|| Error::corrupt("the snapshot is incomplete"))?.finish(checksum)
     }
 }
 
@@ -222,7 +201,7 @@ pub(crate) async fn stream_rows(
     state: &ShardState,
     send: &mut impl AsyncFnMut(SnapshotPart) -> Result<()>,
 ) -> Result<()> {
-    let (extent, mut hasher) = (state.extent(), RowHasher::new());
+    let (extent, mut hasher) = (state.extent(), Xxh3::new());
     for family in Family::SHARD_DATA {
         for rows in extent.needed_rows(view, family, state.gc_watermark())? {
             stream_range(view, &rows, &mut hasher, send).await?;
@@ -234,7 +213,7 @@ pub(crate) async fn stream_rows(
 async fn stream_range(
     view: &dyn View,
     of_shard: &ShardRows,
-    hasher: &mut RowHasher,
+    hasher: &mut Xxh3,
     send: &mut impl AsyncFnMut(SnapshotPart) -> Result<()>,
 ) -> Result<()> {
     let Some(number) = family_number(of_shard.family) else { return Ok(()) };
@@ -245,9 +224,10 @@ async fn stream_range(
         let (key, value) = row?;
         read_bytes += key.len() + value.len();
         if of_shard.contains(&key) {
-            hasher.add(number, &key, &value);
             bytes += key.len() + value.len();
-            rows.push(SnapshotRow { family: number, key, value });
+            let row = SnapshotRow { family: number, key, value };
+            hash_row(hasher, &row);
+            rows.push(row);
         }
         // If many rows belong to other shards, also send empty chunks. They show the receiver that the
         // transfer is making progress, and this function finds out whether the transfer was cancelled.
@@ -271,15 +251,11 @@ fn count_bytes(read_bytes: usize, sent_bytes: usize) {
 
 /// The staged rows of a received snapshot. They are deleted when this value is dropped, because openraft
 /// simply drops a snapshot that it does not need.
+#[derive(derive_more::Debug)]
 struct StagedRows {
+    #[debug(skip)]
     engine: SharedEngine,
     name: Option<StagedName>,
-}
-
-impl fmt::Debug for StagedRows {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Staged({:?})", self.name)
-    }
 }
 
 impl Drop for StagedRows {
@@ -298,7 +274,7 @@ pub struct ReceivedSnapshot {
     staged: StagedRows,
     applied: AppliedRecord,
     /// Set by [`reserve`](Self::reserve). Snapshots that are copied on the same node need no reservation.
-    reserved: Option<ReservedRange>,
+    pub(super) reserved: Option<ReservedRange>,
     /// The absorbed shards, with the extents of their replicas on this node.
     absorbed: Vec<(ShardId, ShardExtent)>,
 }
@@ -327,11 +303,6 @@ impl ReceivedSnapshot {
         self.absorbed.iter().map(|(shard, _)| *shard).collect()
     }
 
-    /// Takes the reservation out of the snapshot. The reservation ends when the result is dropped.
-    pub(crate) fn take_reservation(&mut self) -> Option<ReservedRange> {
-        self.reserved.take()
-    }
-
     /// Converts the snapshot into the record that must be written before the installation. The staged rows
     /// are then no longer discarded automatically: the caller must delete them after the installation.
     /// `previous` is the extent of the replica before the installation.
@@ -343,12 +314,7 @@ impl ReceivedSnapshot {
 
     /// Verifies that the snapshot belongs to the group and matches openraft's metadata.
     pub(crate) fn check(&self, group: ShardId, meta: &SnapshotMeta) -> Result<()> {
-        if self.applied.state.descriptor.id != group {
-            return Err(Error::corrupt(format!(
-                "group {group} received a snapshot of group {}",
-                self.applied.state.descriptor.id
-            )));
-        }
+        check_group(group, &self.applied)?;
         if self.meta() != *meta {
             return Err(Error::corrupt(format!(
                 "the snapshot of group {group} is {}, but {meta} was announced",
@@ -366,7 +332,7 @@ pub struct SnapshotReceiver {
     expected: Vec<ShardRows>,
     engine: SharedEngine,
     staging: Box<dyn Staging>,
-    hasher: RowHasher,
+    hasher: Xxh3,
 }
 
 impl SnapshotReceiver {
@@ -378,18 +344,14 @@ impl SnapshotReceiver {
     /// of another group in the snapshot's range. Errors of the engine.
     pub fn begin(engine: &SharedEngine, group: ShardId, head: &[u8]) -> Result<Self> {
         let applied: AppliedRecord = codec::decode(head, "the header of a snapshot")?;
-        if applied.state.descriptor.id != group {
-            return Err(Error::corrupt(format!(
-                "group {group} received a snapshot of group {}",
-                applied.state.descriptor.id
-            )));
-        }
+        check_group(group, &applied)?;
         // Check the range now, because the transfer can take a long time. It is checked again before the
         // installation.
         check_free(engine.as_ref(), group, applied.state.stored_range(), applied.state.closed)?;
-        let expected = rows_of(applied.state.stored_range());
+        let expected =
+            Family::SHARD_DATA.map(|family| ShardRows::new(family, applied.state.stored_range())).into();
         let staging = engine.stage()?;
-        Ok(Self { applied, expected, engine: Arc::clone(engine), staging, hasher: RowHasher::new() })
+        Ok(Self { applied, expected, engine: Arc::clone(engine), staging, hasher: Xxh3::new() })
     }
 
     /// Stages rows.
@@ -409,7 +371,7 @@ impl SnapshotReceiver {
                     family.name()
                 )));
             }
-            self.hasher.add(row.family, &row.key, &row.value);
+            hash_row(&mut self.hasher, row);
             self.staging.put(family, &row.key, &row.value)?;
         }
         Ok(())
@@ -448,8 +410,7 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     reached("install_rows_replaced");
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
-    let last_log_id = codec::encode(&records::SnapshotRecord(record.applied.last_log_id));
-    batch.put(Family::Group, keys::record(group, RecordKind::Snapshot), last_log_id);
+    records::put(&mut batch, group, RecordKind::Snapshot, &SnapshotRecord(record.applied.last_log_id));
     batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
     engine.write(batch, Durability::Synced)?;

@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::OptionalSend;
@@ -20,20 +19,20 @@ use super::key_subscribers::{KeyChange, KeySubscribers};
 use super::needed_index::NeededIndex;
 use super::new_shards::{NewShard, NewShards};
 use super::records::{self, AppliedRecord, SnapshotMeta, SnapshotRecord, StoredMembership};
+use super::reserved_ranges::ReservedRanges;
 use super::row_deletion::delete_unshared_journals;
 use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::write_timer::WriteTimer;
-use crate::keys::{self, RecordKind};
+use crate::keys::RecordKind;
 use crate::log::writer::LogWriter;
 use crate::task;
 use crate::{ApplyResponse, TypeConfig};
-use kvorum_core::shard::{AppliedEntry, ShardState};
+use kvorum_core::shard::ShardState;
 use kvorum_platform::reached;
-use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, counted_bytes};
-use kvorum_storage::engine::{Durability, Family, SharedEngine, View, ViewReach, WriteBatch};
+use kvorum_raft_log::entry::{LeaderId, LogId, counted_bytes};
+use kvorum_storage::engine::{Durability, SharedEngine, View, ViewReach, WriteBatch};
 use kvorum_storage::mvcc::DeletedSpans;
-use kvorum_types::codec;
 use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
 
 /// The maximum number of entries that are applied in one batch.
@@ -65,7 +64,8 @@ pub struct ReplicaData {
     installs: AtomicU64,
     has_snapshot: AtomicBool,
     has_diverged: AtomicBool,
-    write_timer: WriteTimer,
+    /// The CPU time for evaluating commands and applying log entries since the replica was opened.
+    pub write_timer: WriteTimer,
     subscribers: KeySubscribers,
     deleted_spans: DeletedSpans,
     pub needed_index: NeededIndex,
@@ -173,16 +173,6 @@ impl ReplicaData {
         Err(Error::moved(message, Moved { shard: Some(current.descriptor.clone()), leader: None }))
     }
 
-    /// The CPU time for evaluating commands and applying log entries since the replica was opened.
-    pub fn write_time(&self) -> Duration {
-        self.write_timer.total()
-    }
-
-    /// Calls `evaluate`, and adds its CPU time to [`write_time`](Self::write_time).
-    pub fn measure_evaluation<T>(&self, evaluate: impl FnOnce() -> T) -> T {
-        self.write_timer.measure(evaluate)
-    }
-
     /// Marks this replica as diverged: it differs from the other replicas. [`view`](Self::view) then fails,
     /// even after a restart, until a snapshot from another replica has replaced the data.
     ///
@@ -192,7 +182,7 @@ impl ReplicaData {
     pub fn set_diverged(&self) -> Result<()> {
         self.has_diverged.store(true, Ordering::Release);
         let mut batch = WriteBatch::new();
-        bootstrap::put_diverged(&mut batch, self.group);
+        records::put(&mut batch, self.group, RecordKind::Diverged, &());
         self.engine.write(batch, Durability::Synced)
     }
 
@@ -237,7 +227,7 @@ impl ReplicaData {
     }
 
     fn snapshot(self: &Arc<Self>) -> GroupSnapshot {
-        let source = SnapshotSource::new(self.group, self.engine.clone());
+        let source = SnapshotSource { group: self.group, engine: self.engine.clone() };
         Snapshot { meta: self.applied().snapshot_meta(), snapshot: SnapshotData::Source(source) }
     }
 }
@@ -246,21 +236,27 @@ fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
     ApplyProgress { index: applied.index(), closed: applied.state.closed }
 }
 
+/// Coordinates the replicas of a node, whose rows are in the same engine.
+#[derive(Default)]
+pub(crate) struct RowCoordination {
+    pub new_shards: NewShards,
+    pub absorbed: AbsorbedReplicas,
+    pub write_lock: RowWriteLock,
+    pub reserved_ranges: Arc<ReservedRanges>,
+}
+
 #[derive(Clone)]
 pub struct ReplicaStateMachine {
     replica: Arc<ReplicaData>,
     writer: Arc<LogWriter>,
-    /// Receives the shards that are split off.
-    new_shards: Arc<NewShards>,
-    /// Receives the replicas that this one absorbs.
-    absorbed: Arc<AbsorbedReplicas>,
+    rows: Arc<RowCoordination>,
     /// Closed when the left neighbour absorbs this replica.
     fence: Arc<ReplicaFence>,
-    row_write_lock: Arc<RowWriteLock>,
     /// Whether to reject entries that don't directly follow the last applied one.
     without_gaps: bool,
     /// Cancelled when the state machine and its clones are dropped. After that, nothing writes the replica's rows.
-    dropped: CancellationToken,
+    /// This can be later than the shutdown of Raft, so wait for it before reopening the replica.
+    pub(crate) dropped: CancellationToken,
     _dropped_guard: Arc<DropGuard>,
 }
 
@@ -278,31 +274,17 @@ impl ReplicaStateMachine {
         Ok(Self {
             replica: ReplicaData::open(engine, group)?,
             writer,
-            new_shards: Arc::default(),
-            absorbed: Arc::default(),
+            rows: Arc::default(),
             fence: Arc::default(),
-            row_write_lock: Arc::default(),
             without_gaps: true,
             _dropped_guard: Arc::new(dropped.clone().drop_guard()),
             dropped,
         })
     }
 
-    /// Connects the replica to the node's lists of new and absorbed shards, and to the node's row write lock.
-    /// All replicas of the node share them.
-    pub(crate) fn connect(
-        self,
-        new_shards: &Arc<NewShards>,
-        absorbed: &Arc<AbsorbedReplicas>,
-        row_write_lock: &Arc<RowWriteLock>,
-    ) -> Self {
-        Self {
-            new_shards: Arc::clone(new_shards),
-            absorbed: Arc::clone(absorbed),
-            fence: absorbed.fence(self.replica.group),
-            row_write_lock: Arc::clone(row_write_lock),
-            ..self
-        }
+    /// Connects the replica to the other replicas of its node.
+    pub(crate) fn connect(self, rows: &Arc<RowCoordination>) -> Self {
+        Self { rows: Arc::clone(rows), fence: rows.absorbed.fence(self.replica.group), ..self }
     }
 
     /// Accepts gaps between entries, which openraft's test suite produces.
@@ -316,12 +298,6 @@ impl ReplicaStateMachine {
         self.replica.clone()
     }
 
-    /// Returns a token that is cancelled when the state machine is dropped. This can be later than the
-    /// shutdown of Raft, so wait for the token before reopening the replica.
-    pub(crate) fn dropped(&self) -> CancellationToken {
-        self.dropped.clone()
-    }
-
     /// Applies entries in one batch, then completes their proposals.
     fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
         let current = self.replica.applied();
@@ -331,13 +307,10 @@ impl ReplicaStateMachine {
         let (mut new_shards, mut absorbed) = (Vec::new(), Vec::new());
         let mut batch = WriteBatch::new();
         for (entry, responder) in entries {
-            let result = self.apply_entry(&mut applied, &mut state, &mut batch, entry)?;
-            if let Some(responder) = responder {
-                answers.push((
-                    responder,
-                    if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied },
-                ));
-            }
+            self.check_follows(applied.last_log_id, entry.log_id)?;
+            let result = applied.apply(&mut state, &mut batch, entry)?;
+            let response = if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied };
+            answers.extend(responder.map(|responder| (responder, response)));
             new_shards.extend(result.new_shards);
             absorbed.extend(result.absorbed);
         }
@@ -349,7 +322,7 @@ impl ReplicaStateMachine {
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
         let Some(permission) = self.fence.enter() else { return Ok(()) };
-        let applying = self.row_write_lock.begin_apply();
+        let applying = self.rows.write_lock.begin_apply();
         let announced = self.replica.deleted_spans.begin_write(&batch, &applied.state.descriptor.range);
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.
@@ -361,12 +334,12 @@ impl ReplicaStateMachine {
         // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
         // smaller range, but not the new shards, and delete data that they need.
         for new in new_shards {
-            self.new_shards.add(new);
+            self.rows.new_shards.send_modify(|waiting| waiting.push(new));
         }
         self.replica.needed_index.note_applied(&current, &applied);
         self.replica.publish(applied);
         drop((announced, applying, permission));
-        self.absorbed.complete(&absorbed);
+        self.rows.absorbed.complete(&absorbed);
         for (subscriber, keys) in changes {
             for key in keys {
                 // The subscriber may have been dropped.
@@ -385,12 +358,12 @@ impl ReplicaStateMachine {
         let mut created = Vec::new();
         for state in states {
             let id = state.descriptor.id;
-            if self.replica.engine.get(Family::Group, &keys::record(id, RecordKind::Replica))?.is_none() {
+            if !bootstrap::exists(&*self.replica.engine, id)? {
                 tracing::info!(shard = %self.replica.group, new = %id, "split the shard");
                 bootstrap::put_group(batch, state);
                 // The new replica has the same wrong rows.
                 if self.replica.has_diverged() {
-                    bootstrap::put_diverged(batch, id);
+                    records::put(batch, id, RecordKind::Diverged, &());
                 }
                 created.push(NewShard { id, parent: self.replica.group });
             }
@@ -415,34 +388,25 @@ impl ReplicaStateMachine {
                 )));
             }
             tracing::info!(shard = %self.replica.group, absorbed = %shard, "merged two shards");
-            if view.get(Family::Group, &keys::record(*shard, RecordKind::Diverged))?.is_some() {
+            if records::has(&*view, *shard, RecordKind::Diverged)? {
                 self.replica.has_diverged.store(true, Ordering::Release);
-                bootstrap::put_diverged(batch, self.replica.group);
+                records::put(batch, self.replica.group, RecordKind::Diverged, &());
             }
             bootstrap::put_absorbed(batch, *shard);
             reached("merge_applying");
         }
-        self.absorbed.begin(shards);
+        self.rows.absorbed.begin(shards);
         Ok(())
     }
 
-    fn apply_entry(
-        &self,
-        applied: &mut AppliedRecord,
-        state: &mut ShardState,
-        batch: &mut WriteBatch,
-        entry: LogEntry,
-    ) -> Result<AppliedEntry> {
-        if let Some(last) = applied.last_log_id
-            && entry.log_id.index != last.index + 1
-            && self.without_gaps
-        {
-            return Err(Error::corrupt(format!(
-                "group {} can't apply entry {} after {last}: entries are missing",
-                self.replica.group, entry.log_id
-            )));
+    fn check_follows(&self, last: Option<LogId>, next: LogId) -> Result<()> {
+        match last {
+            Some(last) if next.index != last.index + 1 && self.without_gaps => Err(Error::corrupt(format!(
+                "group {} can't apply entry {next} after {last}: entries are missing",
+                self.replica.group
+            ))),
+            _ => Ok(()),
         }
-        applied.apply(state, batch, entry)
     }
 
     async fn install(&self, meta: &SnapshotMeta, data: SnapshotData) -> Result<()> {
@@ -455,8 +419,8 @@ impl ReplicaStateMachine {
             }
         };
         received.check(self.replica.group, meta)?;
-        let _reserved = received.take_reservation();
-        let _installing = self.row_write_lock.begin_install();
+        let _reserved = received.reserved.take();
+        let _installing = self.rows.write_lock.begin_install().await;
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
         let previous = replica.state().extent();
@@ -470,18 +434,16 @@ impl ReplicaStateMachine {
             tracing::info!(shard = %replica.group, absorbed = %shard, "installing a snapshot that merges two shards");
             bootstrap::put_absorbed(&mut batch, *shard);
         }
-        batch.put(Family::Group, keys::record(replica.group, RecordKind::Installing), codec::encode(&record));
+        records::put(&mut batch, replica.group, RecordKind::Installing, &record);
         // Openraft may have removed log entries that contradict the snapshot. Sync the log before the first
         // row is replaced. Otherwise, a crash could bring these entries back.
         self.writer.sync().await?;
-        let writer = self.writer.clone();
-        let (fence, node_absorbed) = (self.fence.clone(), self.absorbed.clone());
-        let lock = self.row_write_lock.clone();
+        let (writer, fence, rows) = (self.writer.clone(), self.fence.clone(), self.rows.clone());
         let install = move || {
             // If the left neighbour has absorbed this replica, discard the snapshot. The replica will be
             // stopped soon.
             let Some(_permission) = fence.enter() else { return replica.engine.discard_staged(&staged) };
-            node_absorbed.begin(&absorbed);
+            rows.absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
             reached("install_recorded");
@@ -489,13 +451,18 @@ impl ReplicaStateMachine {
                 reached("install_merges_shards");
             }
             let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
-            delete_unshared_journals(replica.engine.as_ref(), &lock, &record.replaced, Some(replica.group))?;
+            delete_unshared_journals(
+                &*replica.engine,
+                &rows.write_lock,
+                &record.replaced,
+                Some(replica.group),
+            )?;
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;
             replica.has_snapshot.store(true, Ordering::Release);
             replica.publish(record.applied);
             replica.has_diverged.store(false, Ordering::Release);
             replica.installs.fetch_add(1, Ordering::AcqRel);
-            node_absorbed.complete(&absorbed);
+            rows.absorbed.complete(&absorbed);
             replica.engine.discard_staged(&staged)
         };
         let install = move || install().inspect_err(|error| writer.fail(error));
@@ -577,8 +544,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
         let snapshot = self.0.snapshot();
         let mut batch = WriteBatch::new();
-        let key = keys::record(self.0.group, RecordKind::Snapshot);
-        batch.put(Family::Group, key, codec::encode(&SnapshotRecord(snapshot.meta.last_log_id)));
+        let record = SnapshotRecord(snapshot.meta.last_log_id);
+        records::put(&mut batch, self.0.group, RecordKind::Snapshot, &record);
         // An absorbed replica must not write records any more.
         if let Some(_permission) = self.1.enter() {
             self.0.engine.write(batch, Durability::Buffered).map_err(io::Error::other)?;

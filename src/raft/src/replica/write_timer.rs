@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvorum_platform::thread::cpu_time;
 
 #[derive(Default)]
-pub(crate) struct WriteTimer {
+pub struct WriteTimer {
     total_ns: AtomicU64,
 }
 

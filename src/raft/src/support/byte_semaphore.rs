@@ -11,27 +11,27 @@ pub(crate) const LARGE_ENTRIES_BYTES: u64 = 1024 * 1024;
 
 /// Limits the total size of the work in progress. Callers are served in order. Clones share the capacity.
 #[derive(Clone)]
-pub(crate) struct ByteSemaphore {
+pub struct ByteSemaphore {
     free_kib: Arc<Semaphore>,
     capacity_kib: u32,
 }
 
 /// Returns its bytes to the [`ByteSemaphore`] when it is dropped.
-pub(crate) struct BytePermit {
-    _kib: Option<OwnedSemaphorePermit>,
-}
+pub type BytePermit = OwnedSemaphorePermit;
 
 impl ByteSemaphore {
-    pub(crate) fn new(capacity_bytes: u64) -> Self {
+    pub fn new(capacity_bytes: u64) -> Self {
         let capacity_kib = kib(capacity_bytes).max(1);
         Self { free_kib: Arc::new(Semaphore::new(capacity_kib as usize)), capacity_kib }
     }
 
     /// Waits until `size_bytes` are free. A size above the capacity waits until all bytes are free.
-    pub(crate) async fn acquire(&self, size_bytes: u64) -> BytePermit {
+    pub async fn acquire(&self, size_bytes: u64) -> BytePermit {
         let wanted_kib = kib(size_bytes).min(self.capacity_kib);
-        // This can't fail, because the semaphore is never closed.
-        BytePermit { _kib: Arc::clone(&self.free_kib).acquire_many_owned(wanted_kib).await.ok() }
+        Arc::clone(&self.free_kib)
+            .acquire_many_owned(wanted_kib)
+            .await
+            .expect("the semaphore is never closed")
     }
 }
 

@@ -49,7 +49,7 @@ impl Disk {
 }
 
 fn last_written(writer: &LogWriter, group: u64) -> Option<u64> {
-    writer.segments().summary(ShardId(group)).last.map(|last| last.log_id.index)
+    writer.segments.summary(ShardId(group)).last.map(|last| last.log_id.index)
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn a_stopped_writer_completes_queued_writes_and_rejects_later_ones() {
     let error = writer.sync().await.expect_err("is stopped");
     assert_eq!(error.kind, ErrorKind::Unavailable);
     assert!(writer.failed().now_or_never().is_none(), "stopping is not a failure");
-    let stats = writer.stats();
+    let stats = &writer.status;
     assert_eq!(stats.entries.load(Ordering::Relaxed), 3);
     assert_eq!((stats.records.load(Ordering::Relaxed), stats.syncs.load(Ordering::Relaxed)), (1, 1));
 }
@@ -110,7 +110,7 @@ async fn all_groups_share_one_sync() {
     for receiver in flushed {
         receiver.await.expect("completes").expect("is flushed");
     }
-    let stats = writer.stats();
+    let stats = &writer.status;
     assert_eq!(stats.entries.load(Ordering::Relaxed), 100);
     // There can be two syncs, because the first write may start before the others are queued.
     assert!(stats.syncs.load(Ordering::Relaxed) <= 2, "{stats:?}");
@@ -172,7 +172,7 @@ async fn gaps_are_detected() {
     let error = append(&mut store, entries(8..9, 10)).await.expect_err("leaves a gap");
     assert!(error.to_string().contains("the next index is 6"), "{error}");
     // Remove entries 3 to 5 from the disk, but not from the store's memory.
-    let segments = store.writer().segments().clone();
+    let segments = store.writer.segments.clone();
     segments.write(&[LogChange::Truncate { group: ShardId(1), from: 3 }], true).expect("writes");
     let mut reader = store.get_log_reader().await;
     let error = reader.try_get_log_entries(0..6).await.expect_err("has a gap");

@@ -61,7 +61,7 @@ async fn progress_is_published() {
     let view = replica.view().expect("no snapshot is being installed");
     let counts = replica.state().counts;
     let look = shard::read_key(view.as_ref(), counts, b"b", Timestamp::MAX, &shard::ResolvedTxns::new());
-    let record = look.and_then(shard::KeyRead::unlocked).expect("reads").expect("is there");
+    let record = look.and_then(shard::ReadAttempt::unlocked).expect("reads").expect("is there");
     assert_eq!(record.version, 600);
 }
 

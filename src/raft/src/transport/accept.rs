@@ -2,20 +2,20 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
 use super::link::superseded;
-use super::send_queue::{Lane, QueuedMessages, SendQueue, send_queue};
+use super::send_queue::{Lane, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, Transport};
 use crate::task;
 use kvorum_rpc::internal::v1::{Frame, Frames};
@@ -32,50 +32,31 @@ const CALLS_AT_A_TIME: usize = 1024;
 /// kind of call determines which counter is used.
 const CALL_LIMITS: usize = 17;
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum HandlerError {
     /// The frame can't be decoded. The connection is closed, because no later frame can be trusted.
     Malformed(Error),
+    #[from]
     Refused(Error),
 }
 
+pub type HandlerResult = Result<Bytes, HandlerError>;
+
 pub trait FrameHandler: Send + Sync + 'static {
     fn answer(
-        &self,
+        self: Arc<Self>,
         from: NodeId,
         kind: FrameKind,
         group: u64,
         body: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>>;
+    ) -> BoxFuture<'static, HandlerResult>;
 
     /// Handles a stream of append requests. The responses are in the order of the requests.
-    fn append(
-        &self,
-        from: NodeId,
-        group: u64,
-        requests: AppendRequests,
-    ) -> BoxStream<'static, Result<Bytes, HandlerError>>;
+    fn append(&self, group: u64, requests: AppendRequests) -> BoxStream<'static, HandlerResult>;
 }
 
-pub struct AppendRequests {
-    bodies: mpsc::UnboundedReceiver<Bytes>,
-    waiting: Arc<AtomicUsize>,
-}
-
-impl AppendRequests {
-    /// Returns the next request, or `None` if the peer has closed the stream.
-    pub async fn next(&mut self) -> Option<Bytes> {
-        let body = self.bodies.recv().await?;
-        self.waiting.fetch_sub(1, Ordering::Relaxed);
-        Some(body)
-    }
-}
-
-/// The sending side of [`AppendRequests`].
-struct AppendStream {
-    bodies: mpsc::UnboundedSender<Bytes>,
-    waiting: Arc<AtomicUsize>,
-}
+/// The encoded requests of an append stream. The channel ends when the peer closes the stream.
+pub type AppendRequests = mpsc::Receiver<Bytes>;
 
 pub type FrameStream = BoxStream<'static, Result<Frames, Status>>;
 
@@ -107,7 +88,8 @@ pub async fn accept(
         return Err(Status::unavailable("blocked by an injected network fault"));
     }
     transport.clear_failure(Initiator::Remote, from);
-    transport.peer_is_alive(from);
+    // The peer is running, so reconnect without waiting for the retry delay.
+    transport.link(from).wake();
     let (send_queue, messages) = send_queue();
     let reader = FrameReader {
         from,
@@ -119,25 +101,7 @@ pub async fn accept(
         appends: HashMap::new(),
     };
     task::spawn(reader.run(frames));
-    let hello = Frames { hello: Some(transport.identity.hello(from)), frames: Vec::new() };
-    Ok(answers(transport, from, hello, messages).boxed())
-}
-
-fn answers(
-    transport: Arc<Transport>,
-    from: NodeId,
-    hello: Frames,
-    messages: QueuedMessages,
-) -> impl Stream<Item = Result<Frames, Status>> + Send + 'static {
-    let queued = futures::stream::unfold(Some(messages), |messages| async move {
-        let mut messages = messages?;
-        match messages.next().await? {
-            Ok(message) => Some((Ok(message), Some(messages))),
-            Err(status) => Some((Err(status), None)),
-        }
-    });
-    let passed = queued.filter(move |_| futures::future::ready(!transport.faults.is_blocked(from)));
-    futures::stream::once(futures::future::ready(Ok(hello))).chain(passed)
+    Ok(transport.outgoing(from, messages).boxed())
 }
 
 /// Reads the frames of a connection. It never waits for a group, so that a slow group can't block the others.
@@ -148,7 +112,7 @@ struct FrameReader {
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
     calls: [Arc<Semaphore>; CALL_LIMITS],
-    appends: HashMap<u64, AppendStream>,
+    appends: HashMap<u64, mpsc::Sender<Bytes>>,
 }
 
 impl FrameReader {
@@ -225,41 +189,25 @@ impl FrameReader {
             send_queue.try_send(Lane::Urgent, reply(frame.call, FrameKind::Reply, Err(busy))).ok();
             return;
         };
-        let answer = self.handler.answer(self.from, kind, frame.group, frame.body);
+        let answer = Arc::clone(&self.handler).answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
         task::spawn(async move {
-            let result = match answer.await {
-                Ok(body) => Ok(body),
-                Err(HandlerError::Refused(error)) => Err(error),
-                Err(HandlerError::Malformed(error)) => {
-                    malformed(&send_queue, from, &error);
-                    return;
-                }
-            };
-            // An error means that the connection is closed and the caller no longer waits.
-            send_queue.send(Lane::Urgent, reply(frame.call, FrameKind::Reply, result)).await.ok();
+            respond(&send_queue, from, frame.call, FrameKind::Reply, answer.await).await;
             drop(permit);
         });
     }
 
     fn open(&mut self, frame: &Frame) -> Result<(), Error> {
-        let (sender, bodies) = mpsc::unbounded_channel();
-        let waiting = Arc::new(AtomicUsize::new(0));
-        let stream = AppendStream { bodies: sender, waiting: Arc::clone(&waiting) };
+        let (stream, requests) = mpsc::channel(APPEND_WINDOW);
         let call = frame.call;
         if self.appends.insert(call, stream).is_some() {
             return Err(Error::invalid(format!("append stream {call} was opened twice")));
         }
-        let mut replies = self.handler.append(self.from, frame.group, AppendRequests { bodies, waiting });
+        let mut replies = self.handler.append(frame.group, requests);
         let (send_queue, from) = (self.send_queue.clone(), self.from);
         task::spawn(async move {
             while let Some(result) = replies.next().await {
-                let result = match result {
-                    Ok(body) => Ok(body),
-                    Err(HandlerError::Refused(error)) => Err(error),
-                    Err(HandlerError::Malformed(error)) => return malformed(&send_queue, from, &error),
-                };
-                if send_queue.send(Lane::Urgent, reply(call, FrameKind::AppendReply, result)).await.is_err() {
+                if !respond(&send_queue, from, call, FrameKind::AppendReply, result).await {
                     return;
                 }
             }
@@ -271,17 +219,31 @@ impl FrameReader {
         // The stream may already have ended on this side, because of a conflict or a stopped group. Ignore
         // requests that the peer has sent before it noticed.
         let Some(stream) = self.appends.get(&frame.call) else { return Ok(()) };
-        if stream.waiting.fetch_add(1, Ordering::Relaxed) >= APPEND_WINDOW {
+        let sent = stream.try_send(frame.body);
+        if let Err(TrySendError::Full(_)) = sent {
             return Err(Error::invalid(format!(
                 "append stream {} has more than {APPEND_WINDOW} requests waiting",
                 frame.call
             )));
         }
-        if stream.bodies.send(frame.body).is_err() {
+        if sent.is_err() {
             self.appends.remove(&frame.call);
         }
         Ok(())
     }
+}
+
+/// Sends a handler's result to the peer. Returns `false` if the connection is closed.
+async fn respond(queue: &SendQueue, to: NodeId, call: u64, kind: FrameKind, result: HandlerResult) -> bool {
+    let result = match result {
+        Ok(body) => Ok(body),
+        Err(HandlerError::Refused(error)) => Err(error),
+        Err(HandlerError::Malformed(error)) => {
+            malformed(queue, to, &error);
+            return false;
+        }
+    };
+    queue.send(Lane::Urgent, reply(call, kind, result)).await.is_ok()
 }
 
 fn malformed(send_queue: &SendQueue, from: NodeId, error: &Error) {

@@ -43,83 +43,75 @@ enum ReplySlot {
     Many(mpsc::UnboundedSender<CallResult>),
 }
 
-/// The calls of one connection that wait for a response. `slots` is `None` after the connection was lost.
-struct PendingReplies {
-    next: AtomicU64,
-    slots: Mutex<Option<HashMap<u64, ReplySlot>>>,
+/// A call that waits for responses. Dropping it removes its slot.
+struct OpenCall {
+    connection: Arc<PeerConnection>,
+    id: u64,
+    group: u64,
 }
 
-impl PendingReplies {
-    fn add(&self, slot: ReplySlot) -> Result<u64, QueueClosed> {
-        let call = self.next.fetch_add(1, Ordering::Relaxed);
-        self.slots.lock().as_mut().ok_or(QueueClosed)?.insert(call, slot);
-        Ok(call)
-    }
-
-    fn remove(&self, call: u64) {
-        if let Some(slots) = self.slots.lock().as_mut() {
-            slots.remove(&call);
-        }
+impl OpenCall {
+    /// Queues a frame. Waits while the lane is full.
+    async fn send(&self, lane: Lane, kind: FrameKind, body: Bytes) -> Result<(), CallError> {
+        let sent = self.connection.send_queue.send(lane, frame(self.id, kind, self.group, body)).await;
+        sent.map_err(|QueueClosed| self.connection.lost())
     }
 }
 
-/// Removes a call from [`PendingReplies`] when the call has completed or was cancelled.
-struct CallGuard {
-    calls: Arc<PendingReplies>,
-    call: u64,
-}
-
-impl Drop for CallGuard {
+impl Drop for OpenCall {
     fn drop(&mut self) {
-        self.calls.remove(self.call);
+        if let Some(slots) = self.connection.slots.lock().as_mut() {
+            slots.remove(&self.id);
+        }
     }
 }
 
 pub struct PeerConnection {
     to: NodeId,
     send_queue: SendQueue,
-    calls: Arc<PendingReplies>,
+    next_call: AtomicU64,
+    /// The calls that wait for a response. `None` after the connection was lost.
+    slots: Mutex<Option<HashMap<u64, ReplySlot>>>,
 }
 
 impl PeerConnection {
     pub fn new(to: NodeId, send_queue: SendQueue) -> Self {
-        let calls = PendingReplies { next: AtomicU64::new(1), slots: Mutex::new(Some(HashMap::new())) };
-        Self { to, send_queue, calls: Arc::new(calls) }
+        Self { to, send_queue, next_call: AtomicU64::new(1), slots: Mutex::new(Some(HashMap::new())) }
     }
 
     fn lost(&self) -> CallError {
         CallError::Unreachable { to: self.to, reason: "the connection was lost".to_string() }
     }
 
+    fn open(self: &Arc<Self>, group: u64, slot: ReplySlot) -> Result<OpenCall, CallError> {
+        let id = self.next_call.fetch_add(1, Ordering::Relaxed);
+        self.slots.lock().as_mut().ok_or_else(|| self.lost())?.insert(id, slot);
+        Ok(OpenCall { connection: Arc::clone(self), id, group })
+    }
+
     pub async fn call(
-        &self,
+        self: &Arc<Self>,
         kind: FrameKind,
         group: u64,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
         let (slot, answer) = oneshot::channel();
-        let call = self.calls.add(ReplySlot::Once(slot)).map_err(|QueueClosed| self.lost())?;
-        let guard = CallGuard { calls: Arc::clone(&self.calls), call };
+        let call = self.open(group, ReplySlot::Once(slot))?;
         let exchange = async {
-            let sent = self.send_queue.send(Lane::Urgent, frame(call, kind, group, body)).await;
-            sent.map_err(|QueueClosed| self.lost())?;
+            call.send(Lane::Urgent, kind, body).await?;
             answer.await.map_err(|_| self.lost())?.map_err(|error| CallError::Refused { to: self.to, error })
         };
         let result = tokio::time::timeout(timeout, exchange).await;
-        drop(guard);
         result.unwrap_or(Err(CallError::Timeout { to: self.to, timeout }))
     }
 
     pub async fn open_append(self: &Arc<Self>, group: u64) -> Result<AppendCall, CallError> {
         let (slot, replies) = mpsc::unbounded_channel();
-        let call = self.calls.add(ReplySlot::Many(slot)).map_err(|QueueClosed| self.lost())?;
-        let guard = CallGuard { calls: Arc::clone(&self.calls), call };
         // Create `append` before sending the first frame. If this future is dropped, `append` then closes the
         // stream on the other node.
-        let append = AppendCall { connection: Arc::clone(self), guard, group, replies };
-        let open = frame(call, FrameKind::AppendOpen, group, Bytes::new());
-        self.send_queue.send(Lane::Bulk, open).await.map_err(|QueueClosed| self.lost())?;
+        let append = AppendCall { call: self.open(group, ReplySlot::Many(slot))?, replies };
+        append.call.send(Lane::Bulk, FrameKind::AppendOpen, Bytes::new()).await?;
         Ok(append)
     }
 
@@ -130,7 +122,7 @@ impl PeerConnection {
     /// `Invalid` if the frame is not a response, or its kind does not match the call.
     pub fn receive(&self, reply: Frame) -> Result<(), Error> {
         let kind = FrameKind::of(&reply)?;
-        let mut slots = self.calls.slots.lock();
+        let mut slots = self.slots.lock();
         let Some(slots) = slots.as_mut() else { return Ok(()) };
         let call = reply.call;
         match (kind, slots.get(&call)) {
@@ -154,44 +146,38 @@ impl PeerConnection {
 
     /// Fails all pending calls, because the connection was lost.
     pub fn close(&self) {
-        self.calls.slots.lock().take();
+        self.slots.lock().take();
     }
 }
 
 /// An open stream of append requests. Dropping it closes the stream on the other node.
 pub struct AppendCall {
-    connection: Arc<PeerConnection>,
-    guard: CallGuard,
-    group: u64,
+    call: OpenCall,
     replies: mpsc::UnboundedReceiver<CallResult>,
 }
 
 impl AppendCall {
     /// Sends the next request. Waits while the send queue is full.
     pub async fn send(&self, body: Bytes) -> Result<(), CallError> {
-        let item = frame(self.guard.call, FrameKind::AppendItem, self.group, body);
-        self.connection.send_queue.send(Lane::Bulk, item).await.map_err(|QueueClosed| self.connection.lost())
+        self.call.send(Lane::Bulk, FrameKind::AppendItem, body).await
     }
 
     /// Returns the response to the oldest unacknowledged request. Cancel safe.
     pub async fn recv(&mut self) -> Result<Bytes, CallError> {
-        let to = self.connection.to;
-        match self.replies.recv().await {
-            Some(reply) => reply.map_err(|error| CallError::Refused { to, error }),
-            None => Err(self.connection.lost()),
-        }
+        let reply = self.replies.recv().await.ok_or_else(|| self.call.connection.lost())?;
+        reply.map_err(|error| CallError::Refused { to: self.call.connection.to, error })
     }
 }
 
 impl Drop for AppendCall {
     fn drop(&mut self) {
-        let close = frame(self.guard.call, FrameKind::AppendClose, self.group, Bytes::new());
+        let close = frame(self.call.id, FrameKind::AppendClose, self.call.group, Bytes::new());
         // Use the same lane as for the requests, so that this frame can't overtake the one that opens the
         // stream.
-        if self.connection.send_queue.try_send(Lane::Bulk, close.clone()).is_ok() {
+        if self.call.connection.send_queue.try_send(Lane::Bulk, close.clone()).is_ok() {
             return;
         }
-        let send_queue = self.connection.send_queue.clone();
+        let send_queue = self.call.connection.send_queue.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             // An error means that the connection is closed, so there is no stream to close.
             runtime.spawn(async move { send_queue.send(Lane::Bulk, close).await.ok() });

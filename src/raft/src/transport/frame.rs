@@ -10,46 +10,46 @@ use kvorum_types::{Error, ErrorKind, LeaderHint, Moved, NodeId};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameKind {
     /// One `AppendEntriesRequest`, answered with an `AppendEntriesResponse`. Used for heartbeats.
-    Append,
+    Append = 1,
     /// Opens a stream of append requests for a group. No body.
-    AppendOpen,
+    AppendOpen = 2,
     /// The next `AppendEntriesRequest` of a stream.
-    AppendItem,
+    AppendItem = 3,
     /// The response to the oldest unacknowledged request of a stream: a `StreamAppendResult`.
-    AppendReply,
+    AppendReply = 4,
     /// Closes a stream. No body.
-    AppendClose,
+    AppendClose = 5,
     /// A `VoteRequest`, answered with a `VoteResponse`.
-    Vote,
+    Vote = 6,
     /// Like `Vote`, but only asks whether the node would vote for the candidate.
-    PreVote,
+    PreVote = 7,
     /// A `TransferLeaderRequest`, answered with a `TransferLeaderResponse`.
-    TransferLeader,
+    TransferLeader = 8,
     /// A small call between nodes. The frame's `group` field holds the kind of call, and the caller defines
     /// the body.
-    Call,
+    Call = 9,
     /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation` or `Pulse`.
-    Reply,
+    Reply = 10,
     /// A message about the hibernation of several groups. The `group` field is 0.
-    Hibernation,
+    Hibernation = 11,
     /// A request for the health of the node. It has no body, and the `group` field is 0.
-    Pulse,
+    Pulse = 12,
 }
 
 impl FrameKind {
-    const ALL: [(u32, FrameKind); 12] = [
-        (1, Self::Append),
-        (2, Self::AppendOpen),
-        (3, Self::AppendItem),
-        (4, Self::AppendReply),
-        (5, Self::AppendClose),
-        (6, Self::Vote),
-        (7, Self::PreVote),
-        (8, Self::TransferLeader),
-        (9, Self::Call),
-        (10, Self::Reply),
-        (11, Self::Hibernation),
-        (12, Self::Pulse),
+    const ALL: [Self; 12] = [
+        Self::Append,
+        Self::AppendOpen,
+        Self::AppendItem,
+        Self::AppendReply,
+        Self::AppendClose,
+        Self::Vote,
+        Self::PreVote,
+        Self::TransferLeader,
+        Self::Call,
+        Self::Reply,
+        Self::Hibernation,
+        Self::Pulse,
     ];
 
     /// Returns the kind of a frame.
@@ -58,27 +58,21 @@ impl FrameKind {
     ///
     /// `Invalid` for an unknown kind.
     pub fn of(frame: &Frame) -> Result<Self, Error> {
-        let found = Self::ALL.iter().find(|(number, _)| *number == frame.kind);
-        found.map(|(_, kind)| *kind).ok_or_else(|| {
+        Self::ALL.into_iter().find(|kind| *kind as u32 == frame.kind).ok_or_else(|| {
             Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 12", frame.kind))
         })
-    }
-
-    pub fn number(self) -> u32 {
-        Self::ALL.iter().find(|(_, kind)| *kind == self).map_or(0, |(number, _)| *number)
     }
 }
 
 pub fn frame(call: u64, kind: FrameKind, group: u64, body: Bytes) -> Frame {
-    Frame { call, kind: kind.number(), group, body, error: None }
+    Frame { call, kind: kind as u32, group, body, error: None }
 }
 
 pub fn reply(call: u64, kind: FrameKind, result: Result<Bytes, Error>) -> Frame {
-    let (body, error) = match result {
-        Ok(body) => (body, None),
-        Err(error) => (Bytes::new(), Some(error_to_proto(error))),
-    };
-    Frame { call, kind: kind.number(), group: 0, body, error }
+    match result {
+        Ok(body) => frame(call, kind, 0, body),
+        Err(error) => Frame { error: Some(error_to_proto(error)), ..frame(call, kind, 0, Bytes::new()) },
+    }
 }
 
 pub fn reply_result(frame: Frame) -> Result<Bytes, Error> {
@@ -124,8 +118,8 @@ mod tests {
 
     #[test]
     fn kinds_have_unique_numbers_and_unknown_ones_are_rejected() {
-        for (number, kind) in FrameKind::ALL {
-            assert_eq!(kind.number(), number);
+        for (number, kind) in (1..).zip(FrameKind::ALL) {
+            assert_eq!(kind as u32, number);
             assert_eq!(FrameKind::of(&frame(1, kind, 0, Bytes::new())), Ok(kind));
         }
         let unknown = Frame { kind: 99, ..Frame::default() };

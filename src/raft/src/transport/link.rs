@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_stream::StreamExt;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::connection::{CallError, PeerConnection};
-use super::send_queue::{QueuedMessages, send_queue};
+use super::send_queue::send_queue;
 use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
 use crate::support::byte_semaphore::ByteSemaphore;
 use crate::task;
@@ -42,7 +41,8 @@ pub struct PeerLink {
     state: watch::Sender<LinkState>,
     /// Ends the delay before the next attempt to connect. Used when the other node is known to be running.
     wake: Notify,
-    large_appends: ByteSemaphore,
+    /// Limits the large append requests of all shards that the other node has not answered yet.
+    pub large_appends: ByteSemaphore,
 }
 
 impl PeerLink {
@@ -62,11 +62,6 @@ impl PeerLink {
         if !self.is_up() {
             self.wake.notify_one();
         }
-    }
-
-    /// Limits the large append requests of all shards that the other node has not answered yet.
-    pub(crate) fn large_appends(&self) -> ByteSemaphore {
-        self.large_appends.clone()
     }
 
     pub fn is_up(&self) -> bool {
@@ -120,7 +115,7 @@ impl LinkDriver {
             let reason = match attempt {
                 Ok(Ok(open)) => {
                     backoff.reset();
-                    self.serve(open, &closing).await
+                    self.serve(open).await
                 }
                 Ok(Err(error)) => error,
                 Err(_) => Error::unavailable(format!("connecting took longer than {CONNECT_TIMEOUT:?}")),
@@ -150,16 +145,14 @@ impl LinkDriver {
             return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
         }
         let suggested = self.transport.peers.take_suggestion(to);
-        let channel = match &suggested {
-            Some(address) => connect_at(&self.transport, to, address).await?,
-            None => connect(&self.transport, to).await?,
-        };
+        let address = suggested.clone().unwrap_or_else(|| self.transport.address_of(to));
+        let channel = connect(&self.transport, to, &address).await?;
         let mut client = NodeClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let (send_queue, messages) = send_queue();
-        let hello = Frames { hello: Some(self.transport.identity.hello(to)), frames: Vec::new() };
-        let requests = self.requests(hello, messages);
+        // Only the side that has accepted a connection queues errors.
+        let requests = Arc::clone(&self.transport).outgoing(to, messages).map_while(Result::ok);
         let status_error = |status: tonic::Status| self.handle_refusal(&status);
         let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
         let first = replies.message().await.map_err(status_error)?;
@@ -192,25 +185,8 @@ impl LinkDriver {
         Error::unavailable(status.message())
     }
 
-    /// The messages to send: the Hello, then the queued frames. Ends when the connection has been dropped.
-    fn requests(
-        &self,
-        hello: Frames,
-        messages: QueuedMessages,
-    ) -> impl futures::Stream<Item = Frames> + use<> {
-        let (to, transport) = (self.link.to, Arc::clone(&self.transport));
-        let queued = futures::stream::unfold(messages, |mut messages| async move {
-            // This side has opened the connection. Only the side that accepted it queues errors, so the
-            // message is never an error here.
-            let message = messages.next().await?.ok()?;
-            Some((message, messages))
-        });
-        let passed = queued.filter(move |_| futures::future::ready(!transport.faults.is_blocked(to)));
-        futures::stream::once(futures::future::ready(hello)).chain(passed)
-    }
-
     /// Dispatches responses until the connection ends, and returns the reason.
-    async fn serve(&self, open: OpenConnection, closing: &CancellationToken) -> Error {
+    async fn serve(&self, open: OpenConnection) -> Error {
         let OpenConnection { connection, mut replies, process } = open;
         let to = self.link.to;
         self.transport.clear_failure(Initiator::Local, to);
@@ -219,7 +195,7 @@ impl LinkDriver {
         let reason = loop {
             let message = tokio::select! {
                 message = replies.message() => message,
-                () = closing.cancelled() => break Error::unavailable("this node is shutting down"),
+                () = self.transport.closing.cancelled() => break Error::unavailable("this node is shutting down"),
             };
             match message {
                 Ok(Some(_)) if !self.transport.is_current(to, process) => break superseded(to),
@@ -239,12 +215,7 @@ impl LinkDriver {
     }
 }
 
-pub async fn connect(transport: &Transport, to: NodeId) -> Result<Channel> {
-    connect_at(transport, to, &transport.peers.get(to).map(|record| record.grpc_addr).unwrap_or_default())
-        .await
-}
-
-pub async fn connect_at(transport: &Transport, to: NodeId, address: &str) -> Result<Channel> {
+pub async fn connect(transport: &Transport, to: NodeId, address: &str) -> Result<Channel> {
     if address.is_empty() {
         return Err(Error::unavailable(format!(
             "the address of node {to} is unknown: if the node is running, add its address to --join"

@@ -26,12 +26,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::transport::Channel;
 
 pub use accept::FrameStream;
-pub(super) use accept::{AppendRequests, FrameHandler, HandlerError, accept};
+pub(super) use accept::{AppendRequests, FrameHandler, HandlerError, HandlerResult, accept};
 pub(super) use connection::{AppendCall, CallError};
 pub use faults::Faults;
 pub(super) use frame::FrameKind;
@@ -39,9 +41,10 @@ pub(super) use hello::{LocalIdentity, refusal};
 pub(super) use link::PeerLink;
 
 use super::{PeerBook, Timing};
-use kvorum_rpc::internal::v1::Hello;
+use kvorum_rpc::internal::v1::{Frames, Hello};
 use kvorum_tls::Connector;
 use kvorum_types::{NodeId, Result};
+use send_queue::QueuedMessages;
 
 /// The maximum size of a message between nodes. The node service must accept messages of this size. A log
 /// entry is never split, so an entry with the largest possible batch must fit into one message.
@@ -58,12 +61,12 @@ enum Initiator {
 }
 
 pub(super) struct Transport {
-    identity: LocalIdentity,
-    peers: Arc<PeerBook>,
+    pub identity: LocalIdentity,
+    pub peers: Arc<PeerBook>,
     timing: Timing,
     connector: Connector,
-    faults: Arc<Faults>,
-    closing: CancellationToken,
+    pub faults: Arc<Faults>,
+    pub closing: CancellationToken,
     links: Mutex<HashMap<NodeId, Arc<PeerLink>>>,
     /// The process that has sent the last accepted Hello of each node.
     processes: Mutex<HashMap<NodeId, u64>>,
@@ -87,18 +90,6 @@ impl Transport {
         }
     }
 
-    pub fn identity(&self) -> &LocalIdentity {
-        &self.identity
-    }
-
-    pub fn peers(&self) -> &Arc<PeerBook> {
-        &self.peers
-    }
-
-    pub fn faults(&self) -> &Arc<Faults> {
-        &self.faults
-    }
-
     /// Calls a node and waits for the response. `timeout` includes the time to connect.
     pub async fn call(
         self: &Arc<Self>,
@@ -119,11 +110,29 @@ impl Transport {
         if self.faults.is_blocked(to) {
             return Err(kvorum_types::Error::unavailable("blocked by an injected network fault"));
         }
-        link::connect(self, to).await
+        link::connect(self, to, &self.address_of(to)).await
     }
 
-    pub fn close(&self) {
-        self.closing.cancel();
+    /// Returns an empty string if the address is unknown.
+    fn address_of(&self, node: NodeId) -> String {
+        self.peers.get(node).map(|record| record.grpc_addr).unwrap_or_default()
+    }
+
+    /// Returns the messages to send on a connection: the Hello, then the queued frames. Ends after an error, or when the
+    /// queue has been dropped.
+    fn outgoing(
+        self: Arc<Self>,
+        to: NodeId,
+        messages: QueuedMessages,
+    ) -> impl Stream<Item = Result<Frames, Status>> {
+        let hello = Frames { hello: Some(self.identity.hello(to)), frames: Vec::new() };
+        let queued = futures::stream::unfold(Some(messages), |mut messages| async move {
+            let message = messages.as_mut()?.next().await?;
+            let rest = messages.filter(|_| message.is_ok());
+            Some((message, rest))
+        });
+        let passed = queued.filter(move |_| futures::future::ready(!self.faults.is_blocked(to)));
+        futures::stream::iter([Ok(hello)]).chain(passed)
     }
 
     /// Calls [`LocalIdentity::check`] on a thread for blocking work, because it may have to sync the engine.
@@ -157,11 +166,5 @@ impl Transport {
     pub fn link(self: &Arc<Self>, to: NodeId) -> Arc<PeerLink> {
         let mut links = self.links.lock();
         Arc::clone(links.entry(to).or_insert_with(|| PeerLink::start(to, Arc::clone(self))))
-    }
-
-    /// Reconnects to a node without waiting for the retry delay. Called when a connection from that node
-    /// shows that the node is running.
-    fn peer_is_alive(self: &Arc<Self>, node: NodeId) {
-        self.link(node).wake();
     }
 }

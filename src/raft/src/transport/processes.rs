@@ -60,7 +60,7 @@ impl Transport {
 
     /// Returns the process that runs as `node` at the node's address.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
-        let channel = link::connect_at(self, node.id, &node.grpc_addr).await.ok()?;
+        let channel = link::connect(self, node.id, &node.grpc_addr).await.ok()?;
         let reply = NodeClient::new(channel).probe(ProbeRequest::default()).await.ok()?.into_inner();
         (reply.store_id == node.store.to_string()).then_some(reply.process_id)
     }

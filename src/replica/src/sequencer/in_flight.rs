@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 
 use super::queue::{CommandCaller, fail_all};
@@ -15,7 +15,7 @@ use crate::barrier::{BatchSettlement, BatchTicket};
 use crate::lock_queue::LockQueue;
 use kvorum_core::shard::CommandResult;
 use kvorum_raft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
-use kvorum_types::{Error, Outcome, TxnId};
+use kvorum_types::{Error, NodeId, Outcome, Result, TxnId};
 
 /// The interval of quorum checks while a batch is in flight.
 pub const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,42 +43,28 @@ pub struct LastBatch {
     pub settled: Option<Instant>,
 }
 
-/// Whether the results of a batch are valid. `None` while it is in flight.
-pub type BatchValidity = watch::Receiver<Option<bool>>;
+/// Whether the results of a batch are valid. Not set while it is in flight.
+pub type BatchValidity = Arc<SetOnce<bool>>;
 
 /// The place of a batch in the [`Pipeline`]. Unless the batch was marked as valid, dropping it breaks the pipeline.
 pub struct PipelineSlot {
     pipeline: watch::Sender<Pipeline>,
     commands: usize,
     size_bytes: usize,
-    validity: watch::Sender<Option<bool>>,
+    pub validity: BatchValidity,
     is_valid: bool,
     applied: Option<LastBatch>,
 }
 
 impl PipelineSlot {
-    pub fn new(
-        pipeline: &watch::Sender<Pipeline>,
-        commands: usize,
-        size_bytes: usize,
-    ) -> (Self, BatchValidity) {
+    pub fn new(pipeline: &watch::Sender<Pipeline>, commands: usize, size_bytes: usize) -> Self {
         pipeline.send_modify(|pipeline| {
             pipeline.batches += 1;
             pipeline.commands += commands;
             pipeline.size_bytes += size_bytes;
         });
-        let (validity, receiver) = watch::channel(None);
-        (
-            Self {
-                pipeline: pipeline.clone(),
-                commands,
-                size_bytes,
-                validity,
-                is_valid: false,
-                applied: None,
-            },
-            receiver,
-        )
+        let (pipeline, validity) = (pipeline.clone(), Arc::default());
+        Self { pipeline, commands, size_bytes, validity, is_valid: false, applied: None }
     }
 }
 
@@ -91,7 +77,7 @@ impl Drop for PipelineSlot {
             pipeline.is_broken |= !self.is_valid;
             pipeline.last_batch = self.applied.unwrap_or(pipeline.last_batch);
         });
-        self.validity.send_replace(Some(self.is_valid));
+        self.validity.set(self.is_valid).ok();
     }
 }
 
@@ -129,6 +115,25 @@ pub fn quorum_error(group: &Group) -> Error {
          which may have become the leader",
         group.id()
     ))
+}
+
+pub fn not_leader(group: &Group, leader: Option<NodeId>) -> Error {
+    let message = match leader {
+        Some(node) => format!("shard {} is led by node {node}: send the request there", group.id()),
+        None => format!("the leader of shard {} is unknown: retry", group.id()),
+    };
+    group.moved(message, leader)
+}
+
+/// Returns the token if the replica considers itself the leader. `moved` creates the error of a follower.
+pub fn leader_token(group: &Group, moved: impl FnOnce(Option<NodeId>) -> Error) -> Result<LeaderToken> {
+    match group.leadership() {
+        Leadership::Leading(token) => Ok(token),
+        Leadership::Following { leader } => Err(moved(leader)),
+        Leadership::Stopped { fault } => {
+            Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
+        }
+    }
 }
 
 /// An evaluated batch whose results can't be released yet.
@@ -169,7 +174,7 @@ impl InFlightBatch {
             }
             Err(ProposeError::NotLeader { .. }) => {
                 ticket.settle(BatchSettlement::Settled);
-                self.fail(&self.not_leader());
+                self.fail(&not_leader(&self.group, None));
             }
             Err(ProposeError::Unknown { reason }) => {
                 self.fail(&unknown_outcome(&reason));
@@ -185,8 +190,8 @@ impl InFlightBatch {
     /// Sends the results of a batch without an entry to the callers. `previous` belongs to the batch before it.
     pub async fn complete_read(mut self, previous: Option<BatchValidity>) {
         let confirm = async {
-            if let Some(mut previous) = previous
-                && !previous.wait_for(Option::is_some).await.is_ok_and(|is_valid| *is_valid == Some(true))
+            if let Some(previous) = previous
+                && !*previous.wait().await
             {
                 return None;
             }
@@ -198,7 +203,7 @@ impl InFlightBatch {
         };
         match is_confirmed {
             Some(true) => self.release(),
-            Some(false) => self.fail(&self.not_leader()),
+            Some(false) => self.fail(&not_leader(&self.group, None)),
             None => self.evaluate_again(),
         }
     }
@@ -233,12 +238,6 @@ impl InFlightBatch {
 
     fn fail(&mut self, error: &Error) {
         fail_all(self.results.drain(..).map(|(caller, _)| caller), error);
-    }
-
-    fn not_leader(&self) -> Error {
-        let shard = self.group.state().descriptor.clone();
-        let message = format!("the leader of shard {} is unknown: retry", shard.id);
-        Error::moved(message, kvorum_types::Moved { shard: Some(shard), leader: None })
     }
 }
 

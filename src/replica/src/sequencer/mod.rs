@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::barrier::Barrier;
@@ -38,10 +38,11 @@ use crate::timestamps::Timestamps;
 use crate::wait_times::{WaitCause, WaitTimer};
 pub use claims::{ClaimResult, ClaimTurn, KeyClaims};
 pub use deadlocks::WaitGraph;
+pub(crate) use in_flight::{leader_token, not_leader};
 use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
 use kvorum_memory::{CallMemory, Purpose};
-use kvorum_raft::Group;
-use kvorum_types::{Error, LeaderHint, NodeId, Operation, Outcome, RequestId, Result, Timestamp, limits};
+use kvorum_raft::{ByteSemaphore, Group};
+use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, limits};
 use queue::QueuedCommand;
 use searches::{SearchTurn, ShardSearches};
 use task::SequencerTask;
@@ -52,40 +53,13 @@ const QUEUE_LENGTH: usize = 4096;
 const MEMORY_PATIENCE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Limits the rows that the large commands of all shards on a node write at the same time. These rows can be much
-/// larger than the requests, because they contain the replaced versions.
-#[derive(Clone)]
-pub struct RowAllowance {
-    available_kib: Arc<Semaphore>,
-    limit_kib: usize,
-}
-
-impl RowAllowance {
-    pub fn new(limit_bytes: usize) -> Self {
-        let limit_kib = (limit_bytes / 1024).max(1);
-        Self { available_kib: Arc::new(Semaphore::new(limit_kib)), limit_kib }
-    }
-
-    async fn take(&self, size_bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit> {
-        // A command that exceeds the whole limit runs alone.
-        let size_kib = (size_bytes / 1024).min(self.limit_kib) as u32;
-        match timeout_at(deadline, self.available_kib.clone().acquire_many_owned(size_kib)).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(Error::overloaded(
-                "the node was busy with other large writes until the deadline. Nothing was done: retry later, or \
-                 write fewer keys at once",
-            )
-            .retry_after(RETRY_PAUSE)),
-        }
-    }
-}
-
 /// The sequencer of a shard on this node.
 pub struct Sequencer {
     queue: mpsc::Sender<QueuedCommand>,
-    rows: RowAllowance,
+    row_allowance: ByteSemaphore,
     searches: ShardSearches,
-    barrier: Arc<Barrier>,
+    pub barrier: Arc<Barrier>,
+    pub locks: Arc<LockQueue>,
 }
 
 impl Sequencer {
@@ -94,26 +68,13 @@ impl Sequencer {
         group: Arc<Group>,
         timestamps: Timestamps,
         round_trips: Arc<RoundTrips>,
-        rows: RowAllowance,
-        locks: Arc<LockQueue>,
-        resolve: impl Fn(NodeId) -> Option<LeaderHint> + Send + Sync + 'static,
+        row_allowance: ByteSemaphore,
     ) -> Self {
         let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
-        let barrier = Arc::new(Barrier::default());
-        let task = SequencerTask::new(
-            group.clone(),
-            timestamps,
-            round_trips,
-            locks,
-            barrier.clone(),
-            Box::new(resolve),
-        );
+        let task = SequencerTask::new(group.clone(), timestamps, round_trips);
+        let (barrier, locks) = (task.barrier.clone(), task.locks.clone());
         kvorum_raft::task::spawn(task.run(commands));
-        Self { queue, rows, searches: ShardSearches::new(group), barrier }
-    }
-
-    pub fn barrier(&self) -> &Barrier {
-        &self.barrier
+        Self { queue, row_allowance, searches: ShardSearches::new(group), barrier, locks }
     }
 
     /// Executes a command, and returns its outcome when its rows have been applied.
@@ -184,7 +145,9 @@ impl Sequencer {
                 _outcome_memory =
                     Some(Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_PATIENCE)).await?);
             }
-            rows = Some(Box::pin(self.rows.take(budget.written_bytes, deadline)).await?);
+            let permit =
+                Box::pin(timeout_at(deadline, self.row_allowance.acquire(budget.written_bytes as u64)));
+            rows = Some(permit.await.map_err(|_| too_many_rows())?);
         }
         let room = match self.queue.try_reserve() {
             Ok(room) => room,
@@ -227,4 +190,12 @@ fn initial_budget(operation: &Operation) -> CommandBudget {
 
 fn not_proposed() -> Error {
     Error::unavailable("the command was not started before the deadline. Nothing was done: retry")
+}
+
+fn too_many_rows() -> Error {
+    Error::overloaded(
+        "the node was busy with other large writes until the deadline. Nothing was done: retry later, or write fewer \
+         keys at once",
+    )
+    .retry_after(RETRY_PAUSE)
 }

@@ -34,7 +34,7 @@ pub struct CommandCaller {
     /// Set by the sequencer when it adds the command to a batch, or by the caller when it gives up. The
     /// command is executed only if the sequencer sets the flag first.
     claimed: Arc<AtomicBool>,
-    /// The command's part of the node's `RowAllowance`.
+    /// The command's part of the node's allowance for rows.
     _rows: Option<OwnedSemaphorePermit>,
 }
 

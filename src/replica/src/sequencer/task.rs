@@ -9,7 +9,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::in_flight::{
-    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, quorum_error,
+    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, leader_token,
+    not_leader, quorum_error,
 };
 use super::pacing::{BURST_COMMANDS, BatchPacing, BatchWait};
 use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, fail_all};
@@ -19,11 +20,9 @@ use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
 use kvorum_core::shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
-use kvorum_raft::{Group, LeaderToken, Leadership, task};
+use kvorum_raft::{Group, LeaderToken, task};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
-use kvorum_types::{
-    Decision, Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Result, TxnCommand, TxnId,
-};
+use kvorum_types::{Decision, Error, ErrorKind, Operation, Outcome, Result, TxnCommand, TxnId};
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 512;
@@ -32,16 +31,13 @@ const MAX_INLINE_KEYS: usize = 512;
 const COLD_BATCHES_PER_MISS: u32 = 16;
 const MAX_COLD_BATCHES: u32 = 256;
 
-type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
-
 pub struct SequencerTask {
     group: Arc<Group>,
     timestamps: Timestamps,
     round_trips: Arc<RoundTrips>,
     pacing: BatchPacing,
-    locks: Arc<LockQueue>,
-    barrier: Arc<Barrier>,
-    resolve: HintResolver,
+    pub locks: Arc<LockQueue>,
+    pub barrier: Arc<Barrier>,
     /// Only this task uses the evaluator, but sometimes on another thread.
     evaluator: Arc<Mutex<Evaluator>>,
     waiting: WaitingCommands,
@@ -60,15 +56,8 @@ struct Evaluation {
 }
 
 impl SequencerTask {
-    pub fn new(
-        group: Arc<Group>,
-        timestamps: Timestamps,
-        round_trips: Arc<RoundTrips>,
-        locks: Arc<LockQueue>,
-        barrier: Arc<Barrier>,
-        resolve: HintResolver,
-    ) -> Self {
-        let (evaluator, waiting, pipeline) = Default::default();
+    pub fn new(group: Arc<Group>, timestamps: Timestamps, round_trips: Arc<RoundTrips>) -> Self {
+        let (locks, barrier, evaluator, waiting, pipeline) = Default::default();
         let pacing = BatchPacing::new(None);
         Self {
             group,
@@ -77,7 +66,6 @@ impl SequencerTask {
             pacing,
             locks,
             barrier,
-            resolve,
             evaluator,
             waiting,
             pipeline,
@@ -163,19 +151,14 @@ impl SequencerTask {
     }
 
     fn leader_token(&self) -> Result<LeaderToken> {
-        let shard = self.group.id();
-        match self.group.leadership() {
-            Leadership::Following { leader } => Err(self.moved(leader)),
-            Leadership::Stopped { fault } => {
-                Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
-            }
-            Leadership::Leading(_) if self.group.replica().has_diverged() => {
-                Err(Error::unavailable(format!(
-                    "the leader of shard {shard} has wrong data, and another node will replace it. Nothing was done: retry"
-                )))
-            }
-            Leadership::Leading(token) => Ok(token),
+        let token = leader_token(&self.group, |leader| not_leader(&self.group, leader))?;
+        if self.group.replica().has_diverged() {
+            return Err(Error::unavailable(format!(
+                "the leader of shard {} has wrong data, and another node will replace it. Nothing was done: retry",
+                self.group.id()
+            )));
         }
+        Ok(token)
     }
 
     async fn run_batch(&mut self, token: LeaderToken) {
@@ -207,9 +190,8 @@ impl SequencerTask {
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let (slot, validity) =
-            PipelineSlot::new(&self.pipeline, results.len(), payload.as_ref().map_or(0, Bytes::len));
-        let previous = self.previous.replace((validity, began)).map(|(validity, _)| validity);
+        let slot = PipelineSlot::new(&self.pipeline, results.len(), payload.as_ref().map_or(0, Bytes::len));
+        let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
         if let Some(payload) = payload {
@@ -235,7 +217,7 @@ impl SequencerTask {
             let guard = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
                 contain_panic(&commands[position], execute)
             };
-            let mut batch = replica.measure_evaluation(|| {
+            let mut batch = replica.write_timer.measure(|| {
                 evaluator.lock().evaluate(
                     token.term(),
                     (&state, &*replica.view_of(reach)?),
@@ -282,16 +264,6 @@ impl SequencerTask {
         }
         self.waiting.put_back(deferred);
         held
-    }
-
-    fn moved(&self, leader: Option<NodeId>) -> Error {
-        let shard = self.group.state().descriptor.clone();
-        let message = match leader {
-            Some(node) => format!("shard {} is led by node {node}: send the request there", shard.id),
-            None => format!("the leader of shard {} is unknown: retry", shard.id),
-        };
-        let leader = leader.and_then(|node| (self.resolve)(node));
-        Error::moved(message, Moved { shard: Some(shard), leader })
     }
 }
 

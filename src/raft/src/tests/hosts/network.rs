@@ -105,8 +105,7 @@ async fn sender_to(host: &Host, target: NodeId) -> PeerNetwork {
     let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
     let (_, applied) = tokio::sync::watch::channel(crate::ApplyProgress::default());
     let positions = LogPositions { applied, needed_index: last_index.clone(), last_index };
-    let mut factory =
-        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: env.node_id, positions };
+    let mut factory = NetworkFactory { transport, snapshot_sender, group: SHARD, positions };
     factory.new_client(target, &EmptyNode {}).await
 }
 

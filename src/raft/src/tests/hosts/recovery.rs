@@ -44,7 +44,7 @@ async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
     let lost = old.propose(token, put(&old, 11, "lost", 1)).await;
     let (new, new_token) = cluster.leader(Some(old.node())).await;
     // The lease of the old leader must expire before another leader can be elected.
-    assert_eq!(old.core().lease_point(old.env()), None);
+    assert_eq!(old.core().lease_point(&old.env), None);
     assert!(old.ensure_leader().await.is_err());
     propose_all(&new, new_token, 12..31).await;
     for node in cluster.nodes.values() {
@@ -266,7 +266,7 @@ async fn ask_vote(
     request: &VoteRequest<crate::TypeConfig>,
 ) -> Result<Bytes, CallError> {
     let body = Bytes::from(codec::encode_message(request));
-    let transport = &cluster.group(from).env().transport.clone();
+    let transport = &cluster.group(from).env.transport.clone();
     let mut answer = None;
     // The first call may still use the connection from before the restart.
     eventually("an answer", async || {
