@@ -9,85 +9,55 @@
 
 use std::fmt;
 
-use super::node_stats::{EjectionCause, NodeStats, ReadFailure};
-use super::selection::{Balancer, Candidate, CandidatePool, Criterion, Selection, SelectionRule};
-use kvorum_types::NodeId;
-
-#[derive(Clone, PartialEq, Debug)]
-pub struct CandidateInfo {
-    pub node: NodeId,
-    pub is_leader: bool,
-    pub is_same_zone: bool,
-    /// The number of this client's reads in flight at the node.
-    pub in_flight: u32,
-    /// The estimated number of reads in flight at the node, from all clients.
-    pub queue: u64,
-    /// The node's mean latency, or `None` if too few replies have arrived.
-    pub latency_us: Option<u64>,
-    /// The mean latency above which the node is an outlier, or `None` if the latency of the other replicas is
-    /// unknown.
-    pub bound_us: Option<u64>,
-    /// How long reads have been in flight without any reply from the node; 0 if no reads are in flight.
-    pub waited_us: u64,
-    /// The number of consecutive failures.
-    pub failures: u32,
-    /// How much longer the node will be avoided because of failures.
-    pub avoided_for_us: u64,
-    /// How much longer the node will count as slow, unless the cluster reports it again.
-    pub reported_slow_for_us: u64,
-    pub ejected: Option<EjectionInfo>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct EjectionInfo {
-    pub cause: EjectionCause,
-    /// The time since the ejection.
-    pub for_us: u64,
-    pub good_probes: u32,
-    pub needed_probes: u32,
-}
-
-/// Explains why the load balancer chose a replica. [`Display`](fmt::Display) prints one line for the chosen
-/// replica, and one line for each candidate.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Explanation {
-    pub selection: Selection,
-    pub candidates: Vec<CandidateInfo>,
-}
+use super::node_stats::{Ejection, EjectionCause, NodeStats, ReadFailure};
+use super::selection::{
+    Balancer, Candidate, CandidatePool, Criterion, Selection, SelectionReason, SelectionRule,
+};
 
 impl Balancer {
-    /// Explains a selection. Call this right after [`choose`](Self::choose), with the same candidates and
-    /// time. Call it before the read is sent, because sending changes the statistics.
-    pub fn explain(&self, selection: Selection, candidates: &[Candidate], now_us: u64) -> Explanation {
+    /// Explains a selection, with one line for the chosen replica and one line for each candidate. Call this right
+    /// after [`choose`](Self::choose), with the same candidates and time. Call it before the read is sent, because
+    /// sending changes the statistics.
+    pub fn explain(&self, selection: Selection, candidates: &[Candidate], now_us: u64) -> String {
         let unknown = NodeStats::default();
-        let infos = candidates.iter().map(|candidate| {
-            candidate_info(*candidate, self.nodes.get(&candidate.node).unwrap_or(&unknown), now_us)
-        });
-        Explanation { selection, candidates: infos.collect() }
+        let mut text = selection.to_string();
+        for candidate in candidates {
+            text += "\n  ";
+            text += &describe(candidate, self.nodes.get(&candidate.node).unwrap_or(&unknown), now_us);
+        }
+        text
     }
 }
 
-fn candidate_info(candidate: Candidate, node: &NodeStats, now_us: u64) -> CandidateInfo {
-    let ejected = node.ejected.map(|ejected| EjectionInfo {
-        cause: ejected.cause,
-        for_us: now_us.saturating_sub(ejected.since_us),
-        good_probes: ejected.good_probes,
-        needed_probes: ejected.needed_probes,
-    });
-    CandidateInfo {
-        node: candidate.node,
-        is_leader: candidate.is_leader,
-        is_same_zone: candidate.is_same_zone,
-        in_flight: node.in_flight,
-        queue: node.decayed_queue(now_us).round() as u64,
-        latency_us: node.latency_us(now_us).map(|latency| latency as u64),
-        bound_us: node.bound_us.map(|bound| bound as u64),
-        waited_us: node.unanswered_us(now_us),
-        failures: node.failures,
-        avoided_for_us: node.avoided_until_us().saturating_sub(now_us),
-        reported_slow_for_us: node.reported_slow_until_us().saturating_sub(now_us),
-        ejected,
+fn describe(candidate: &Candidate, node: &NodeStats, now_us: u64) -> String {
+    let mut line = format!(
+        "node {}{}{}: {}, reads in flight: {} ({} from this client)",
+        candidate.node,
+        if candidate.is_leader { ", leader" } else { "" },
+        if candidate.is_same_zone { ", same zone" } else { "" },
+        node.latency_us(now_us).map_or("latency unknown".into(), |latency_us| ms(latency_us as u64)),
+        node.decayed_queue(now_us).round(),
+        node.in_flight
+    );
+    if node.unanswered_us(now_us) > 0 {
+        line += &format!(", no reply for {}", ms(node.unanswered_us(now_us)));
     }
+    if node.failures > 0 {
+        line += &format!(", failures in a row: {}", node.failures);
+    }
+    if node.avoided_until_us() > now_us {
+        line += &format!(", avoided for {}", ms(node.avoided_until_us() - now_us));
+    }
+    if node.is_reported_slow(now_us) {
+        line += &format!(", reported as slow for another {}", ms(node.reported_slow_until_us - now_us));
+    }
+    if let Some(Ejection { cause, since_us, good_probes, needed_probes, .. }) = node.ejected {
+        line += &format!(
+            "; ejected {} ago because {cause}; readmitted after {needed_probes} good probes, {good_probes} so far",
+            ms(now_us.saturating_sub(since_us))
+        );
+    }
+    line
 }
 
 fn ms(us: u64) -> String {
@@ -119,18 +89,6 @@ impl fmt::Display for EjectionCause {
     }
 }
 
-impl fmt::Display for EjectionInfo {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cause, for_us, good_probes, needed_probes } = self;
-        write!(
-            f,
-            "ejected {} ago because {cause}; readmitted after {needed_probes} good probes, {good_probes} so \
-             far",
-            ms(*for_us)
-        )
-    }
-}
-
 impl fmt::Display for Criterion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -156,61 +114,24 @@ impl fmt::Display for CandidatePool {
     }
 }
 
-impl fmt::Display for Explanation {
+impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Selection { node, probe, reason } = self.selection;
-        match reason.rule {
-            SelectionRule::OnlyCandidate if reason.pool == CandidatePool::Leader => {
+        let Self { node, probe, reason: SelectionReason { pool, rule } } = *self;
+        match rule {
+            SelectionRule::OnlyCandidate if pool == CandidatePool::Leader => {
                 write!(f, "node {node}: the leader of the shard")?
             }
-            SelectionRule::OnlyCandidate => write!(f, "node {node}: the only one of {}", reason.pool)?,
+            SelectionRule::OnlyCandidate => write!(f, "node {node}: the only one of {pool}")?,
             SelectionRule::Random { other } => {
-                write!(
-                    f,
-                    "node {node}: chosen at random from {}; node {other} is not clearly better",
-                    reason.pool
-                )?;
+                write!(f, "node {node}: chosen at random from {pool}; node {other} is not clearly better")?;
             }
             SelectionRule::Better { than, by } => {
-                write!(f, "node {node}: chosen from {}, because node {than} {by}", reason.pool)?;
+                write!(f, "node {node}: chosen from {pool}, because node {than} {by}")?;
             }
         }
         if let Some(probe) = probe {
             write!(f, "; node {probe} gets a copy as a probe, because it was ejected")?;
         }
-        self.candidates.iter().try_for_each(|candidate| write!(f, "\n  {candidate}"))
-    }
-}
-
-impl fmt::Display for CandidateInfo {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {}", self.node)?;
-        if self.is_leader {
-            f.write_str(", leader")?;
-        }
-        if self.is_same_zone {
-            f.write_str(", same zone")?;
-        }
-        match self.latency_us {
-            Some(latency_us) => write!(f, ": {}", ms(latency_us))?,
-            None => f.write_str(": latency unknown")?,
-        }
-        write!(f, ", reads in flight: {} ({} from this client)", self.queue, self.in_flight)?;
-        if self.waited_us > 0 {
-            write!(f, ", no reply for {}", ms(self.waited_us))?;
-        }
-        if self.failures > 0 {
-            write!(f, ", failures in a row: {}", self.failures)?;
-        }
-        if self.avoided_for_us > 0 {
-            write!(f, ", avoided for {}", ms(self.avoided_for_us))?;
-        }
-        if self.reported_slow_for_us > 0 {
-            write!(f, ", reported as slow for another {}", ms(self.reported_slow_for_us))?;
-        }
-        match &self.ejected {
-            Some(ejected) => write!(f, "; {ejected}"),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }

@@ -80,13 +80,9 @@ impl HedgeBudget {
 
     /// Spends the credit for one hedged read. Returns `false` if there is not enough credit.
     pub fn try_spend(&mut self) -> bool {
-        match self.credit_percent.checked_sub(100) {
-            Some(left) => {
-                self.credit_percent = left;
-                true
-            }
-            None => false,
-        }
+        let Some(left) = self.credit_percent.checked_sub(100) else { return false };
+        self.credit_percent = left;
+        true
     }
 
     fn percentile_us(&self) -> Option<u64> {

@@ -36,7 +36,7 @@ mod policy;
 mod selection;
 
 pub use hedge::{HedgeAfter, HedgeBudget};
-pub use node_stats::{ProbeOutcome, ReadFailure};
+pub use node_stats::{ReadFailure, ReadOutcome};
 pub use policy::ReadPolicy;
 pub use selection::{Balancer, Candidate, Selection};
 

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::model_gossip::{SlowNodeLists, lists};
-use super::node_stats::{ProbeOutcome, ReadFailure};
+use super::node_stats::{ReadFailure, ReadOutcome};
 use super::policy::ReadPolicy;
 use super::selection::{Balancer, Candidate};
 use kvorum_types::NodeId;
@@ -525,8 +525,8 @@ impl ReadSimulation {
 
     fn probe_ended(&mut self, now_us: u64, read: &SimRead, result: Result<u32, ReadFailure>) {
         let outcome = match result {
-            Ok(load) => ProbeOutcome::Answered { latency_us: now_us - read.sent_us, load },
-            Err(kind) => ProbeOutcome::Failed(kind),
+            Ok(load) => ReadOutcome::Answered { latency_us: now_us - read.sent_us, load },
+            Err(kind) => ReadOutcome::Failed(kind),
         };
         self.balancers[read.client].probe_ended(node(read.server), now_us, outcome);
     }

@@ -104,14 +104,14 @@ pub enum ReadFailure {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ProbeOutcome {
+pub enum ReadOutcome {
     Answered {
         latency_us: u64,
         /// The number of reads in flight that the node reported.
         load: u32,
     },
     Failed(ReadFailure),
-    /// The probe was not sent or was cancelled, so there is no result.
+    /// The read was not sent, or its result says nothing about the node.
     Cancelled,
 }
 
@@ -190,7 +190,7 @@ pub(super) struct NodeStats {
     /// The time since which the node has not replied, although reads were in flight. Only valid while
     /// `in_flight` is not zero.
     unanswered_since_us: u64,
-    last_reply_us: u64,
+    pub(super) last_reply_us: u64,
     reply_count: u32,
     mean_latency_us: f64,
     min_latency_us: f64,
@@ -201,11 +201,8 @@ pub(super) struct NodeStats {
     pub(super) failures: u32,
     last_failure_us: u64,
     failure_ratio: f64,
-    /// A reply counts as slow if its latency exceeds this limit. The limit depends on the latency of the
-    /// other replicas.
-    pub(super) bound_us: Option<f64>,
     /// The statistics of the replica with which this node was last compared.
-    peers: Option<PeerStats>,
+    pub(super) peers: Option<PeerStats>,
     pub(super) ejected: Option<Ejection>,
     ejection_level: u32,
     /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
@@ -218,7 +215,8 @@ pub(super) struct NodeStats {
     /// The number of recent replies that reported this node as slow.
     slow_reports: DecayingCount,
     last_slow_report_us: u64,
-    reported_slow_until_us: u64,
+    /// The time until which the node counts as slow. Further reports can change this time.
+    pub(super) reported_slow_until_us: u64,
 }
 
 /// Returns `value` after exponential decay: it halves with every `half_life_us` of its age.
@@ -274,19 +272,19 @@ impl NodeStats {
         self.last_failure_us = now_us;
     }
 
-    pub(super) fn probe_ended(&mut self, now_us: u64, outcome: ProbeOutcome) {
+    pub(super) fn probe_ended(&mut self, now_us: u64, outcome: ReadOutcome) {
         let Some(sent_us) = self.probe_sent_us.take() else { return };
         match outcome {
-            ProbeOutcome::Answered { latency_us, load } => {
+            ReadOutcome::Answered { latency_us, load } => {
                 self.failures = 0;
                 self.record_reply(now_us, latency_us, load);
                 self.record_probe(now_us, sent_us, Some((latency_us, load)));
             }
-            ProbeOutcome::Failed(_) => {
+            ReadOutcome::Failed(_) => {
                 self.record_failure(now_us);
                 self.record_probe(now_us, sent_us, None);
             }
-            ProbeOutcome::Cancelled => {}
+            ReadOutcome::Cancelled => {}
         }
     }
 
@@ -315,7 +313,7 @@ impl NodeStats {
         };
         // If several reads are in flight while the node stalls, they count as one slow reply.
         let sent_us = now_us.saturating_sub(latency_us);
-        if self.bound_us.is_some_and(|bound| latency > bound) && sent_us >= self.last_slow_us {
+        if self.bound_us().is_some_and(|bound| latency > bound) && sent_us >= self.last_slow_us {
             let age_us = now_us.saturating_sub(self.last_slow_us);
             self.slow_replies = decayed(self.slow_replies, age_us, SLOW_HALF_LIFE_US) + 1.0;
             self.last_slow_us = now_us;
@@ -364,7 +362,7 @@ impl NodeStats {
         }
     }
 
-    fn eject(&mut self, now_us: u64, cause: EjectionCause) {
+    pub(super) fn eject(&mut self, now_us: u64, cause: EjectionCause) {
         let forgotten = now_us.saturating_sub(self.readmitted_us) / LEVEL_DECAY_US;
         let level = self.ejection_level.saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
         self.ejection_level = (level + 1).min(MAX_LEVEL);
@@ -404,18 +402,9 @@ impl NodeStats {
         now_us < self.reported_slow_until_us
     }
 
-    /// Returns the time until which the node counts as slow. Further reports can change this time.
-    pub(super) fn reported_slow_until_us(&self) -> u64 {
-        self.reported_slow_until_us
-    }
-
-    /// Computes the latency above which a reply of this node counts as slow. `peers` contains the statistics
-    /// of the replica with which this node is compared. If it is `None`, the previous values are kept.
-    pub(super) fn compare_with(&mut self, peers: Option<PeerStats>) {
-        if let Some(peers) = peers {
-            self.bound_us = Some(outlier_bound(peers.mean_latency_us));
-            self.peers = Some(peers);
-        }
+    /// Returns the latency above which a reply counts as slow. It depends on the latency of the other replicas.
+    fn bound_us(&self) -> Option<f64> {
+        self.peers.map(|peers| outlier_bound(peers.mean_latency_us))
     }
 
     /// Returns this node's statistics for comparison with another replica. Returns `None` if the statistics
@@ -428,7 +417,7 @@ impl NodeStats {
     /// Returns a reason to eject this node if it replies much more slowly than other nodes, or not at all.
     /// `peers_us` is the time of the last reply from any other replica.
     pub(super) fn outlier(&self, now_us: u64, peers_us: u64) -> Option<EjectionCause> {
-        let bound_us = self.bound_us?;
+        let bound_us = self.bound_us()?;
         let slow = decayed(self.slow_replies, now_us.saturating_sub(self.last_slow_us), SLOW_HALF_LIFE_US);
         if slow >= SLOW_REPLIES_TO_EJECT && self.decayed_latency_us(now_us) > bound_us {
             return Some(EjectionCause::Slow {
@@ -440,10 +429,6 @@ impl NodeStats {
         // If no other node replies either, the problem is probably on the client's side.
         let peers_reply = now_us.saturating_sub(peers_us) < SILENT_US / 4;
         (waited_us >= SILENT_US && peers_reply).then_some(EjectionCause::Silent { waited_us })
-    }
-
-    pub(super) fn eject_outlier(&mut self, now_us: u64, cause: EjectionCause) {
-        self.eject(now_us, cause);
     }
 
     /// Returns whether this node is ejected and a probe is due. If so, records that a probe is in flight.
@@ -497,7 +482,7 @@ impl NodeStats {
 
     /// Returns whether the node has left reads unanswered for longer than a healthy node needs to reply.
     pub(super) fn is_overdue(&self, now_us: u64) -> bool {
-        self.bound_us.is_some_and(|bound| self.unanswered_us(now_us) as f64 > bound)
+        self.bound_us().is_some_and(|bound| self.unanswered_us(now_us) as f64 > bound)
     }
 
     /// Returns the time until which the node is avoided because of failures, or 0 if its last read succeeded.
@@ -521,10 +506,6 @@ impl NodeStats {
 
     fn decayed_load(&self, now_us: u64) -> f64 {
         decayed(self.load, now_us.saturating_sub(self.last_reply_us), HALF_LIFE_US)
-    }
-
-    pub(super) fn last_reply_us(&self) -> u64 {
-        self.last_reply_us
     }
 }
 

@@ -9,9 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::ReadPolicy;
-use super::node_stats::{
-    DecayingCount, Ejection, NodeStats, PeerStats, ProbeOutcome, ReadFailure, outlier_bound,
-};
+use super::node_stats::{DecayingCount, NodeStats, PeerStats, ReadFailure, ReadOutcome, outlier_bound};
 use kvorum_types::NodeId;
 
 /// The constants of [`queue_bound`]. A queue is clearly longer than another queue of length `q` if it exceeds
@@ -189,7 +187,7 @@ impl Balancer {
     }
 
     /// Records the result of a probe that [`Selection::probe`] requested.
-    pub fn probe_ended(&mut self, node: NodeId, now_us: u64, outcome: ProbeOutcome) {
+    pub fn probe_ended(&mut self, node: NodeId, now_us: u64, outcome: ReadOutcome) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.probe_ended(now_us, outcome);
         }
@@ -234,7 +232,8 @@ impl Balancer {
         let probe = if policy == ReadPolicy::Leader || !tried.is_empty() {
             None
         } else {
-            self.take_probe(candidates, node, now_us, random)
+            let mut others = candidates.iter().map(|candidate| candidate.node).filter(|other| *other != node);
+            others.find(|other| self.nodes.get_mut(other).is_some_and(|it| it.take_probe(now_us, random)))
         };
         Some(Selection { node, probe, reason: SelectionReason { pool, rule } })
     }
@@ -258,15 +257,15 @@ impl Balancer {
         }
         for candidate in candidates {
             let (peers, peers_answered_us) = self.peers(candidates, candidate.node, now_us);
-            let ejected = self.ejected(candidates).filter(|ejected| ejected.is_for_latency()).count();
+            let ejected = self.ejected_for_latency(candidates);
             let Some(node) = self.nodes.get_mut(&candidate.node) else { continue };
-            node.compare_with(peers);
+            node.peers = peers.or(node.peers);
             if is_frequent
                 && node.ejected.is_none()
                 && ejected < candidates.len() / 2
                 && let Some(cause) = node.outlier(now_us, peers_answered_us)
             {
-                node.eject_outlier(now_us, cause);
+                node.eject(now_us, cause);
             }
         }
     }
@@ -282,11 +281,12 @@ impl Balancer {
         let mut known: Vec<PeerStats> = others().filter_map(|other| other.as_peer(now_us)).collect();
         known.sort_by(|a, b| a.mean_latency_us.total_cmp(&b.mean_latency_us));
         let middle = known.len().saturating_sub(1) / 2;
-        (known.get(middle).copied(), others().map(NodeStats::last_reply_us).max().unwrap_or(0))
+        (known.get(middle).copied(), others().map(|other| other.last_reply_us).max().unwrap_or(0))
     }
 
-    fn ejected(&self, candidates: &[Candidate]) -> impl Iterator<Item = &Ejection> {
-        candidates.iter().filter_map(|candidate| self.nodes.get(&candidate.node)?.ejected.as_ref())
+    fn ejected_for_latency(&self, candidates: &[Candidate]) -> usize {
+        let ejections = candidates.iter().filter_map(|candidate| self.nodes.get(&candidate.node)?.ejected);
+        ejections.filter(|ejection| ejection.is_for_latency()).count()
     }
 
     /// Returns the first [`CandidatePool`] that is not empty, and its nodes.
@@ -300,8 +300,7 @@ impl Balancer {
         // Ignore ejections for latency if they affect more than half of the shard's replicas. A single read
         // ejects at most half of its shard's replicas. But an ejection applies to all shards, so reads of
         // different shards can together eject more.
-        let slow = self.ejected(candidates).filter(|ejected| ejected.is_for_latency()).count();
-        let too_many = slow > candidates.len() / 2;
+        let too_many = self.ejected_for_latency(candidates) > candidates.len() / 2;
         let is_healthy = |candidate: &Candidate| {
             let ejected = self.nodes.get(&candidate.node).and_then(|node| node.ejected.as_ref());
             ejected.is_none_or(|ejected| too_many && ejected.is_for_latency())
@@ -312,29 +311,19 @@ impl Balancer {
         // If every healthy replica is reported as slow, stay in the client's zone, because the replicas in
         // other zones are slow too.
         let any_fast = candidates.iter().any(|candidate| is_good(candidate) && is_fast(candidate));
-        let pools = [
-            CandidatePool::SameZone,
-            CandidatePool::Healthy,
-            CandidatePool::Untried,
-            CandidatePool::HealthyTried,
-            CandidatePool::All,
-        ];
-        pools.into_iter().find_map(|pool| {
-            let is_in = |candidate: &&Candidate| match pool {
-                CandidatePool::Leader => false,
-                CandidatePool::SameZone => {
-                    let is_same_zone = policy == ReadPolicy::Nearest && candidate.is_same_zone;
-                    is_same_zone && is_good(candidate) && (is_fast(candidate) || !any_fast)
-                }
-                CandidatePool::Healthy => is_good(candidate),
-                CandidatePool::Untried => is_untried(candidate),
-                CandidatePool::HealthyTried => is_healthy(candidate),
-                CandidatePool::All => true,
-            };
-            let nodes: Vec<NodeId> =
-                candidates.iter().filter(is_in).map(|candidate| candidate.node).collect();
+        let is_near = |candidate: &Candidate| {
+            let is_same_zone = policy == ReadPolicy::Nearest && candidate.is_same_zone;
+            is_same_zone && is_good(candidate) && (is_fast(candidate) || !any_fast)
+        };
+        let members = |pool, is_member: &dyn Fn(&Candidate) -> bool| {
+            let nodes: Vec<_> = candidates.iter().filter(|it| is_member(it)).map(|it| it.node).collect();
             (!nodes.is_empty()).then_some((pool, nodes))
-        })
+        };
+        members(CandidatePool::SameZone, &is_near)
+            .or_else(|| members(CandidatePool::Healthy, &is_good))
+            .or_else(|| members(CandidatePool::Untried, &is_untried))
+            .or_else(|| members(CandidatePool::HealthyTried, &is_healthy))
+            .or_else(|| members(CandidatePool::All, &|_| true))
     }
 
     /// Draws two nodes and chooses the first one, unless it is clearly worse. If possible, the second node is
@@ -366,23 +355,5 @@ impl Balancer {
 
     fn is_reported_slow(&self, node: NodeId, now_us: u64) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.is_reported_slow(now_us))
-    }
-
-    fn take_probe(
-        &mut self,
-        candidates: &[Candidate],
-        chosen: NodeId,
-        now_us: u64,
-        random: u64,
-    ) -> Option<NodeId> {
-        let mut probe = None;
-        for candidate in candidates.iter().filter(|candidate| candidate.node != chosen) {
-            if probe.is_none()
-                && self.nodes.get_mut(&candidate.node).is_some_and(|node| node.take_probe(now_us, random))
-            {
-                probe = Some(candidate.node);
-            }
-        }
-        probe
     }
 }

@@ -62,7 +62,7 @@ fn read_on(balancer: &mut Balancer, from_us: u64, turns: u64, slow: &[NodeId]) -
     for turn in 1..=turns {
         let now_us = from_us + turn * 10 * MS;
         if let Some(node) = choose(balancer, now_us, turn).probe {
-            balancer.probe_ended(node, now_us, ProbeOutcome::Cancelled);
+            balancer.probe_ended(node, now_us, ReadOutcome::Cancelled);
         }
         for node in [A, B, C] {
             answer(balancer, node, now_us, if slow.contains(&node) { 40 * MS } else { MS });
@@ -71,14 +71,8 @@ fn read_on(balancer: &mut Balancer, from_us: u64, turns: u64, slow: &[NodeId]) -
     from_us + turns * 10 * MS
 }
 
-fn ejected(balancer: &Balancer, now_us: u64) -> Vec<NodeId> {
-    let selection = Selection {
-        node: A,
-        probe: None,
-        reason: SelectionReason { pool: CandidatePool::All, rule: SelectionRule::OnlyCandidate },
-    };
-    let infos = balancer.explain(selection, &three(), now_us).candidates;
-    infos.iter().filter(|info| info.ejected.is_some()).map(|info| info.node).collect()
+fn ejected(balancer: &Balancer) -> Vec<NodeId> {
+    balancer.nodes.iter().filter(|(_, stats)| stats.ejected.is_some()).map(|(node, _)| *node).collect()
 }
 
 /// Makes up to 20 reads, 10 ms apart, until one requests a probe. Returns the probed node and the time.
@@ -178,17 +172,17 @@ fn three_failures_in_a_row_eject_a_node_until_probes_succeed() {
     let mut now_us = 2 * SECOND;
     for need in [1, 2, 4] {
         for _ in 0..3 {
-            assert!(ejected(&balancer, now_us).is_empty());
+            assert!(ejected(&balancer).is_empty());
             fail(&mut balancer, A, now_us, ReadFailure::NoReply);
         }
         // A failed probe resets the number of good probes to zero. A cancelled probe has no effect.
-        let failed = ProbeOutcome::Failed(ReadFailure::NoReply);
-        let good = ProbeOutcome::Answered { latency_us: 300 * MS, load: 0 };
+        let failed = ReadOutcome::Failed(ReadFailure::NoReply);
+        let good = ReadOutcome::Answered { latency_us: 300 * MS, load: 0 };
         let mut outcomes = vec![good; need - 1];
-        outcomes.extend([ProbeOutcome::Cancelled, failed]);
+        outcomes.extend([ReadOutcome::Cancelled, failed]);
         outcomes.extend(vec![good; need]);
         for outcome in outcomes {
-            assert_eq!(ejected(&balancer, now_us), [A]);
+            assert_eq!(ejected(&balancer), [A]);
             let (probe, at_us) = next_probe(&mut balancer, now_us).expect("a probe");
             assert_eq!(probe, A);
             // No second probe is sent while one is in flight. Reads go to the other nodes.
@@ -197,7 +191,7 @@ fn three_failures_in_a_row_eject_a_node_until_probes_succeed() {
             now_us = at_us + 300 * MS;
             balancer.probe_ended(A, now_us, outcome);
         }
-        assert!(ejected(&balancer, now_us).is_empty());
+        assert!(ejected(&balancer).is_empty());
     }
 }
 
@@ -208,7 +202,7 @@ fn a_high_failure_ratio_ejects_a_node() {
     // Two of three reads fail, so there are never three failures in a row.
     let turns = (1..200).find(|_| {
         (0..2).for_each(|_| fail(&mut balancer, A, now_us, ReadFailure::Overloaded));
-        let is_ejected = !ejected(&balancer, now_us).is_empty();
+        let is_ejected = !ejected(&balancer).is_empty();
         answer(&mut balancer, A, now_us, MS);
         is_ejected
     });
@@ -222,7 +216,7 @@ fn if_all_nodes_are_ejected_reads_serve_as_probes() {
     for node in [A, B, C] {
         (0..3).for_each(|_| fail(&mut balancer, node, now_us, ReadFailure::Stale));
     }
-    assert_eq!(ejected(&balancer, now_us), [A, B, C]);
+    assert_eq!(ejected(&balancer), [A, B, C]);
     let selection = choose(&mut balancer, now_us, random(1, 0));
     assert_eq!((selection.node, selection.reason.pool), (B, CandidatePool::Untried));
     answer(&mut balancer, B, now_us + 30 * MS, MS);
@@ -253,9 +247,9 @@ fn a_node_with_an_overdue_reply_is_avoided() {
 fn at_most_one_outlier_of_three_nodes_is_ejected() {
     let mut balancer = warmed_up();
     let now_us = read_on(&mut balancer, 2 * SECOND, 20, &[B]);
-    assert_eq!(ejected(&balancer, now_us), [B]);
+    assert_eq!(ejected(&balancer), [B]);
     let now_us = read_on(&mut balancer, now_us, 100, &[B, C]);
-    assert_eq!(ejected(&balancer, now_us), [B]);
+    assert_eq!(ejected(&balancer), [B]);
     assert_eq!(choose(&mut balancer, now_us, random(1, 0)).node, A);
 }
 
@@ -264,18 +258,18 @@ fn a_few_slow_replies_or_one_pause_eject_no_node() {
     let mut balancer = warmed_up();
     let mut now_us = read_on(&mut balancer, 2 * SECOND, 1, &[B]);
     now_us = read_on(&mut balancer, now_us + SECOND, 1, &[B]);
-    assert!(ejected(&balancer, now_us).is_empty());
+    assert!(ejected(&balancer).is_empty());
     // Forty reads that are sent and answered at the same time count as one slow reply.
     (0..40).for_each(|_| answer(&mut balancer, C, now_us, 400 * MS));
     choose(&mut balancer, now_us, 0);
-    assert!(ejected(&balancer, now_us).is_empty());
+    assert!(ejected(&balancer).is_empty());
 }
 
 #[test]
 fn no_node_is_ejected_if_all_are_slow() {
     let mut balancer = warmed_up();
-    let now_us = read_on(&mut balancer, 2 * SECOND, 300, &[A, B, C]);
-    assert!(ejected(&balancer, now_us).is_empty());
+    read_on(&mut balancer, 2 * SECOND, 300, &[A, B, C]);
+    assert!(ejected(&balancer).is_empty());
 }
 
 #[test]
@@ -288,7 +282,7 @@ fn clients_with_few_reads_avoid_slow_nodes_without_ejecting_them() {
         answer_all(&mut balancer, &[A, C], now_us, MS);
         answer(&mut balancer, B, now_us, 40 * MS);
     }
-    assert!(ejected(&balancer, now_us).is_empty());
+    assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, now_us, random(1, 0));
     assert_eq!(
         (selection.node, selection.reason.rule),
@@ -306,15 +300,15 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
     let mut now_us = 2 * SECOND;
     for need in [12, 18, 24, 24] {
         now_us = read_on(&mut balancer, now_us, 30, &[B]);
-        assert_eq!(ejected(&balancer, now_us), [B]);
+        assert_eq!(ejected(&balancer), [B]);
         let began_us = now_us;
         let mut probes = 0;
-        while !ejected(&balancer, now_us).is_empty() {
+        while !ejected(&balancer).is_empty() {
             let (probe, at_us) = next_probe(&mut balancer, now_us).expect("a probe");
             assert_eq!(probe, B);
             now_us = at_us + 2 * MS;
             answer_all(&mut balancer, &[A, C], now_us, MS);
-            balancer.probe_ended(B, now_us, ProbeOutcome::Answered { latency_us: 2 * MS, load: 0 });
+            balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: 2 * MS, load: 0 });
             probes += 1;
         }
         // A node is also readmitted after three seconds without a bad probe.
@@ -325,9 +319,8 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
     // requires only 12 good probes, like the first one.
     now_us = read_on(&mut balancer, now_us, 9_500, &[]);
     now_us = read_on(&mut balancer, now_us, 30, &[B]);
-    let selection = choose(&mut balancer, now_us, 0);
-    let infos = balancer.explain(selection, &three(), now_us).candidates;
-    assert_eq!(infos[1].ejected.map(|ejection| ejection.needed_probes), Some(12));
+    choose(&mut balancer, now_us, 0);
+    assert_eq!(balancer.nodes[&B].ejected.map(|ejection| ejection.needed_probes), Some(12));
 }
 
 #[test]
@@ -337,9 +330,9 @@ fn a_bad_probe_cancels_eight_good_ones() {
     let runs = [1, 1, 1, 1, 1, 1, 1, 1, 1, 40, 1].map(|latency_ms| {
         let (_, at_us) = next_probe(&mut balancer, now_us).expect("a probe");
         now_us = at_us + latency_ms * MS;
-        balancer.probe_ended(B, now_us, ProbeOutcome::Answered { latency_us: latency_ms * MS, load: 0 });
-        let selection = choose(&mut balancer, now_us, 0);
-        balancer.explain(selection, &three(), now_us).candidates[1].ejected.expect("ejected").good_probes
+        balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: latency_ms * MS, load: 0 });
+        choose(&mut balancer, now_us, 0);
+        balancer.nodes[&B].ejected.expect("ejected").good_probes
     });
     assert_eq!(runs, [1, 2, 3, 4, 5, 6, 7, 8, 9, 1, 2]);
 }
@@ -355,7 +348,7 @@ fn probes_are_rare_and_time_out() {
         selection
             .probe
             .into_iter()
-            .for_each(|node| balancer.probe_ended(node, now_us, ProbeOutcome::Cancelled));
+            .for_each(|node| balancer.probe_ended(node, now_us, ReadOutcome::Cancelled));
         selection.probe.is_some()
     });
     let probes = probes.count();
@@ -383,14 +376,14 @@ fn a_readmitted_idle_node_does_not_turn_busy_ones_into_outliers() {
     };
     (1..200).for_each(|step| turn(&mut balancer, step * 10 * MS, 30, 30));
     (200..300).for_each(|step| turn(&mut balancer, step * 10 * MS, 30, 200));
-    assert_eq!(ejected(&balancer, 3 * SECOND), [B]);
+    assert_eq!(ejected(&balancer), [B]);
     let back = (300..1000).find(|step| {
         turn(&mut balancer, step * 10 * MS, 30, 1);
-        ejected(&balancer, step * 10 * MS).is_empty()
+        ejected(&balancer).is_empty()
     });
     let back = back.expect("it comes back");
     (back..back + 90).for_each(|step| turn(&mut balancer, step * 10 * MS, 30, 1));
-    assert!(ejected(&balancer, (back + 90) * 10 * MS).is_empty());
+    assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, (back + 90) * 10 * MS, random(0, 0));
     assert_eq!((selection.node, selection.reason.rule), (A, SelectionRule::Random { other: B }));
 }
@@ -424,18 +417,22 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
     (0..50).for_each(|_| balancer.sent(A, now_us));
     (0..50).for_each(|_| balancer.cancelled(A, now_us, 0));
     let info = |balancer: &mut Balancer, now_us| {
-        let selection = choose(balancer, now_us, 0);
-        balancer.explain(selection, &three(), now_us).candidates[0].clone()
+        choose(balancer, now_us, 0);
+        balancer.nodes[&A].clone()
     };
     let at_once = info(&mut balancer, now_us);
-    assert_eq!((at_once.in_flight, at_once.waited_us, at_once.latency_us), (0, 0, Some(MS)));
+    assert_eq!(
+        (at_once.in_flight, at_once.unanswered_us(now_us), at_once.latency_us(now_us).map(|us| us as u64)),
+        (0, 0, Some(MS))
+    );
     balancer.cancelled(A, now_us, 0);
     assert_eq!(info(&mut balancer, now_us).in_flight, 0);
     // The mean latency covers only about the last second, so a wait of half a second increases it
     // considerably.
     balancer.sent(A, now_us);
     balancer.cancelled(A, now_us + SECOND / 2, SECOND / 2);
-    assert!(info(&mut balancer, now_us + SECOND / 2).latency_us > Some(100 * MS));
+    let now_us = now_us + SECOND / 2;
+    assert!(info(&mut balancer, now_us).latency_us(now_us) > Some((100 * MS) as f64));
 }
 
 #[test]
@@ -449,13 +446,13 @@ fn silent_nodes_are_ejected_if_others_reply() {
     for turn in 0..30 {
         choose(&mut paused, now_us, turn);
     }
-    assert!(ejected(&paused, now_us).is_empty());
+    assert!(ejected(&paused).is_empty());
     for turn in 1..=100 {
         let now_us = 2 * SECOND + turn * 10 * MS;
         choose(&mut silent, now_us, turn);
         answer_all(&mut silent, &[B, C], now_us, MS);
     }
-    assert_eq!(ejected(&silent, now_us), [A]);
+    assert_eq!(ejected(&silent), [A]);
 }
 
 #[test]
@@ -466,7 +463,7 @@ fn nodes_that_left_the_map_are_forgotten() {
     assert_eq!(balancer.nodes.keys().copied().collect::<Vec<_>>(), [A, C]);
     balancer.answered(B, 2 * SECOND, MS, 9);
     balancer.failed(B, 2 * SECOND, ReadFailure::NoReply);
-    balancer.probe_ended(B, 2 * SECOND, ProbeOutcome::Cancelled);
+    balancer.probe_ended(B, 2 * SECOND, ReadOutcome::Cancelled);
     assert_eq!(balancer.nodes.len(), 2);
 }
 
@@ -477,8 +474,7 @@ fn selections_can_be_explained() {
     fail(&mut balancer, C, now_us, ReadFailure::Overloaded);
     balancer.slow_nodes_reported(&[C], now_us);
     let selection = choose(&mut balancer, now_us, random(1, 0));
-    let explanation = balancer.explain(selection, &three(), now_us);
-    let text = explanation.to_string();
+    let text = balancer.explain(selection, &three(), now_us);
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines[0], "node 1: chosen from the healthy replicas, because node 3 failed recently");
     assert_eq!(lines[1], "  node 1, leader, same zone: 1.0 ms, reads in flight: 0 (0 from this client)");
@@ -492,7 +488,7 @@ fn selections_can_be_explained() {
     );
     answer(&mut balancer, C, now_us, MS);
     let selection = choose(&mut balancer, now_us, random(1, 0));
-    assert!(balancer.explain(selection, &three(), now_us).to_string().starts_with(
+    assert!(balancer.explain(selection, &three(), now_us).starts_with(
         "node 1: chosen from the healthy replicas, because node 3 is reported as slow by the cluster\n"
     ));
 }

@@ -61,11 +61,12 @@ async fn calls_return_their_results() {
 
     assert!(client.timestamp().await.expect("timestamp") > outcome.commit_ts);
     client.connection().empty("payload").await.expect("empty");
-    let statuses = client.connection().statuses().await.expect("statuses");
-    assert_eq!(statuses.len(), 3);
-    assert!(statuses.iter().all(|(node, status)| {
-        status.as_ref().is_ok_and(|status| status.node.as_ref().is_some_and(|info| info.id == node.id))
-    }));
+    let nodes = client.connection().map().await.expect("map").nodes;
+    assert_eq!(nodes.len(), 3);
+    for node in nodes {
+        let status = client.connection().status(&node.grpc_addr).await.expect("status");
+        assert_eq!(status.node.map(|info| info.id), Some(node.id));
+    }
 }
 
 #[tokio::test]

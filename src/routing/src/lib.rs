@@ -1,7 +1,7 @@
 //! The lower half of the client library: finds the node for a request, sends the request, and retries it.
 //!
 //! A [`Connection`] takes and returns the messages of the protocol. Nodes and kvorum's own tools use it directly.
-//! Applications use `kvorum::Connection`, which adds transactions, subscriptions and types. This crate has no stable API.
+//! Applications use `kvorum::Client`, which adds transactions, subscriptions and types. This crate has no stable API.
 
 #![allow(missing_docs, reason = "an internal crate")]
 
@@ -129,23 +129,10 @@ impl Connection {
 
     /// Returns the status of the node with the gRPC address `addr`.
     pub async fn status(&self, addr: &str) -> Result<v1::GetStatusReply> {
-        let until = self.deadline.until()?;
-        match tokio::time::timeout_at(until, self.shared.map.dialer().status(addr)).await {
-            Ok(reply) => reply,
-            Err(_) => {
-                Err(Error::unavailable(format!("the node at {addr} did not reply before the deadline")))
-            }
-        }
-    }
-
-    /// Returns the status of every node in the shard map. If a node is unreachable, its status is an error.
-    /// The call itself fails only if the shard map can't be fetched.
-    pub async fn statuses(&self) -> Result<Vec<(v1::Node, Result<v1::GetStatusReply>)>> {
-        let nodes = self.map().await?.nodes;
-        let replies = nodes.into_iter().map(|node| async move {
-            let status = self.status(&node.grpc_addr).await;
-            (node, status)
-        });
-        Ok(futures::future::join_all(replies).await)
+        let reply =
+            tokio::time::timeout_at(self.deadline.until()?, self.shared.map.dialer().status(addr)).await;
+        reply.map_err(|_| {
+            Error::unavailable(format!("the node at {addr} did not reply before the deadline"))
+        })?
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::router::{Destination, RequestTarget};
 use crate::{ConnectionState, LinkError, ReadPolicy};
-use kvorum_balance::{Balancer, Candidate, HedgeAfter, HedgeBudget, ProbeOutcome, ReadFailure, Selection};
+use kvorum_balance::{Balancer, Candidate, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_version_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -39,8 +39,8 @@ pub struct ReplicaSelector {
 pub struct ChosenReplica {
     pub target: RequestTarget,
     /// An ejected node that gets a copy of the read as a probe.
-    probe: Option<RequestTarget>,
-    /// The number of replicas among which this one was chosen.
+    pub probe: Option<RequestTarget>,
+    /// The number of replicas among which this one was chosen, or 0 if only the leader can serve the request.
     pub replicas: usize,
 }
 
@@ -57,24 +57,12 @@ impl ReplicaSelector {
         self.balancer.lock().retain(nodes);
     }
 
-    fn now_us(&self) -> u64 {
-        as_us(self.began.elapsed())
+    fn probe_ended(&self, node: NodeId, outcome: ReadOutcome) {
+        self.balancer.lock().probe_ended(node, self.now_us(), outcome);
     }
 
-    fn choose(
-        &self,
-        reading: &ReadRouting<'_>,
-        candidates: &[Candidate],
-        tried: &[NodeId],
-    ) -> Option<Selection> {
-        let now_us = self.now_us();
-        let mut balancer = self.balancer.lock();
-        let selection = balancer.choose(reading.policy, candidates, tried, now_us, rand::random())?;
-        if let Some(route) = reading.route {
-            let explanation = balancer.explain(selection, candidates, now_us).to_string();
-            route.lock().extend(explanation.lines().map(str::to_owned));
-        }
-        Some(selection)
+    fn now_us(&self) -> u64 {
+        as_us(self.began.elapsed())
     }
 }
 
@@ -104,18 +92,17 @@ impl<'a> InFlightRead<'a> {
         let (replicas, now_us) = (self.replicas, self.replicas.now_us());
         let latency_us = now_us.saturating_sub(self.sent_us);
         let mut balancer = replicas.balancer.lock();
-        match node_feedback(result) {
-            NodeFeedback::Healthy { load, slow } => {
-                // Only record the latencies of single-key gets. Other reads take longer at every replica, so
-                // their latency says nothing about the node.
+        match outcome_of(result, latency_us) {
+            ReadOutcome::Answered { load, .. } => {
                 match result {
                     Ok(Reply::Get(_)) => balancer.answered(self.node, now_us, latency_us, load),
                     _ => balancer.answered_without_latency(self.node, now_us),
                 }
+                let slow: Vec<NodeId> = load_report(result).1.iter().copied().map(NodeId).collect();
                 balancer.slow_nodes_reported(&slow, now_us);
             }
-            NodeFeedback::Failed(kind) => balancer.failed(self.node, now_us, kind),
-            NodeFeedback::Neutral => balancer.cancelled(self.node, now_us, latency_us),
+            ReadOutcome::Failed(kind) => balancer.failed(self.node, now_us, kind),
+            ReadOutcome::Cancelled => balancer.cancelled(self.node, now_us, latency_us),
         }
     }
 }
@@ -129,60 +116,37 @@ impl Drop for InFlightRead<'_> {
     }
 }
 
-/// A probe in flight. Reports its outcome to the load balancer when it is dropped.
-struct InFlightProbe {
-    shared: Arc<ConnectionState>,
-    node: NodeId,
-    outcome: ProbeOutcome,
-}
-
-impl Drop for InFlightProbe {
-    fn drop(&mut self) {
-        let replicas = &self.shared.replicas;
-        replicas.balancer.lock().probe_ended(self.node, replicas.now_us(), self.outcome);
+/// Returns what the result of a call says about the health of the node.
+fn outcome_of(result: &LinkResult, latency_us: u64) -> ReadOutcome {
+    match result {
+        Ok(Reply::Error(error)) => match ErrorKind::from_name(&error.kind) {
+            Some(ErrorKind::Unavailable) if error.overloaded => ReadOutcome::Failed(ReadFailure::Overloaded),
+            Some(ErrorKind::Unavailable) => ReadOutcome::Failed(ReadFailure::Stale),
+            // An invalid or misrouted request says nothing about the node.
+            _ => ReadOutcome::Cancelled,
+        },
+        Ok(Reply::Get(_)) => ReadOutcome::Answered { latency_us, load: load_report(result).0 },
+        // Only the latencies of single-key gets can be compared. Other reads take longer at every replica, so a
+        // successful reply counts as fast.
+        Ok(_) => ReadOutcome::Answered { latency_us: 0, load: load_report(result).0 },
+        Err(LinkError::NotSent(_)) => ReadOutcome::Failed(ReadFailure::Unreachable),
+        Err(LinkError::Unknown(_)) => ReadOutcome::Failed(ReadFailure::NoReply),
     }
 }
 
-/// What the result of a call says about the health of the node.
-enum NodeFeedback {
-    /// The node replied. `slow` contains the nodes that the cluster considers slow.
-    Healthy {
-        load: u32,
-        slow: Vec<NodeId>,
-    },
-    Failed(ReadFailure),
-    /// The result says nothing about the node.
-    Neutral,
-}
-
-fn node_feedback(result: &LinkResult) -> NodeFeedback {
-    if let Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(What::Page(page)) })) = result {
-        return NodeFeedback::Healthy {
-            load: page.load,
-            slow: page.slow_nodes.iter().map(|node| NodeId(*node)).collect(),
-        };
-    }
+/// Returns the load that a node has reported, and the nodes that the cluster considers slow.
+fn load_report(result: &LinkResult) -> (u32, &[u64]) {
     let read_info = match result {
         Ok(Reply::Get(get)) => get.read_info.as_ref(),
         Ok(Reply::GetMany(many)) => many.read_info.first(),
         Ok(Reply::ScanPage(page)) => page.read_info.as_ref(),
         Ok(Reply::ChangesPage(page)) => page.read_info.as_ref(),
-        Ok(Reply::Error(error)) => {
-            return match ErrorKind::from_name(&error.kind) {
-                Some(ErrorKind::Unavailable) if error.overloaded => {
-                    NodeFeedback::Failed(ReadFailure::Overloaded)
-                }
-                Some(ErrorKind::Unavailable) => NodeFeedback::Failed(ReadFailure::Stale),
-                // An invalid or misrouted request says nothing about the node.
-                _ => NodeFeedback::Neutral,
-            };
+        Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(What::Page(page)) })) => {
+            return (page.load, &page.slow_nodes);
         }
-        Ok(_) => None,
-        Err(LinkError::NotSent(_)) => return NodeFeedback::Failed(ReadFailure::Unreachable),
-        Err(LinkError::Unknown(_)) => return NodeFeedback::Failed(ReadFailure::NoReply),
+        _ => None,
     };
-    let slow = read_info.map(|info| info.slow_nodes.iter().map(|node| NodeId(*node)).collect());
-    NodeFeedback::Healthy { load: read_info.map_or(0, |info| info.load), slow: slow.unwrap_or_default() }
+    read_info.map(|info| (info.load, info.slow_nodes.as_slice())).unwrap_or_default()
 }
 
 impl ConnectionState {
@@ -198,25 +162,24 @@ impl ConnectionState {
         let candidates = router.candidates(destination, &self.zone);
         let replicas = candidates.len();
         let chosen = |target, probe| Some(ChosenReplica { target, probe, replicas });
-        let is_here = |node: &NodeId| candidates.iter().any(|candidate| candidate.node == *node);
-        let leads = |node: &NodeId| candidates.iter().any(|one| one.node == *node && one.is_leader);
-        let may_prefer =
-            |node: &NodeId| is_here(node) && (reading.policy != ReadPolicy::Leader || leads(node));
-        let preferred =
-            reading.prefer.or(self.prefer).filter(|node| may_prefer(node) && !tried.contains(node));
-        if let Some(node) = preferred {
-            if let Some(route) = reading.route {
-                route.lock().push(format!("node {node}: the preferred node"));
-            }
+        let preferred = candidates.iter().find(|it| Some(it.node) == reading.prefer.or(self.prefer));
+        if let Some(&Candidate { node, is_leader, .. }) = preferred
+            && (is_leader || reading.policy != ReadPolicy::Leader)
+            && !tried.contains(&node)
+        {
+            reading.explain(|| format!("node {node}: the preferred node"));
             return chosen(router.target(destination, node)?, None);
         }
-        let selection = self.replicas.choose(reading, &candidates, tried)?;
+        let (now_us, mut balancer) = (self.replicas.now_us(), self.replicas.balancer.lock());
+        let selection = balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
+        reading.explain(|| balancer.explain(selection, &candidates, now_us));
+        drop(balancer);
         let probe = selection.probe.and_then(|node| router.target(destination, node));
         chosen(router.target(destination, selection.node)?, probe)
     }
 
-    /// Sends a read to the chosen replica, and possibly a hedged read to a second replica. Returns the reply
-    /// and the node that sent it.
+    /// Sends a read to the chosen replica, and possibly a hedged read to a second replica. Returns the second
+    /// replica if the result is from there.
     pub async fn call_replica(
         self: &Arc<Self>,
         chosen: &ChosenReplica,
@@ -224,25 +187,21 @@ impl ConnectionState {
         destination: Destination<'_>,
         request: Request,
         until: Instant,
-    ) -> (RequestTarget, LinkResult) {
+    ) -> (Option<RequestTarget>, LinkResult) {
         if reading.is_long_poll {
             if let Some(probe) = &chosen.probe {
                 // A long poll is not copied to the ejected node. Report the probe as cancelled, so that the
                 // balancer soon requests another one.
-                drop(InFlightProbe {
-                    shared: Arc::clone(self),
-                    node: probe.node,
-                    outcome: ProbeOutcome::Cancelled,
-                });
+                self.replicas.probe_ended(probe.node, ReadOutcome::Cancelled);
             }
-            return (chosen.target.clone(), self.call(&chosen.target, request, until).await);
+            return (None, self.call(&chosen.target, request, until).await);
         }
         if let Some(probe) = &chosen.probe {
             self.send_probe(probe, request.clone());
         }
         let target = &chosen.target;
         let Some(hedging) = &self.replicas.hedging else {
-            return (target.clone(), self.call_tracked(target, request, until).await);
+            return (None, self.call_tracked(target, request, until).await);
         };
         let wait_us = {
             let mut budget = hedging.lock();
@@ -251,7 +210,7 @@ impl ConnectionState {
         };
         let began = Instant::now();
         let reply = match wait_us {
-            None => (target.clone(), self.call_tracked(target, request, until).await),
+            None => (None, self.call_tracked(target, request, until).await),
             Some(wait_us) => {
                 let hedge_at = began + Duration::from_micros(wait_us);
                 self.call_hedged(chosen, reading, destination, request, hedge_at, until).await
@@ -271,38 +230,25 @@ impl ConnectionState {
         request: Request,
         hedge_at: Instant,
         until: Instant,
-    ) -> (RequestTarget, LinkResult) {
+    ) -> (Option<RequestTarget>, LinkResult) {
         let target = &chosen.target;
         let mut first = Box::pin(self.call_tracked(target, request.clone(), until));
         if let Ok(result) = timeout_at(hedge_at, &mut first).await {
-            return (target.clone(), result);
+            return (None, result);
         }
         let second = ReadRouting { prefer: None, ..*reading };
         let other = self.choose_replica(destination, &second, &[target.node]);
         let other = other.map(|other| other.target).filter(|other| other.node != target.node);
         let in_budget = || self.replicas.hedging.as_ref().is_some_and(|hedging| hedging.lock().try_spend());
-        let Some(other) = other.filter(|_| in_budget()) else { return (target.clone(), first.await) };
-        if let Some(route) = reading.route {
-            route
-                .lock()
-                .push(format!("node {} is slow: sent a hedged read to node {}", target.node, other.node));
-        }
+        let Some(other) = other.filter(|_| in_budget()) else { return (None, first.await) };
+        reading
+            .explain(|| format!("node {} is slow: sent a hedged read to node {}", target.node, other.node));
         let mut copy = Box::pin(self.call_tracked(&other, request, until));
         // If one of the two requests fails, wait for the other request.
-        let is_reply = |result: &LinkResult| {
-            matches!(node_feedback(result), NodeFeedback::Healthy { .. } | NodeFeedback::Neutral)
-        };
+        let has_failed = |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
         tokio::select! {
-            result = &mut first => if is_reply(&result) {
-                (target.clone(), result)
-            } else {
-                (other.clone(), copy.await)
-            },
-            result = &mut copy => if is_reply(&result) {
-                (other.clone(), result)
-            } else {
-                (target.clone(), first.await)
-            },
+            result = &mut first => if has_failed(&result) { (Some(other), copy.await) } else { (None, result) },
+            result = &mut copy => if has_failed(&result) { (None, first.await) } else { (Some(other), result) },
         }
     }
 
@@ -328,25 +274,11 @@ impl ConnectionState {
     }
 
     fn send_probe(self: &Arc<Self>, target: &RequestTarget, request: Request) {
-        let probe =
-            InFlightProbe { shared: Arc::clone(self), node: target.node, outcome: ProbeOutcome::Cancelled };
-        let target = target.clone();
+        let (shared, target) = (Arc::clone(self), target.clone());
         tokio::spawn(async move {
-            // Move the whole `InFlightProbe` into the task, not only some of its fields. When the task ends,
-            // the probe is dropped and reports its outcome.
-            let mut probe = probe;
-            let (sent, until) = (Instant::now(), Instant::now() + PROBE_TIMEOUT);
-            let result = probe.shared.call(&target, request, until).await;
-            probe.outcome = match node_feedback(&result) {
-                NodeFeedback::Healthy { load, .. } if matches!(result, Ok(Reply::Get(_))) => {
-                    ProbeOutcome::Answered { latency_us: as_us(sent.elapsed()), load }
-                }
-                // Only the latencies of single-key gets can be compared. For any other read, a successful
-                // reply counts as fast.
-                NodeFeedback::Healthy { load, .. } => ProbeOutcome::Answered { latency_us: 0, load },
-                NodeFeedback::Failed(kind) => ProbeOutcome::Failed(kind),
-                NodeFeedback::Neutral => ProbeOutcome::Cancelled,
-            };
+            let sent = Instant::now();
+            let result = shared.call(&target, request, sent + PROBE_TIMEOUT).await;
+            shared.replicas.probe_ended(target.node, outcome_of(&result, as_us(sent.elapsed())));
         });
     }
 }
@@ -369,4 +301,14 @@ pub struct ReadRouting<'a> {
     /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
     /// of the node.
     pub is_long_poll: bool,
+    /// Whether the timestamp in the reply is new, that is, issued after the request was sent.
+    pub is_latest: bool,
+}
+
+impl ReadRouting<'_> {
+    fn explain(&self, text: impl FnOnce() -> String) {
+        if let Some(route) = self.route {
+            route.lock().extend(text().lines().map(str::to_owned));
+        }
+    }
 }

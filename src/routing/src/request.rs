@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::replicas::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
+pub use crate::retry::SendMode;
 use crate::retry::{AttemptFailure, Attempts, RetryDecision};
 use crate::router::{Destination, RequestTarget};
 use crate::{Connection, ConnectionState, LinkError};
@@ -43,31 +44,6 @@ const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS)
 /// an error, the call fails without another attempt.
 pub type BuildRequest<'a> = &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
 
-/// A logical request, which may be sent several times.
-pub struct RequestSpec<'a> {
-    pub destination: Destination<'a>,
-    pub build: BuildRequest<'a>,
-    /// Whether the timestamps in the reply are new, that is, issued after the request was sent.
-    pub fresh: bool,
-    /// How to choose a replica, for reads that any replica can serve. `None` sends the request to the leader.
-    pub read: Option<ReadRouting<'a>>,
-}
-
-/// Which nodes may serve a request, and why it may be repeated.
-#[derive(Clone, Copy)]
-pub enum SendMode<'a> {
-    LeaderRead,
-    ReplicaRead(ReadRouting<'a>),
-    /// A write that needs no id, because repeating it has no further effect.
-    Idempotent,
-    /// All attempts have the same new id, so the write takes effect at most once (rule R8 in
-    /// docs/architecture/rules.md).
-    Write,
-    /// A write whose id was chosen by the caller, and may have been sent before.
-    WriteAs(RequestId),
-    Commit(RequestId),
-}
-
 /// Returns the content of a reply's expected variant, or an error if the reply has another one.
 #[macro_export]
 macro_rules! expect_reply {
@@ -84,60 +60,29 @@ pub fn unexpected_reply() -> Error {
     Error::undetermined("the type of the node's reply does not match the request")
 }
 
-enum SelectedNode {
-    /// The leader of the shard or, if the leader is unknown, a node that may know it.
-    Leader(RequestTarget),
-    /// A replica that the load balancer has chosen for a read.
-    Replica(ChosenReplica),
-}
-
-impl SelectedNode {
-    /// Returns the target, and the number of replicas that could serve the read. That number is 0 if only the
-    /// leader can serve the request.
-    fn parts(&self) -> (&RequestTarget, usize) {
-        match self {
-            Self::Leader(target) => (target, 0),
-            Self::Replica(chosen) => (&chosen.target, chosen.replicas),
-        }
-    }
-}
-
 impl Connection {
     /// Sends a request, and retries it until the client's deadline.
-    pub async fn send(
+    pub async fn send(&self, mode: SendMode<'_>, to: Destination<'_>, request: &Request) -> Result<Reply> {
+        self.send_with(mode, to, &|header, _| Ok(convert::with_header(request, header))).await
+    }
+
+    /// Like [`send`](Self::send), for a request that depends on its target, or that is built in place to save a copy.
+    pub async fn send_with(
         &self,
         mode: SendMode<'_>,
-        destination: Destination<'_>,
+        to: Destination<'_>,
         build: BuildRequest<'_>,
     ) -> Result<Reply> {
-        let until = self.deadline.until()?;
-        let (attempts, id, read) = match mode {
-            SendMode::LeaderRead => (Attempts::new(false), None, None),
-            SendMode::ReplicaRead(routing) => (Attempts::new(false), None, Some(routing)),
-            SendMode::Idempotent => (Attempts::idempotent(), None, None),
-            SendMode::Write => {
-                let id = self.shared.new_id(until).await?;
-                (Attempts::new(true), Some(id), None)
-            }
-            SendMode::WriteAs(id) => (Attempts::with_external_id(), Some(id), None),
-            SendMode::Commit(id) => (Attempts::for_commit(), Some(id), None),
-        };
-        let spec = RequestSpec { destination, build, fresh: id.is_some(), read };
-        self.shared.run_attempts(attempts, spec, id, until).await
+        self.shared.send(mode, to, build, self.deadline.until()?).await
     }
 
     /// Returns the routing of an ordinary read.
     pub fn routing(&self) -> ReadRouting<'static> {
-        ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false }
+        ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false, is_latest: false }
     }
 }
 
 impl ConnectionState {
-    /// Sends a read, and retries it after failures until its deadline.
-    pub async fn execute(self: &Arc<Self>, spec: RequestSpec<'_>, until: Instant) -> Result<Reply> {
-        self.run_attempts(Attempts::new(false), spec, None, until).await
-    }
-
     /// Sends a commit to the leader of the shard with the primary key, which is the smallest written key. All
     /// attempts have the same `id`, so the transaction is committed at most once.
     ///
@@ -166,29 +111,36 @@ impl ConnectionState {
         };
         let build =
             |header, _: &RequestTarget| Ok(Request::Commit(v1::CommitRequest { header, ..commit.clone() }));
-        let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
-        let reply = self.run_attempts(Attempts::for_commit(), spec, Some(id), until).await?;
+        let reply = self.send(SendMode::Commit(id), destination, &build, until).await?;
         Ok(Timestamp(expect_reply!(reply, Reply::Commit)?.commit_ts))
     }
 
-    /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
-    pub fn run_attempts<'a>(
+    /// Sends a request, and retries it until `until`. The future is boxed, so that the retry loop is compiled once, and
+    /// not again for each caller.
+    pub fn send<'a>(
         self: &'a Arc<Self>,
-        attempts: Attempts,
-        spec: RequestSpec<'a>,
-        id: Option<RequestId>,
+        mode: SendMode<'a>,
+        destination: Destination<'a>,
+        build: BuildRequest<'a>,
         until: Instant,
     ) -> BoxFuture<'a, Result<Reply>> {
-        Box::pin(self.retry_loop(attempts, spec, id, until))
+        Box::pin(self.retry_loop(mode, destination, build, until))
     }
 
     async fn retry_loop(
         self: &Arc<Self>,
-        mut attempts: Attempts,
-        spec: RequestSpec<'_>,
-        mut id: Option<RequestId>,
+        mode: SendMode<'_>,
+        destination: Destination<'_>,
+        build: BuildRequest<'_>,
         until: Instant,
     ) -> Result<Reply> {
+        let (mut id, read) = match &mode {
+            SendMode::LeaderRead | SendMode::Idempotent => (None, None),
+            SendMode::ReplicaRead(reading) => (None, Some(reading)),
+            SendMode::Write => (Some(self.new_id(until).await?), None),
+            SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => (Some(*id), None),
+        };
+        let mut attempts = Attempts::new(mode);
         let mut tried: Vec<NodeId> = Vec::new();
         let mut made = 0;
         let mut write_limit = FIRST_WRITE_ATTEMPT;
@@ -198,37 +150,35 @@ impl ConnectionState {
             if !attempts.has_time(until.saturating_duration_since(now)) {
                 return Err(attempts.deadline_error());
             }
-            let Some(selected) = self.select_node(&spec, &tried, salt.wrapping_add(tried.len())) else {
+            let Some(chosen) = self.select_node(destination, read, &tried, salt.wrapping_add(tried.len()))
+            else {
                 self.refresh_map();
                 sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
                 continue;
             };
-            let (target, replicas) = selected.parts();
-            let attempt_until = match spec.read {
+            let attempt_until = match read {
                 Some(_) => attempt_until(now, made, until),
                 None if id.is_some() && !attempts.is_commit() => until.min(now + write_limit),
                 None => until,
             };
             made += 1;
+            let target = &chosen.target;
             let header = self.header(id, attempt_until - now);
-            let request = (spec.build)(Some(header), target).map_err(|e| attempts.final_error(e))?;
-            let hedged;
-            let (target, result) = match (&selected, &spec.read) {
-                (SelectedNode::Replica(chosen), Some(reading)) if self.needs_one_call(chosen, reading) => {
-                    (target, self.call_tracked(target, request, attempt_until).await)
+            let request = build(Some(header), target).map_err(|e| attempts.final_error(e))?;
+            let (hedged, result) = match read {
+                None => (None, self.call(target, request, attempt_until).await),
+                Some(reading) if self.needs_one_call(&chosen, reading) => {
+                    (None, self.call_tracked(target, request, attempt_until).await)
                 }
-                (SelectedNode::Replica(chosen), Some(reading)) => {
-                    let call = self.call_replica(chosen, reading, spec.destination, request, attempt_until);
-                    // Boxed because this future is large and rarely needed.
-                    let (answered, result) = Box::pin(call).await;
-                    hedged = answered;
-                    (&hedged, result)
+                // Boxed because this future is large and rarely needed.
+                Some(reading) => {
+                    Box::pin(self.call_replica(&chosen, reading, destination, request, attempt_until)).await
                 }
-                _ => (target, self.call(target, request, attempt_until).await),
             };
+            let target = hedged.as_ref().unwrap_or(target);
             let failure = match self.classify(target, result) {
                 Ok(reply) => {
-                    self.observed.observe_reply(&reply, spec.fresh);
+                    self.observed.observe_reply(&reply, read.map_or(id.is_some(), |read| read.is_latest));
                     return Ok(reply);
                 }
                 Err(failure) => failure,
@@ -238,12 +188,12 @@ impl ConnectionState {
             let is_overload =
                 matches!(&failure, AttemptFailure::ErrorReply { error, .. } if error.overloaded);
             // An overloaded leader is still the leader. Searching for another one would only add load.
-            if !is_overload || spec.read.is_some() {
+            if !is_overload || read.is_some() {
                 self.record_failure(target, &failure, &mut tried);
             }
             // After a failed read, try another replica immediately. But wait after an overload, because the
             // other replicas may soon be overloaded too.
-            let has_other_replica = spec.read.is_some() && tried.len() < replicas && !is_overload;
+            let has_other_replica = tried.len() < chosen.replicas && !is_overload;
             match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
                 RetryDecision::After(_) if has_other_replica => {}
@@ -259,10 +209,16 @@ impl ConnectionState {
     }
 
     /// Chooses the node for the next attempt. Returns `None` if the cached map doesn't contain the shard.
-    fn select_node(&self, spec: &RequestSpec<'_>, tried: &[NodeId], salt: usize) -> Option<SelectedNode> {
-        match &spec.read {
-            Some(reading) => self.choose_replica(spec.destination, reading, tried).map(SelectedNode::Replica),
-            None => self.map.pick(spec.destination, tried, salt).map(SelectedNode::Leader),
+    fn select_node(
+        &self,
+        to: Destination<'_>,
+        read: Option<&ReadRouting<'_>>,
+        tried: &[NodeId],
+        salt: usize,
+    ) -> Option<ChosenReplica> {
+        match read {
+            Some(reading) => self.choose_replica(to, reading, tried),
+            None => Some(ChosenReplica { target: self.map.pick(to, tried, salt)?, probe: None, replicas: 0 }),
         }
     }
 
@@ -293,10 +249,9 @@ impl ConnectionState {
         match result {
             Ok(Reply::Error(error)) => {
                 let error = convert::error_from_proto(error);
-                let names_leader = match &error.moved {
-                    Some(moved) => self.map.apply_hint(target.shard.as_ref().map(|(id, _)| *id), moved),
-                    None => false,
-                };
+                let shard = target.shard.as_ref().map(|(id, _)| *id);
+                let names_leader =
+                    error.moved.as_ref().is_some_and(|moved| self.map.apply_hint(shard, moved));
                 Err(AttemptFailure::ErrorReply { error, names_leader })
             }
             Ok(reply) => Ok(reply),
@@ -327,16 +282,13 @@ impl ConnectionState {
             // Allow all nodes again, because the new leader may be a node that was tried before its election.
             tried.clear();
         }
-        if !node_failed {
-            return;
+        if node_failed {
+            tried.push(target.node);
         }
-        if let Some((shard, _)) = &target.shard
-            && !names_leader
-        {
-            self.map.forget_leader(*shard, target.node);
-        }
-        tried.push(target.node);
-        if !names_leader {
+        if node_failed && !names_leader {
+            if let Some((shard, _)) = &target.shard {
+                self.map.forget_leader(*shard, target.node);
+            }
             self.refresh_map();
         }
     }
@@ -379,13 +331,12 @@ impl ConnectionState {
         let build = |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
         // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
         // the leader of the system shard.
-        let destination = if self.map.pick(Destination::System, &[], 0).is_some() {
-            Destination::System
-        } else {
-            Destination::Any
-        };
-        let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
-        Ok(expect_reply!(self.execute(spec, until).await?, Reply::Timestamp)?.ts)
+        let is_known = self.map.pick(Destination::System, &[], 0).is_some();
+        let destination = if is_known { Destination::System } else { Destination::Any };
+        let reply = self.send(SendMode::LeaderRead, destination, &build, until).await?;
+        let ts = expect_reply!(reply, Reply::Timestamp)?.ts;
+        self.observed.observe_fresh(ts);
+        Ok(ts)
     }
 
     fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {

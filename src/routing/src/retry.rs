@@ -15,8 +15,9 @@
 
 use std::time::Duration;
 
+use crate::replicas::ReadRouting;
 use kvorum_pacing::Backoff;
-use kvorum_types::{Error, ErrorKind};
+use kvorum_types::{Error, ErrorKind, RequestId};
 
 /// The minimum time that must be left for another attempt. A shorter attempt would probably get no reply
 /// before the deadline, and the outcome of a write without a reply is unknown.
@@ -50,16 +51,29 @@ pub enum RetryDecision {
     Fail(Error),
 }
 
+/// Which nodes may serve a request, and why it may be repeated.
+#[derive(Clone, Copy)]
+pub enum SendMode<'a> {
+    LeaderRead,
+    ReplicaRead(ReadRouting<'a>),
+    /// A write that needs no id, because repeating it has no further effect and returns the same result. So the result
+    /// of any attempt is valid for all attempts.
+    Idempotent,
+    /// An idempotent write whose id passes a timestamp to the shard.
+    IdempotentAs(RequestId),
+    /// All attempts have the same new id, so the write takes effect at most once (rule R8 in
+    /// docs/architecture/rules.md).
+    Write,
+    /// A write whose id was chosen by the caller. The id is never renewed, because the caller may have sent the write
+    /// before this call. With a new id, the write could take effect a second time.
+    WriteAs(RequestId),
+    /// The commit of a transaction. Its id is never renewed, because it contains the start timestamp.
+    Commit(RequestId),
+}
+
 /// The state of a logical request across its attempts.
-#[derive(Debug)]
-pub struct Attempts {
-    write: bool,
-    /// Whether this is the commit of a transaction. After a conflict, the whole transaction must run again,
-    /// not only the commit.
-    commit: bool,
-    /// Whether the request can be repeated without further effects and with the same result. If so, the
-    /// result of any attempt is valid for all attempts.
-    idempotent: bool,
+pub struct Attempts<'a> {
+    mode: SendMode<'a>,
     backoff: Backoff,
     hops: u32,
     renewals: u32,
@@ -68,34 +82,13 @@ pub struct Attempts {
     last: Option<Error>,
 }
 
-impl Attempts {
-    /// Creates the state of a read, or of a write whose id may be renewed.
-    pub fn new(write: bool) -> Self {
-        let (backoff, hops, renewals) = (Backoff::REQUEST, 0, 0);
-        Self { write, commit: false, idempotent: false, backoff, hops, renewals, no_reply: None, last: None }
-    }
-
-    /// Creates the state of a write whose id was chosen by the caller. The id is never renewed, because the
-    /// caller may have sent the write before this call. With a new id, the write could take effect a second
-    /// time (rule R8 in docs/architecture/rules.md).
-    pub fn with_external_id() -> Self {
-        Self { renewals: MAX_RENEWALS, ..Self::new(true) }
-    }
-
-    /// Creates the state of a write that needs no id, because repeating it has no further effect and returns
-    /// the same result.
-    pub fn idempotent() -> Self {
-        Self { idempotent: true, ..Self::with_external_id() }
-    }
-
-    /// Creates the state of a transaction's commit. The id of a commit is never renewed, because it contains
-    /// the transaction's start timestamp.
-    pub fn for_commit() -> Self {
-        Self { commit: true, ..Self::with_external_id() }
+impl<'a> Attempts<'a> {
+    pub fn new(mode: SendMode<'a>) -> Self {
+        Self { mode, backoff: Backoff::REQUEST, hops: 0, renewals: 0, no_reply: None, last: None }
     }
 
     pub fn is_commit(&self) -> bool {
-        self.commit
+        matches!(self.mode, SendMode::Commit(_))
     }
 
     /// Returns whether there is enough time for another attempt. The first attempt is made even if only
@@ -130,12 +123,13 @@ impl Attempts {
         // A final conflict means that the transaction was aborted for good. This also settles the outcome of
         // earlier attempts without a reply: none of them has committed the transaction (rule R8).
         let is_final = error.conflict.as_ref().is_some_and(|conflict| conflict.is_final);
+        let may_renew = matches!(self.mode, SendMode::Write) && self.renewals < MAX_RENEWALS;
         match error.kind {
-            _ if is_final && (self.commit || error.is_duplicate()) => RetryDecision::Fail(error.clone()),
+            _ if is_final && (self.is_commit() || error.is_duplicate()) => RetryDecision::Fail(error.clone()),
             _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
             // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
             // the commit may have succeeded. To find out, send the same commit again.
-            ErrorKind::Conflict if self.commit && !self.has_unknown_outcome() => {
+            ErrorKind::Conflict if self.is_commit() && !self.has_unknown_outcome() => {
                 RetryDecision::Fail(error.clone())
             }
             ErrorKind::Moved if names_leader && self.hops < MAX_HOPS => {
@@ -149,9 +143,7 @@ impl Attempts {
             }
             // Renew the id only if every earlier attempt got a reply. Otherwise, the write may already have
             // taken effect, and with a new id it could take effect again (rule R7).
-            ErrorKind::TooOld
-                if self.write && !self.has_unknown_outcome() && self.renewals < MAX_RENEWALS =>
-            {
+            ErrorKind::TooOld if may_renew && !self.has_unknown_outcome() => {
                 self.renewals += 1;
                 RetryDecision::RenewId
             }
@@ -169,14 +161,15 @@ impl Attempts {
     }
 
     fn has_unknown_outcome(&self) -> bool {
-        self.write && self.no_reply.is_some()
+        self.no_reply.is_some() && !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
     }
 
     /// Returns the error for a call whose last attempt failed with `error`. This is `error` itself, or
     /// `Undetermined` if an earlier attempt may have taken effect.
     pub fn final_error(&self, error: Error) -> Error {
+        let is_idempotent = matches!(self.mode, SendMode::Idempotent | SendMode::IdempotentAs(_));
         match &self.no_reply {
-            Some(why) if self.write && !self.idempotent => Error::undetermined(format!(
+            Some(why) if self.has_unknown_outcome() && !is_idempotent => Error::undetermined(format!(
                 "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
                  failed: {}. Read before you write again",
                 error.message
@@ -188,7 +181,7 @@ impl Attempts {
     pub fn deadline_error(&self) -> Error {
         let last = self.last.as_ref().map_or("no attempt got a reply", |error| error.message.as_str());
         match (&self.no_reply, &self.last) {
-            (Some(why), _) if self.write => Error::undetermined(format!(
+            (Some(why), _) if self.has_unknown_outcome() => Error::undetermined(format!(
                 "the write may or may not have taken effect: one attempt got no reply ({why}), and no retry \
                  could determine the outcome before the deadline (last error: {last}). Read before you \
                  write again"
@@ -219,6 +212,8 @@ mod tests {
     use super::*;
     use kvorum_types::{Conflict, ConflictReason, Moved};
 
+    const ID: RequestId = RequestId { seen_ts: kvorum_types::Timestamp(1), unique: 1 };
+
     fn error_reply(kind: ErrorKind) -> AttemptFailure {
         AttemptFailure::ErrorReply { error: Error::new(kind, "test"), names_leader: false }
     }
@@ -229,7 +224,7 @@ mod tests {
 
     #[test]
     fn only_a_few_hints_in_a_row_are_followed_immediately() {
-        let mut attempts = Attempts::new(true);
+        let mut attempts = Attempts::new(SendMode::Write);
         let moved = || AttemptFailure::ErrorReply {
             error: Error::moved("elsewhere", Moved::default()),
             names_leader: true,
@@ -244,7 +239,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_the_maximum() {
-        let mut attempts = Attempts::new(false);
+        let mut attempts = Attempts::new(SendMode::LeaderRead);
         let waits: Vec<_> = (0..8)
             .map(|_| match attempts.on_failure(AttemptFailure::NotSent("down".into()), 1.0) {
                 RetryDecision::After(wait) => wait.as_millis(),
@@ -260,7 +255,7 @@ mod tests {
 
     #[test]
     fn writes_are_undetermined_only_after_an_attempt_without_a_reply() {
-        let mut attempts = Attempts::new(true);
+        let mut attempts = Attempts::new(SendMode::Write);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
         attempts.on_failure(AttemptFailure::NotSent("refused".into()), 0.5);
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
@@ -272,11 +267,11 @@ mod tests {
 
     #[test]
     fn the_result_of_an_idempotent_request_is_valid_for_all_attempts() {
-        let mut attempts = Attempts::idempotent();
+        let mut attempts = Attempts::new(SendMode::Idempotent);
         attempts.on_failure(no_reply(), 0.5);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
         for kind in [ErrorKind::Invalid, ErrorKind::Denied] {
-            let mut attempts = Attempts::idempotent();
+            let mut attempts = Attempts::new(SendMode::Idempotent);
             attempts.on_failure(no_reply(), 0.5);
             let decision = attempts.on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
@@ -285,7 +280,7 @@ mod tests {
 
     #[test]
     fn there_is_no_retry_without_enough_time() {
-        let mut attempts = Attempts::new(true);
+        let mut attempts = Attempts::new(SendMode::Write);
         assert!(attempts.has_time(Duration::from_millis(1)));
         assert!(!attempts.has_time(Duration::ZERO));
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
@@ -296,7 +291,7 @@ mod tests {
 
     #[test]
     fn undetermined_errors_count_as_missing_replies() {
-        let mut attempts = Attempts::new(true);
+        let mut attempts = Attempts::new(SendMode::Write);
         assert!(matches!(
             attempts.on_failure(error_reply(ErrorKind::Undetermined), 0.5),
             RetryDecision::After(_)
@@ -306,7 +301,7 @@ mod tests {
 
     #[test]
     fn reads_are_never_undetermined() {
-        let mut attempts = Attempts::new(false);
+        let mut attempts = Attempts::new(SendMode::LeaderRead);
         assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
         let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
@@ -315,19 +310,19 @@ mod tests {
 
     #[test]
     fn external_ids_are_never_renewed() {
-        let decision = Attempts::with_external_id().on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        let decision = Attempts::new(SendMode::WriteAs(ID)).on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
     }
 
     #[test]
     fn outdated_ids_are_renewed_only_if_every_attempt_got_a_reply() {
-        let mut first = Attempts::new(true);
+        let mut first = Attempts::new(SendMode::Write);
         for _ in 0..MAX_RENEWALS {
             assert_eq!(first.on_failure(error_reply(ErrorKind::TooOld), 0.5), RetryDecision::RenewId);
         }
         let last = first.on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(last, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
-        let mut later = Attempts::new(true);
+        let mut later = Attempts::new(SendMode::Write);
         later.on_failure(no_reply(), 0.5);
         let decision = later.on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
@@ -340,24 +335,27 @@ mod tests {
             AttemptFailure::ErrorReply { error: Error::conflict("locked", conflict), names_leader: false }
         };
         for is_final in [false, true] {
-            let decision = Attempts::for_commit().on_failure(conflict(is_final), 0.5);
+            let decision = Attempts::new(SendMode::Commit(ID)).on_failure(conflict(is_final), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
         }
-        let mut attempts = Attempts::for_commit();
+        let mut attempts = Attempts::new(SendMode::Commit(ID));
         attempts.on_failure(no_reply(), 0.5);
         assert!(matches!(attempts.on_failure(conflict(false), 0.5), RetryDecision::After(_)));
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
         let decision = attempts.on_failure(conflict(true), 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
         // After a conflict, a single-key write is retried until its deadline.
-        assert!(matches!(Attempts::new(true).on_failure(conflict(false), 0.5), RetryDecision::After(_)));
+        assert!(matches!(
+            Attempts::new(SendMode::Write).on_failure(conflict(false), 0.5),
+            RetryDecision::After(_)
+        ));
     }
 
     #[test]
     fn a_duplicate_settles_the_outcome_of_a_put_without_a_reply() {
         let conflict = Conflict { reason: ConflictReason::Duplicate, key: None, ts: None, is_final: true };
         let error = Error::conflict("duplicate", conflict);
-        let mut attempts = Attempts::new(true);
+        let mut attempts = Attempts::new(SendMode::Write);
         attempts.on_failure(no_reply(), 0.5);
         let decision = attempts.on_failure(AttemptFailure::ErrorReply { error, names_leader: false }, 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.is_duplicate()));
@@ -366,12 +364,12 @@ mod tests {
     #[test]
     fn invalid_requests_are_not_retried() {
         for kind in [ErrorKind::Invalid, ErrorKind::Denied, ErrorKind::Corrupt] {
-            let decision = Attempts::new(true).on_failure(error_reply(kind), 0.5);
+            let decision = Attempts::new(SendMode::Write).on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
         }
         // If an earlier attempt got no reply, the outcome is still unknown after one of these errors.
         for kind in [ErrorKind::Invalid, ErrorKind::Denied, ErrorKind::Corrupt] {
-            let mut attempts = Attempts::new(true);
+            let mut attempts = Attempts::new(SendMode::Write);
             attempts.on_failure(no_reply(), 0.5);
             let decision = attempts.on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));

@@ -44,6 +44,14 @@ pub struct RequestTarget {
     pub shard: Option<(ShardId, KeyRange)>,
 }
 
+impl RequestTarget {
+    /// Returns the part of a range of user keys that is in the target's shard, or the whole range if there is none.
+    pub fn clip(&self, range: &KeyRange) -> KeyRange {
+        let part = self.shard.as_ref().and_then(|(_, shard)| convert::user_range_of(shard).intersect(range));
+        part.unwrap_or_else(|| range.clone())
+    }
+}
+
 #[derive(Clone, Debug)]
 struct ShardRoute {
     shard: ShardDescriptor,
@@ -184,22 +192,16 @@ impl ShardRouter {
         }
         let Some(hint) = &moved.leader else { return false };
         self.nodes.insert(hint.node, hint.grpc_addr.as_str().into());
-        match about.and_then(|about| self.routes.iter_mut().find(|route| route.shard.id == about)) {
-            Some(route) => {
-                route.leader = Some(hint.node);
-                true
-            }
-            None => false,
-        }
+        let Some(route) = about.and_then(|about| self.route_mut(about)) else { return false };
+        route.leader = Some(hint.node);
+        true
     }
 
     /// Forgets that `node` leads `shard`, after the node was unreachable or replied that it is not the
     /// leader.
     pub fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
-        if let Some(route) = self.routes.iter_mut().find(|route| route.shard.id == shard)
-            && route.leader == Some(node)
-        {
-            route.leader = None;
+        if let Some(route) = self.route_mut(shard) {
+            route.leader.take_if(|leader| *leader == node);
         }
     }
 
@@ -242,36 +244,28 @@ impl ShardRouter {
         self.routes.iter().find(|route| route.shard.id == shard)
     }
 
+    fn route_mut(&mut self, shard: ShardId) -> Option<&mut ShardRoute> {
+        self.routes.iter_mut().find(|route| route.shard.id == shard)
+    }
+
     fn locate(&self, destination: Destination<'_>) -> Option<&ShardRoute> {
+        match destination {
+            Destination::Key(key) => self.find(|bound| bound.split_first() <= Some((&USER, key))),
+            Destination::Below(end) => {
+                let end = user_range(&KeyRange::new(Bytes::new(), end.map(Bytes::copy_from_slice))).end?;
+                self.find(|bound| *bound < end)
+            }
+            Destination::Internal(key) => self.find(|bound| *bound <= key),
+            Destination::System => self.route(ShardId::SYSTEM),
+            Destination::Any => None,
+        }
+    }
+
+    /// Returns the shard that contains a key. `is_reached` tells whether a bound is at or before this key.
+    fn find(&self, is_reached: impl Fn(&Bytes) -> bool) -> Option<&ShardRoute> {
         // The shards are sorted by key. Only the last shard that starts at or before the key can contain it.
-        // For `Below`, this is the last shard that starts before the bound.
-        let count = match destination {
-            Destination::Key(key) => {
-                self.routes.partition_point(|route| starts_at_or_before(&route.shard.range, key))
-            }
-            Destination::Below(bound) => {
-                let end = user_range(&KeyRange::new(Bytes::new(), bound.map(Bytes::copy_from_slice))).end?;
-                self.routes.partition_point(|route| route.shard.range.start < end)
-            }
-            Destination::Internal(key) => self.routes.partition_point(|route| route.shard.range.start <= key),
-            Destination::System => return self.route(ShardId::SYSTEM),
-            Destination::Any => return None,
-        };
-        let route = self.routes.get(count.checked_sub(1)?)?;
-        let holds = match (destination, &route.shard.range.end) {
-            (_, None) => true,
-            (Destination::Key(key), Some(end)) => {
-                !starts_at_or_before(&KeyRange::new(end.clone(), None), key)
-            }
-            (Destination::Internal(key), Some(end)) => *key < **end,
-            (Destination::Below(bound), Some(end)) => {
-                let internal =
-                    user_range(&KeyRange::new(Bytes::new(), bound.map(Bytes::copy_from_slice))).end?;
-                *end >= internal
-            }
-            _ => true,
-        };
-        holds.then_some(route)
+        let count = self.routes.partition_point(|route| is_reached(&route.shard.range.start));
+        self.routes[..count].last().filter(|route| !route.shard.range.end.as_ref().is_some_and(&is_reached))
     }
 
     /// Inserts a shard. The new entry replaces the previous entry with the same id. The shard's range is
@@ -284,10 +278,7 @@ impl ShardRouter {
                 routes.push(route);
                 continue;
             }
-            let old = route.shard.range.clone();
-            let mut parts = vec![KeyRange::new(old.start.clone(), Some(range.start.clone()))];
-            parts.extend(range.end.clone().map(|end| KeyRange::new(end, old.end.clone())));
-            for part in parts.into_iter().filter_map(|part| part.intersect(&old)) {
+            for part in route.shard.range.without([&range]) {
                 let mut left = route.clone();
                 left.shard.range = part;
                 routes.push(left);
@@ -296,16 +287,6 @@ impl ShardRouter {
         routes.push(new);
         routes.sort_by(|a, b| a.shard.range.start.cmp(&b.shard.range.start));
         self.routes = routes;
-    }
-}
-
-/// Returns whether `range` starts at or before a user key. The bounds of `range` include their keyspace byte,
-/// but `key` does not.
-fn starts_at_or_before(range: &KeyRange, key: &[u8]) -> bool {
-    match range.start.split_first() {
-        None => true,
-        Some((&USER, rest)) => rest <= key,
-        Some((space, _)) => *space < USER,
     }
 }
 

@@ -41,6 +41,13 @@ pub fn value(key: &[u8], value: &[u8]) -> Result<()> {
     Ok(())
 }
 
+/// Checks a key and its value, and returns their total size in bytes.
+pub fn entry(key: &[u8], value: &[u8]) -> Result<usize> {
+    self::key(key)?;
+    self::value(key, value)?;
+    Ok(key.len() + value.len())
+}
+
 /// Checks a bound of a scan. It may be one byte longer than a key, so that a scan can continue after the
 /// longest key.
 pub fn bound(name: &str, bound: &[u8]) -> Result<()> {
@@ -304,11 +311,7 @@ pub fn expect_bytes(of: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
 fn step_bytes(step: &v1::Step) -> Result<usize> {
     use v1::step::Step;
     match &step.step {
-        Some(Step::Put(put)) => {
-            key(&put.key)?;
-            value(&put.key, &put.value)?;
-            Ok(put.key.len() + put.value.len())
-        }
+        Some(Step::Put(put)) => entry(&put.key, &put.value),
         Some(Step::Delete(of) | Step::Get(of)) => key(of).map(|()| of.len()),
         Some(Step::Add(add)) => key(&add.key).map(|()| add.key.len() + 8),
         None => Err(Error::invalid("a step of the batch is empty: set one of put, delete, add, get")),
@@ -473,17 +476,12 @@ fn read_range(read: &v1::KeyRange) -> Result<usize> {
 fn write_bytes(write: &v1::Write) -> Result<(&Bytes, usize)> {
     use v1::write::Write;
     match &write.write {
-        Some(Write::Put(put)) => {
-            key(&put.key)?;
-            value(&put.key, &put.value)?;
-            Ok((&put.key, put.key.len() + put.value.len()))
-        }
+        Some(Write::Put(put)) => Ok((&put.key, entry(&put.key, &put.value)?)),
         Some(Write::Delete(of)) => key(of).map(|()| (of, of.len())),
         Some(Write::LeasedPut(put)) => {
-            key(&put.key)?;
-            value(&put.key, &put.value)?;
+            let size_bytes = entry(&put.key, &put.value)?;
             crate::lease::check_id(put.lease)?;
-            Ok((&put.key, put.key.len() + put.value.len()))
+            Ok((&put.key, size_bytes))
         }
         Some(Write::Add(add)) => key(&add.key).map(|()| (&add.key, add.key.len() + 8)),
         None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),

@@ -77,7 +77,7 @@ impl Client {
         };
         let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
         let open = v1::OpenConsumer { name: name.to_owned(), ranges, reset, start: start.clone(), opening };
-        let record = single_record(self.connection.consumer_request(What::Open(open)).await?)?;
+        let record = self.change_consumer(What::Open(open)).await?;
         let resumed = record.cursor != start;
         if resumed && options.since != Since::Now {
             tracing::warn!(
@@ -99,6 +99,12 @@ impl Client {
             cursor,
             oldest,
         })
+    }
+
+    async fn change_consumer(&self, what: What) -> Result<v1::ConsumerRecord> {
+        let record = self.connection.consumer_request(what).await?.into_iter().next();
+        record
+            .ok_or_else(|| Error::corrupt("a node replied to a request about one consumer without its state"))
     }
 
     /// Returns the position before the oldest change that can still be read. If there are no changes, returns
@@ -163,8 +169,7 @@ impl NamedConsumers<'_> {
     /// As for [`Consumer::acknowledge`].
     pub async fn acknowledge(self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
         let acknowledge = v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode() };
-        single_record(self.client.connection.consumer_request(What::Acknowledge(acknowledge)).await?)
-            .map(|_| ())
+        self.client.change_consumer(What::Acknowledge(acknowledge)).await.map(drop)
     }
 
     /// Deletes a named consumer. Returns whether it existed.
@@ -189,13 +194,6 @@ impl NamedConsumers<'_> {
         };
         Listing::whole(async move { Ok(connection.consumers().await?.into_iter().map(status).collect()) })
     }
-}
-
-fn single_record(records: Vec<v1::ConsumerRecord>) -> Result<v1::ConsumerRecord> {
-    records
-        .into_iter()
-        .next()
-        .ok_or_else(|| Error::corrupt("a node replied to a request about one consumer without its state"))
 }
 
 impl Consumer {

@@ -134,23 +134,16 @@ pub enum ChangeEvent {
 pub struct Delivery {
     /// The event.
     pub event: ChangeEvent,
-    position: CursorState,
-    origin: Arc<StreamOrigin>,
-}
-
-/// The data that all deliveries of a stream share.
-#[derive(PartialEq, Eq, Debug)]
-struct StreamOrigin {
+    pub(crate) position: CursorState,
     /// The template for the stream's cursors. [`Delivery::cursor`] copies it and sets the position.
-    cursor: Cursor,
-    key_ranges: Vec<KeyRange>,
+    pub(crate) origin: Arc<Cursor>,
 }
 
 impl Delivery {
     /// Returns the event's cursor. A subscription that starts at this cursor continues after the event. Store
     /// the cursor once the event has been processed.
     pub fn cursor(&self) -> Cursor {
-        self.origin.cursor.at(self.position.clone())
+        self.origin.at(self.position.clone())
     }
 }
 
@@ -191,7 +184,7 @@ impl Client {
     /// `Invalid` if a range is empty, or if the cursor is from a scan of other ranges. `TooOld` if it is from
     /// another cluster.
     pub fn subscribe(&self, options: SubscribeOptions) -> Result<ChangeStream> {
-        self.start_subscriber(options, None, false)
+        self.start_subscriber(options, None)
     }
 
     /// Like [`subscribe`](Self::subscribe), with bounded memory even if large ranges are deleted. `oversized` applies to
@@ -202,14 +195,13 @@ impl Client {
         max_changes: usize,
         oversized: Oversized,
     ) -> Result<ChangeStream> {
-        self.start_subscriber(options, Some(max_changes), oversized == Oversized::Fail)
+        self.start_subscriber(options, Some((max_changes, oversized)))
     }
 
     fn start_subscriber(
         &self,
         options: SubscribeOptions,
-        max_changes: Option<usize>,
-        ends_at_larger: bool,
+        limit: Option<(usize, Oversized)>,
     ) -> Result<ChangeStream> {
         let key_ranges = options.key_ranges()?;
         let cluster = self.connection.cluster()?;
@@ -222,21 +214,17 @@ impl Client {
         let subscriber = subscriber::Subscriber {
             // The client's deadline doesn't apply to the stream, which has no end.
             client: self.with_deadline(CALL_DEADLINE),
-            origin: Arc::new(StreamOrigin { cursor, key_ranges }),
+            origin: Arc::new(cursor),
+            key_ranges,
             before_images: options.before_images,
-            max_changes,
-            ends_at_larger,
+            limit,
             sender,
             progress_target: progress_receiver,
             future_target: Timestamp::ZERO,
         };
-        let task = tokio::spawn(kvorum_memory::inherit(subscriber.run(options.since)));
-        Ok(ChangeStream {
-            events: VecDeque::new(),
-            batches,
-            progress_target,
-            _task: AbortOnDropHandle::new(task),
-        })
+        let task =
+            AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(subscriber.run(options.since))));
+        Ok(ChangeStream { events: VecDeque::new(), batches, progress_target, _task: task })
     }
 
     /// Returns the position in the changelog where a subscription starts.

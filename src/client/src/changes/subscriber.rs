@@ -31,10 +31,11 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{ChangeEvent, Delivery, Since, StreamOrigin};
+use super::{ChangeEvent, Delivery, Oversized, Since};
 use crate::{Client, ScanOptions};
-use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, CursorState};
+use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, Cursor, CursorState};
 use kvorum_pacing::Backoff;
+use kvorum_routing::calls::changes::changes_request;
 use kvorum_routing::retry::is_transient;
 use kvorum_rpc::{convert, v1};
 use kvorum_types::{Changes, Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
@@ -62,12 +63,11 @@ const MAX_BATCH_BYTES: usize = 256 * 1024;
 
 pub(super) struct Subscriber {
     pub(super) client: Client,
-    pub(super) origin: Arc<StreamOrigin>,
+    pub(super) origin: Arc<Cursor>,
+    pub(super) key_ranges: Vec<KeyRange>,
     pub(super) before_images: bool,
-    /// See [`ChangelogMerger::with_max_changes`].
-    pub(super) max_changes: Option<usize>,
-    /// Whether a larger transaction ends the stream.
-    pub(super) ends_at_larger: bool,
+    /// The limit for [`ChangelogMerger::with_max_changes`], and what happens to a larger transaction.
+    pub(super) limit: Option<(usize, Oversized)>,
     pub(super) sender: mpsc::Sender<Result<Vec<Delivery>>>,
     pub(super) progress_target: watch::Receiver<Timestamp>,
     /// The timestamp up to which progress was requested. Zero unless this timestamp is in the future.
@@ -82,43 +82,28 @@ enum WaitOutcome {
     TimedOut,
 }
 
-/// The reason why the task ends.
-enum StreamEnd {
-    /// The application has dropped the stream.
-    Dropped,
-    Failed(Error),
-}
-
-impl From<Error> for StreamEnd {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
 impl Subscriber {
     pub(super) async fn run(mut self, since: Since) {
-        if let Err(StreamEnd::Failed(error)) = self.stream_from(since).await {
+        if let Err(error) = self.stream_from(since).await {
             // The send fails only if the application has dropped the stream.
             let _ = self.sender.send(Err(error)).await;
         }
     }
 
-    async fn stream_from(&mut self, since: Since) -> Result<(), StreamEnd> {
+    async fn stream_from(&mut self, since: Since) -> Result<()> {
         let is_oldest = since == Since::Oldest;
-        let position = self.retry(|| self.client.resolve_start(&self.origin.key_ranges, &since)).await?;
+        let position = self.retry(|| self.client.resolve_start(&self.key_ranges, &since)).await?;
         let mut after = match position {
             CursorState::Streaming { after } => after,
             CursorState::Scanning { at, next } => self.scan(at, next).await?,
         };
         loop {
-            let mut merger = ChangelogMerger::new(self.origin.key_ranges.clone(), after)?
-                .with_max_changes(self.max_changes);
+            let mut merger = ChangelogMerger::new(self.key_ranges.clone(), after)?
+                .with_max_changes(self.limit.map(|(max_changes, _)| max_changes));
             match self.stream_changes(&mut merger, after).await {
                 // The changelog was truncated before any change was delivered. Continue with the oldest
                 // change that is left.
-                Err(StreamEnd::Failed(Error { oldest: Some(oldest), .. }))
-                    if is_oldest && merger.watermark() == after =>
-                {
+                Err(Error { oldest: Some(oldest), .. }) if is_oldest && merger.watermark() == after => {
                     after = oldest;
                 }
                 ended => return ended,
@@ -126,11 +111,7 @@ impl Subscriber {
         }
     }
 
-    async fn stream_changes(
-        &mut self,
-        merger: &mut ChangelogMerger,
-        after: Timestamp,
-    ) -> Result<(), StreamEnd> {
+    async fn stream_changes(&mut self, merger: &mut ChangelogMerger, after: Timestamp) -> Result<()> {
         let mut waits = ShardWaits::default();
         loop {
             let now = self.retry(|| self.client.timestamp()).await?;
@@ -142,8 +123,7 @@ impl Subscriber {
                 return Err(Error::invalid(format!(
                     "timestamp {after} is in the future; the newest one is {now}. Start at \
                      {now} or an earlier timestamp"
-                ))
-                .into());
+                )));
             }
             // If progress up to a timestamp was requested, read only up to this timestamp. The round then
             // doesn't wait for concurrent writes with later timestamps.
@@ -160,7 +140,7 @@ impl Subscriber {
                 match self.wait(merger, &mut waits).await? {
                     WaitOutcome::NewChanges(available_ts) if available_ts <= merger.watermark() => {
                         self.deliver(merger).await?;
-                        self.send_progress(merger).await?;
+                        self.send_progress(merger.position()).await?;
                     }
                     // Read the changes of the other shards up to the reported timestamp. Requesting a new
                     // timestamp would cost another round trip.
@@ -169,7 +149,7 @@ impl Subscriber {
                         break;
                     }
                     WaitOutcome::ProgressRequested => break,
-                    WaitOutcome::TimedOut => self.send_progress(merger).await?,
+                    WaitOutcome::TimedOut => self.send_progress(merger.position()).await?,
                 }
                 if merger.watermark() == before {
                     // The watermark usually advances even if there are no changes. If it has not advanced,
@@ -183,7 +163,7 @@ impl Subscriber {
 
     /// Reads all changes up to `target` and delivers complete transactions. Returns whether any transaction
     /// was delivered.
-    async fn fetch_up_to(&self, merger: &mut ChangelogMerger, target: Timestamp) -> Result<bool, StreamEnd> {
+    async fn fetch_up_to(&self, merger: &mut ChangelogMerger, target: Timestamp) -> Result<bool> {
         let mut sent_any = false;
         let mut warned = Instant::now();
         let mut locked = LOCKED_BACKOFF;
@@ -195,7 +175,7 @@ impl Subscriber {
             let mut pages = futures::stream::iter(requests)
                 .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
                 .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
-                .map(|(request, up_to)| self.fetch_page(request, up_to))
+                .map(|(request, up_to)| self.client.changes_up_to(request, up_to, self.before_images))
                 .buffer_unordered(SHARDS_AT_A_TIME);
             let before = merger.watermark();
             let (mut advanced, mut failed) = (false, None);
@@ -207,7 +187,7 @@ impl Subscriber {
                         up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
                     }
                     Err(error) if is_transient(&error) => failed = Some(error),
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(error),
                 }
             }
             drop(pages);
@@ -223,14 +203,14 @@ impl Subscriber {
                 locked.wait().await;
             }
             if merger.watermark() > before {
-                self.send_progress(merger).await?;
+                self.send_progress(merger.position()).await?;
             }
         }
         Ok(sent_any)
     }
 
     /// Delivers all complete transactions. Returns whether any transaction was delivered.
-    async fn deliver(&self, merger: &mut ChangelogMerger) -> Result<bool, StreamEnd> {
+    async fn deliver(&self, merger: &mut ChangelogMerger) -> Result<bool> {
         let mut sent_any = false;
         loop {
             let (mut batch, mut size_bytes) = (Vec::new(), 0);
@@ -238,11 +218,11 @@ impl Subscriber {
                 && size_bytes < MAX_BATCH_BYTES
                 && let Some(changes) = merger.next()
             {
-                if let Some(max_changes) =
-                    self.max_changes.filter(|_| self.ends_at_larger && changes.changes.is_empty())
+                if let Some((max_changes, Oversized::Fail)) = self.limit
+                    && changes.changes.is_empty()
                 {
                     self.send(batch).await?;
-                    return Err(too_large(changes.commit_ts, max_changes).into());
+                    return Err(too_large(changes.commit_ts, max_changes));
                 }
                 size_bytes += changes.encoded_bytes();
                 let position = CursorState::Streaming { after: changes.commit_ts };
@@ -256,8 +236,7 @@ impl Subscriber {
         }
     }
 
-    async fn send_progress(&self, merger: &ChangelogMerger) -> Result<(), StreamEnd> {
-        let after = merger.position();
+    async fn send_progress(&self, after: Timestamp) -> Result<()> {
         self.send(vec![self.delivery(ChangeEvent::Progress(after), CursorState::Streaming { after })]).await
     }
 
@@ -265,17 +244,13 @@ impl Subscriber {
         Delivery { event, position, origin: Arc::clone(&self.origin) }
     }
 
-    async fn send(&self, batch: Vec<Delivery>) -> Result<(), StreamEnd> {
-        self.sender.send(Ok(batch)).await.map_err(|_| StreamEnd::Dropped)
+    async fn send(&self, batch: Vec<Delivery>) -> Result<()> {
+        self.sender.send(Ok(batch)).await.map_err(|_| stream_dropped())
     }
 
     /// Waits until a shard has changes, progress is requested, or the time limit [`WAIT_MS`] is reached. Long
     /// polls that have not ended are kept for the next call, because they can't be cancelled at the node.
-    async fn wait(
-        &mut self,
-        merger: &mut ChangelogMerger,
-        waits: &mut ShardWaits,
-    ) -> Result<WaitOutcome, StreamEnd> {
+    async fn wait(&mut self, merger: &mut ChangelogMerger, waits: &mut ShardWaits) -> Result<WaitOutcome> {
         // Return after this time even if nothing has happened. The caller then reports its progress or, if a
         // shard was unreachable, tries other replicas.
         let until = Instant::now() + Duration::from_millis(WAIT_MS.into());
@@ -301,14 +276,14 @@ impl Subscriber {
                         Err(error) if is_transient(&error) => {
                             tracing::debug!(%error, "waiting for changes of a shard failed; retrying");
                         }
-                        Err(error) => return Err(error.into()),
+                        Err(error) => return Err(error),
                     }
                 }
                 changed = self
                     .progress_target
                     .wait_for(|target| *target > merger.watermark() && *target != future_target) =>
                 {
-                    return changed.map(|_| WaitOutcome::ProgressRequested).map_err(|_| StreamEnd::Dropped);
+                    return changed.map(|_| WaitOutcome::ProgressRequested).map_err(|_| stream_dropped());
                 }
                 () = sleep_until(until) => return Ok(WaitOutcome::TimedOut),
             }
@@ -325,17 +300,11 @@ impl Subscriber {
                     wait_ms: WAIT_MS,
                     new_changes,
                     before_images: self.before_images,
-                    ..request_to_proto(&request)
+                    ..changes_request(request.range.clone(), request.after)
                 };
                 waits.in_progress.push(wait_for_changes(self.client.clone(), request, wait));
             }
         }
-    }
-
-    async fn fetch_page(&self, part: ChangelogRequest, up_to: Timestamp) -> Result<ChangelogPage> {
-        let before_images = self.before_images;
-        let request = v1::ChangesPageRequest { up_to_ts: up_to.0, before_images, ..request_to_proto(&part) };
-        page_from_proto(&part, self.client.connection.changes_page(request).await?)
     }
 
     /// Splits requests at the shard boundaries in the cached map. If the map is outdated, a reply may cover
@@ -350,56 +319,41 @@ impl Subscriber {
     }
 
     /// Repeats an operation until it succeeds or fails permanently.
-    async fn retry<T, F: Future<Output = Result<T>>>(
-        &self,
-        operation: impl Fn() -> F,
-    ) -> Result<T, StreamEnd> {
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, operation: impl Fn() -> F) -> Result<T> {
         let mut warned = Instant::now();
         loop {
             match operation().await {
-                Ok(value) => return Ok(value),
                 Err(error) if is_transient(&error) => {
                     warn_occasionally(&mut warned, &error);
-                    if self.sender.is_closed() {
-                        return Err(StreamEnd::Dropped);
-                    }
                     sleep(Backoff::REQUEST.steady_delay()).await;
                 }
-                Err(error) => return Err(error.into()),
+                result => return result,
             }
         }
     }
 
     /// Delivers all rows at the timestamp `at`, starting with the key `next`. Returns `at`, so that the
     /// caller continues with the changes after this timestamp.
-    async fn scan(&self, at: Timestamp, mut next: Bytes) -> Result<Timestamp, StreamEnd> {
-        for range in &self.origin.key_ranges {
+    async fn scan(&self, at: Timestamp, mut next: Bytes) -> Result<Timestamp> {
+        for range in &self.key_ranges {
             if range.end.as_ref().is_some_and(|end| *end <= next) {
                 continue;
             }
             let mut start = range.start.clone().max(next.clone());
             // After an error, continue after the last delivered row.
             while let Err(error) = self.scan_range(at, &mut start, range.end.clone()).await {
-                match error {
-                    StreamEnd::Failed(error) if is_transient(&error) => {
-                        sleep(Backoff::REQUEST.steady_delay()).await
-                    }
-                    end => return Err(end),
+                if !is_transient(&error) {
+                    return Err(error);
                 }
+                sleep(Backoff::REQUEST.steady_delay()).await;
             }
             next = start;
         }
-        let position = CursorState::Streaming { after: at };
-        self.send(vec![self.delivery(ChangeEvent::Progress(at), position)]).await?;
+        self.send_progress(at).await?;
         Ok(at)
     }
 
-    async fn scan_range(
-        &self,
-        at: Timestamp,
-        start: &mut Bytes,
-        end: Option<Bytes>,
-    ) -> Result<(), StreamEnd> {
+    async fn scan_range(&self, at: Timestamp, start: &mut Bytes, end: Option<Bytes>) -> Result<()> {
         let options = ScanOptions { start: start.clone(), end, ..ScanOptions::default() };
         let mut scan = self.client.scan_as_of(options, ReadAt::Snapshot(at));
         let (mut batch, mut size_bytes) = (Vec::new(), 0);
@@ -408,7 +362,7 @@ impl Subscriber {
                 Ok(row) => row,
                 Err(error) => {
                     self.send(batch).await?;
-                    return Err(error.into());
+                    return Err(error);
                 }
             };
             *start = key_after(&row.key);
@@ -455,7 +409,7 @@ fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::Changes
                 client.connection.shared.refresh_map();
             }
             let available_ts = Timestamp(reply.available_ts);
-            Ok((page_from_proto(&request, reply)?, available_ts))
+            Ok((page_from_proto(request.after, reply)?, available_ts))
         };
         let waited = waited.await;
         if waited.is_err() {
@@ -473,12 +427,9 @@ fn too_large(commit_ts: Timestamp, max_changes: usize) -> Error {
     Error::truncated(message, commit_ts)
 }
 
-fn request_to_proto(request: &ChangelogRequest) -> v1::ChangesPageRequest {
-    v1::ChangesPageRequest {
-        range: Some(convert::range_to_proto(request.range.clone())),
-        after_ts: request.after.0,
-        ..v1::ChangesPageRequest::default()
-    }
+/// Returns the error that ends the task if it notices the drop before it is aborted. Nobody receives this error.
+fn stream_dropped() -> Error {
+    Error::denied("the stream of changes was dropped")
 }
 
 /// Logs a warning about a transient error, but at most once in [`WARN_EVERY`].
@@ -490,12 +441,12 @@ fn warn_occasionally(warned: &mut Instant, error: &Error) {
 }
 
 /// Converts a reply to a page. The merger checks that the page is consistent.
-fn page_from_proto(request: &ChangelogRequest, reply: v1::ChangesPageReply) -> Result<ChangelogPage> {
+fn page_from_proto(after: Timestamp, reply: v1::ChangesPageReply) -> Result<ChangelogPage> {
     let range = convert::range_from_proto(reply.range.unwrap_or_default())?;
     Ok(ChangelogPage {
         range,
         epoch: Epoch(reply.epoch),
-        after: request.after,
+        after,
         through: Timestamp(reply.through_ts),
         transactions: reply.transactions.into_iter().map(convert::changes_from_proto).collect(),
     })
@@ -517,9 +468,7 @@ impl Client {
         let (part, mut locked) =
             (ChangelogRequest { range, after: commit_ts.prev(), epoch: None }, LOCKED_BACKOFF);
         loop {
-            let request =
-                v1::ChangesPageRequest { up_to_ts: commit_ts.0, before_images, ..request_to_proto(&part) };
-            let mut page = page_from_proto(&part, client.connection.changes_page(request).await?)?;
+            let mut page = client.changes_up_to(part.clone(), commit_ts, before_images).await?;
             if page.through >= commit_ts {
                 let changes = page.transactions.pop().map(|found| found.changes).unwrap_or_default();
                 let rest = page.range.end.and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
@@ -527,6 +476,17 @@ impl Client {
             }
             locked.wait().await;
         }
+    }
+
+    async fn changes_up_to(
+        &self,
+        part: ChangelogRequest,
+        up_to: Timestamp,
+        before_images: bool,
+    ) -> Result<ChangelogPage> {
+        let request = changes_request(part.range, part.after);
+        let request = v1::ChangesPageRequest { up_to_ts: up_to.0, before_images, ..request };
+        page_from_proto(part.after, self.connection.changes_page(request).await?)
     }
 
     /// Returns the timestamp after which all changes are still available in the shards of `ranges`. Earlier

@@ -44,8 +44,7 @@ impl BoundedReads {
     /// - `Unavailable` if no replica with recent enough data replied before the client's deadline.
     /// - `Invalid` if the staleness bound is out of range, or if the key is empty or too long.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        let at = kvorum_routing::calls::reads::checked_level(self.at)?;
-        Ok(self.client.get_as_of(key.as_ref(), at, None).await?.record)
+        Ok(self.client.read(key, self.at).await?.record)
     }
 
     /// Reads a counter. A missing key counts as 0.
@@ -58,8 +57,7 @@ impl BoundedReads {
 
     /// Reads several keys at one timestamp. The limits of [`Client::get_many`] apply.
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<GetManyResult> {
-        let at = kvorum_routing::calls::reads::checked_level(self.at)?;
-        self.client.get_many_as_of(keys, at).await
+        self.client.get_many_as_of(keys, self.at).await
     }
 
     /// Scans a range of keys. All rows are read at one timestamp. If the options are invalid or contain a

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::{Batch, BatchResult, Client, Row, ScanOptions};
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, Result, key_after};
 
 /// The maximum number of keys that are read and deleted at a time.
 const PAGE_KEYS: u64 = 1000;
@@ -82,7 +82,7 @@ impl Client {
             // this timestamp could be garbage-collected before the last page is read.
             let rows = self.scan(options.clone()).collect_rows().await?;
             let Some(last) = rows.last() else { return Ok(()) };
-            options.start = [&last.key, &[0][..]].concat().into();
+            options.start = key_after(&last.key);
             let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
             let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
             let mut left = keys.as_slice();

@@ -5,7 +5,7 @@ use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use crate::Client;
-use kvorum_routing::calls::reads::{checked_level, level_to_proto, snapshot_level};
+use kvorum_routing::calls::reads::{checked_level, level_to_proto};
 use kvorum_routing::replicas::ReadRouting;
 use kvorum_routing::request::{SendMode, expect_reply};
 use kvorum_routing::router::{Destination, RequestTarget};
@@ -68,7 +68,7 @@ impl Client {
     /// As for [`get`](Self::get). Also `TooOld` if the data at that timestamp has been garbage-collected, and
     /// `Invalid` if the timestamp is in the future.
     pub async fn get_at(&self, key: impl AsRef<[u8]>, at: Timestamp) -> Result<Option<Record>> {
-        Ok(self.get_as_of(key.as_ref(), snapshot_level(at)?, None).await?.record)
+        Ok(self.get_as_of(key.as_ref(), ReadAt::Snapshot(at), None).await?.record)
     }
 
     /// Reads a value at the read level `at`: the latest value, the value at a timestamp, or a value that may
@@ -77,7 +77,7 @@ impl Client {
     /// # Errors
     /// As for [`get_at`](Self::get_at). Also `Invalid` if a staleness bound is out of range.
     pub async fn read(&self, key: impl AsRef<[u8]>, at: ReadAt) -> Result<ReadResult> {
-        self.get_as_of(key.as_ref(), checked_level(at)?, None).await
+        self.get_as_of(key.as_ref(), at, None).await
     }
 
     /// Like [`read`](Self::read), but also explains in [`ReadResult::route`] why the client chose the nodes
@@ -87,27 +87,27 @@ impl Client {
     /// As for [`read`](Self::read).
     pub async fn get_explained(&self, key: impl AsRef<[u8]>, at: ReadAt) -> Result<ReadResult> {
         let route = parking_lot::Mutex::new(Vec::new());
-        let mut got = self.get_as_of(key.as_ref(), checked_level(at)?, Some(&route)).await?;
+        let mut got = self.get_as_of(key.as_ref(), at, Some(&route)).await?;
         got.route = route.into_inner();
         Ok(got)
     }
 
-    pub(crate) async fn get_as_of(
+    async fn get_as_of(
         &self,
         key: &[u8],
         at: ReadAt,
         route: Option<&parking_lot::Mutex<Vec<String>>>,
     ) -> Result<ReadResult> {
+        let (at_ts, max_staleness_ms) = level_to_proto(checked_level(at)?);
         validate::key(key)?;
         let key = Bytes::copy_from_slice(key);
-        let (at_ts, max_staleness_ms) = level_to_proto(at);
         let build = |header, _: &RequestTarget| {
             let key = key.clone();
             Ok(Request::Get(v1::GetRequest { header, key, at_ts, max_staleness_ms }))
         };
         let mode = SendMode::ReplicaRead(ReadRouting { route, ..self.connection.routing() });
-        let reply =
-            expect_reply!(self.connection.send(mode, Destination::Key(&key), &build).await?, Reply::Get)?;
+        let reply = self.connection.send_with(mode, Destination::Key(&key), &build).await?;
+        let reply = expect_reply!(reply, Reply::Get)?;
         Ok(ReadResult {
             record: reply.record.map(convert::record_from_proto),
             read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
@@ -137,8 +137,7 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         at: Timestamp,
     ) -> Result<GetManyResult> {
-        let at = snapshot_level(at)?;
-        self.get_many_as_of(keys, at).await
+        self.get_many_as_of(keys, ReadAt::Snapshot(at)).await
     }
 
     /// Reads several keys at any read level. The limits and errors of [`get_many`](Self::get_many) apply.
@@ -147,7 +146,7 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         at: ReadAt,
     ) -> Result<GetManyResult> {
-        let until = self.connection.deadline.until()?;
+        let (at, until) = (checked_level(at)?, self.connection.deadline.until()?);
         let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         validate::keys(&keys)?;
         let mut multi_get = MultiGet {
@@ -183,12 +182,6 @@ struct KeyReadResult {
     by: Option<NodeId>,
 }
 
-/// Returns the total size of the values in a reply. Ignores keys that were already read in an earlier round.
-fn new_bytes(found: &[Option<KeyReadResult>], group: &[usize], reply: &v1::GetManyReply) -> usize {
-    let records = group.iter().zip(&reply.records).filter(|(index, _)| found[**index].is_none());
-    records.filter_map(|(_, record)| record.record.as_ref()).map(|record| record.value.len()).sum()
-}
-
 /// The state of a `get_many` call.
 ///
 /// Each round reads the remaining keys, grouped by shard, and returns the keys that must be read again. For
@@ -214,14 +207,14 @@ impl MultiGet<'_> {
     /// shards at a time, so that an oversized result is rejected before all of it is in memory.
     async fn fetch(&mut self, left: Vec<usize>) -> Result<Vec<usize>> {
         let shared = &self.client.connection.shared;
-        let groups = shared.group_by_shard(self.keys, &left);
+        let groups = shared.map.router().group_by_shard(self.keys, &left);
         // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
         // docs/architecture/rules.md).
         if groups.len() > 1 && self.at == ReadAt::Latest {
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
         let (at, keys, until) = (self.at, self.keys, self.until);
-        let (reading, found) = (self.client.connection.routing(), &self.found);
+        let reading = self.client.connection.routing();
         // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
         // keys at the same timestamp, and no second round is needed.
         let one_node = match at {
@@ -231,31 +224,27 @@ impl MultiGet<'_> {
             }
             _ => None,
         };
-        let mut answers = stream::iter(groups)
-            .map(|group| async move {
-                let prefer = found[group[0]].as_ref().and_then(|found| found.by).or(one_node);
+        let mut reads = Vec::with_capacity(groups.len());
+        for group in groups {
+            reads.push((self.found[group[0]].as_ref().and_then(|found| found.by).or(one_node), group));
+        }
+        let mut answers = stream::iter(reads)
+            .map(|(prefer, group)| async move {
                 let reading = ReadRouting { prefer, ..reading };
                 let answer = shared.get_from_shard(keys, &group, at, reading, until).await;
                 (group, answer)
             })
             .buffer_unordered(SHARDS_AT_A_TIME);
-        let (mut replies, mut left) = (Vec::new(), Vec::new());
-        let mut read_bytes = self.read_bytes;
+        let mut left = Vec::new();
         while let Some((group, answer)) = answers.next().await {
             match answer? {
                 Some(reply) => {
-                    read_bytes += new_bytes(found, &group, &reply);
-                    validate::read_bytes(read_bytes)?;
                     // A reply has a limited size, so the last records may be missing. Request them again.
                     left.extend(&group[reply.records.len()..]);
-                    replies.push((group, reply));
+                    self.record_reply(&group, reply)?;
                 }
                 None => left.extend(group),
             }
-        }
-        drop(answers);
-        for (group, reply) in replies {
-            self.record_reply(&group, reply)?;
         }
         Ok(left)
     }

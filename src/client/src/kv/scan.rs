@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::Client;
 use kvorum_routing::calls::reads::{checked_level, level_to_proto, snapshot_level};
 use kvorum_routing::replicas::ReadRouting;
-use kvorum_routing::request::{RequestSpec, expect_reply};
+use kvorum_routing::request::{SendMode, expect_reply};
 use kvorum_routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -160,8 +160,7 @@ enum ScanStage {
 #[derive(Clone)]
 struct ScanCursor {
     client: Client,
-    start: Bytes,
-    end: Option<Bytes>,
+    range: KeyRange,
     reverse: bool,
     keys_only: bool,
     count_only: bool,
@@ -201,11 +200,8 @@ impl Client {
     /// # }
     /// ```
     pub fn scan(&self, options: ScanOptions) -> Scan {
-        let at = options.at.map_or(Ok(ReadAt::Latest), snapshot_level);
-        match at {
-            Ok(at) => self.scan_as_of(options, at),
-            Err(error) => Scan::failed(error),
-        }
+        let at = options.at.map_or(ReadAt::Latest, ReadAt::Snapshot);
+        self.scan_as_of(options, at)
     }
 
     /// Returns the exact number of keys in a range at one timestamp. Replicas remember earlier counts, so only the first
@@ -237,8 +233,7 @@ impl Client {
         };
         Scan::new(ScanStage::Ready(Box::new(ScanCursor {
             client: self.clone(),
-            start: range.start,
-            end: range.end,
+            range,
             reverse: options.reverse,
             keys_only: options.keys_only,
             count_only: false,
@@ -324,18 +319,17 @@ impl ScanCursor {
     }
 
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
-        let until = self.client.connection.deadline.until()?;
         // The range that the latest attempt requested. It is the part of the remaining range that is in one
         // shard.
-        let clip = Mutex::new((Bytes::new(), None));
+        let clip = Mutex::new(KeyRange::all());
         let build = |header, target: &RequestTarget| {
-            let (start, end) = self.clip_to_shard(target);
-            *clip.lock() = (start.clone(), end.clone());
+            let part = target.clip(&self.range);
+            *clip.lock() = part.clone();
             let (at_ts, max_staleness_ms) = level_to_proto(self.at);
             let scan = v1::ScanRequest {
                 header,
-                start,
-                end,
+                start: part.start,
+                end: part.end,
                 prefix: Bytes::new(),
                 reverse: self.reverse,
                 keys_only: self.keys_only,
@@ -347,14 +341,13 @@ impl ScanCursor {
             Ok(Request::ScanPage(v1::ScanPageRequest { scan: Some(scan), count_only: self.count_only }))
         };
         let destination = if self.reverse {
-            Destination::Below(self.end.as_deref())
+            Destination::Below(self.range.end.as_deref())
         } else {
-            Destination::Key(&self.start)
+            Destination::Key(&self.range.start)
         };
-        let read = Some(ReadRouting { prefer: self.by, ..self.client.connection.routing() });
-        let spec = RequestSpec { destination, build: &build, fresh: self.at == ReadAt::Latest, read };
-        let reply =
-            expect_reply!(self.client.connection.shared.execute(spec, until).await?, Reply::ScanPage)?;
+        let (connection, is_latest) = (&self.client.connection, self.at == ReadAt::Latest);
+        let mode = SendMode::ReplicaRead(ReadRouting { prefer: self.by, is_latest, ..connection.routing() });
+        let reply = expect_reply!(connection.send_with(mode, destination, &build).await?, Reply::ScanPage)?;
         let clip = clip.into_inner();
         let at_ts = Timestamp(reply.at_ts);
         let read_info = reply.read_info.as_ref().and_then(convert::read_info_from_proto);
@@ -368,14 +361,6 @@ impl ScanCursor {
         limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
         let left = (!done && !limited).then_some(self);
         Ok(FetchedPage { rows, count: reply.count, at_ts, read_info, left, limited })
-    }
-
-    /// Returns the part of the range that is in the target's shard.
-    fn clip_to_shard(&self, target: &RequestTarget) -> (Bytes, Option<Bytes>) {
-        let mine = KeyRange::new(self.start.clone(), self.end.clone());
-        let Some((_, shard)) = &target.shard else { return (mine.start, mine.end) };
-        let clip = mine.intersect(&convert::user_range_of(shard)).unwrap_or(mine);
-        (clip.start, clip.end)
     }
 
     /// Applies the scan's limits to the rows of a page. Returns the rows to keep, and whether a limit has
@@ -397,39 +382,27 @@ impl ScanCursor {
 
     /// Shortens the remaining range by the part that a page has covered. Returns whether there is more to
     /// read.
-    fn advance(&mut self, clip: (Bytes, Option<Bytes>), next: Option<Bytes>) -> Result<bool> {
-        let stuck = |next: &Bytes| {
-            Error::corrupt(format!(
+    fn advance(&mut self, clip: KeyRange, next: Option<Bytes>) -> Result<bool> {
+        let makes_progress = |next: &Bytes| {
+            if self.reverse {
+                *next >= clip.start && self.range.contains(next)
+            } else {
+                *next > self.range.start && clip.end.as_ref().is_none_or(|end| next <= end)
+            }
+        };
+        if let Some(next) = next.as_ref().filter(|next| !makes_progress(next)) {
+            return Err(Error::corrupt(format!(
                 "a node returned a page that continues at {}, outside of the requested range",
                 convert::printable(next)
-            ))
-        };
-        if self.reverse {
-            let next = match next {
-                Some(next) if next < clip.0 || self.end.as_ref().is_some_and(|end| next >= *end) => {
-                    return Err(stuck(&next));
-                }
-                Some(next) => next,
-                None => clip.0,
-            };
-            let has_more = next > self.start;
-            self.end = Some(next);
-            Ok(has_more)
-        } else {
-            let next = match (next, clip.1) {
-                (Some(next), clip_end)
-                    if next <= self.start || clip_end.as_ref().is_some_and(|end| next > *end) =>
-                {
-                    return Err(stuck(&next));
-                }
-                (Some(next), _) => next,
-                (None, Some(clip_end)) => clip_end,
-                (None, None) => return Ok(false),
-            };
-            let has_more = self.end.as_ref().is_none_or(|end| next < *end);
-            self.start = next;
-            Ok(has_more)
+            )));
         }
+        if self.reverse {
+            self.range.end = next.or(Some(clip.start));
+        } else {
+            let Some(next) = next.or(clip.end) else { return Ok(false) };
+            self.range.start = next;
+        }
+        Ok(!self.range.is_empty())
     }
 }
 

@@ -79,8 +79,7 @@ impl Client {
     /// - `Invalid` if the key is empty, or if the key or the value is too long.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<PutResult> {
         let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
-        validate::key(&key)?;
-        validate::value(&key, &value)?;
+        validate::entry(&key, &value)?;
         let build = |header, _: &RequestTarget| {
             Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone() }))
         };
@@ -118,10 +117,7 @@ impl Client {
         value: Option<Bytes>,
     ) -> Result<CasResult> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        validate::key(&key)?;
-        if let Some(value) = &value {
-            validate::value(&key, value)?;
-        }
+        validate::entry(&key, value.as_deref().unwrap_or_default())?;
         let expect = Some(convert::expect_to_proto(expect));
         validate::expect_bytes(&key, expect.as_ref())?;
         let build = |header, _: &RequestTarget| {
@@ -213,7 +209,7 @@ impl Client {
 
     async fn send_command(&self, key: &[u8], build: BuildRequest<'_>) -> Result<Outcome> {
         convert::outcome_from_reply(
-            self.connection.send(SendMode::Write, Destination::Key(key), build).await?,
+            self.connection.send_with(SendMode::Write, Destination::Key(key), build).await?,
         )
     }
 

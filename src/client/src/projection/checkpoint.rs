@@ -69,28 +69,23 @@ impl ProjectionCheckpoint {
 
     /// Decodes the value of `key`. Fails with `Invalid` if the value is not a checkpoint.
     pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Result<Self> {
-        let parts = || {
-            let (format, rest) = bytes.split_first()?;
-            let (owner, rest) = rest.split_first_chunk::<16>()?;
-            let (state, rest) = rest.split_first()?;
-            (*format == FORMAT).then_some((u128::from_be_bytes(*owner), *state, rest))
+        let parse = || {
+            let (owner, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
+            let position = match rest {
+                [AT, cursor @ ..] => ProjectionPosition::At(Cursor::decode(cursor).ok()?),
+                [CLEARING] => ProjectionPosition::Clearing,
+                _ => return None,
+            };
+            Some(Self { owner: u128::from_be_bytes(*owner), position })
         };
-        let parsed = match parts() {
-            Some((owner, AT, rest)) => {
-                Cursor::decode(rest).ok().map(|cursor| (owner, ProjectionPosition::At(cursor)))
-            }
-            Some((owner, CLEARING, [])) => Some((owner, ProjectionPosition::Clearing)),
-            _ => None,
-        };
-        let (owner, position) = parsed.ok_or_else(|| {
+        parse().ok_or_else(|| {
             Error::invalid(format!(
                 "the key {} contains {} bytes that are not a valid checkpoint, or one of a newer version. \
                  Choose another key with `checkpoint`, or delete this one and call `restart`",
                 convert::printable(key),
                 bytes.len()
             ))
-        })?;
-        Ok(Self { owner, position })
+        })
     }
 }
 

@@ -14,7 +14,6 @@ mod handle;
 mod task;
 mod writer;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::Projection;
 use super::checkpoint::ProjectionPosition;
 use super::handle::ProjectionStatus;
-use super::writer::{BatchError, ProjectionWriter, QueuedEvent};
+use super::writer::{BatchError, ProjectionWriter};
 use crate::changes::{ChangeEvent, ChangeStream, Delivery, Since, advance};
 use kvorum_core::changelog::Cursor;
 use kvorum_pacing::Backoff;
@@ -34,7 +34,7 @@ pub(super) struct BatchLimits {
 
 pub(super) struct ProjectionTask<P> {
     pub(super) writer: ProjectionWriter<P>,
-    limits: BatchLimits,
+    pub(super) limits: BatchLimits,
     shared: Arc<Mutex<ProjectionStatus>>,
     watermark: watch::Sender<Timestamp>,
     target: watch::Receiver<Timestamp>,
@@ -83,10 +83,7 @@ impl<P: Projection> ProjectionTask<P> {
         let error = loop {
             let ended = match &self.writer.expected.position {
                 ProjectionPosition::Clearing => self.clear().await,
-                ProjectionPosition::At(cursor) => {
-                    let cursor = cursor.clone();
-                    self.process_changes(cursor).await
-                }
+                ProjectionPosition::At(cursor) => self.process_changes(cursor.clone()).await,
             };
             if let Err(error) = ended {
                 break error;
@@ -101,7 +98,6 @@ impl<P: Projection> ProjectionTask<P> {
         while self.writer.expected.position == ProjectionPosition::Clearing {
             match self.writer.clear().await {
                 Ok(()) => self.record_success(0),
-                Err(BatchError::TooLarge(error)) => return Err(error),
                 Err(error) => {
                     self.handle_error(error).await?;
                 }
@@ -120,12 +116,12 @@ impl<P: Projection> ProjectionTask<P> {
         let mut queue = VecDeque::new();
         let error = loop {
             match self.next(&mut stream).await {
-                Ok(delivery) => queue.push_back(queued_event(delivery)),
+                Ok(delivery) => queue.push_back(delivery),
                 Err(error) => break error,
             }
             // Add the events that have already arrived. If the stream has failed, report the error only after
             // these events have been processed.
-            let error = self.fill_queue(&mut stream, &mut queue);
+            let filled = self.fill_queue(&mut stream, &mut queue);
             while !queue.is_empty() {
                 match self.process_queue(queue.make_contiguous()).await? {
                     BatchStatus::Committed(count) => drop(queue.drain(..count)),
@@ -133,7 +129,7 @@ impl<P: Projection> ProjectionTask<P> {
                     BatchStatus::PositionChanged => return Ok(()),
                 }
             }
-            if let Some(error) = error {
+            if let Err(error) = filled {
                 break error;
             }
         };
@@ -158,33 +154,27 @@ impl<P: Projection> ProjectionTask<P> {
         }
     }
 
-    fn fill_queue(&mut self, stream: &mut ChangeStream, queue: &mut VecDeque<QueuedEvent>) -> Option<Error> {
+    fn fill_queue(&mut self, stream: &mut ChangeStream, queue: &mut VecDeque<Delivery>) -> Result<()> {
         stream.request_progress(*self.target.borrow_and_update());
-        let mut bytes: usize = queue.iter().map(QueuedEvent::size_bytes).sum();
+        let mut bytes: usize = queue.iter().map(size_bytes).sum();
         while queue.len() < self.limits.events && bytes < self.limits.bytes {
-            match stream.try_recv() {
-                Some(Ok(delivery)) => {
-                    let event = queued_event(delivery);
-                    bytes += event.size_bytes();
-                    queue.push_back(event);
-                }
-                Some(Err(error)) => return Some(error),
-                None => break,
-            }
+            let Some(delivery) = stream.try_recv().transpose()? else { break };
+            bytes += size_bytes(&delivery);
+            queue.push_back(delivery);
         }
-        None
+        Ok(())
     }
 
     /// Applies the first events of the queue in one transaction. If the queue contains only progress events,
     /// usually just updates the watermark, and writes the checkpoint only from time to time.
-    pub(super) async fn process_queue(&mut self, queue: &[QueuedEvent]) -> Result<BatchStatus> {
+    pub(super) async fn process_queue(&mut self, queue: &[Delivery]) -> Result<BatchStatus> {
         let idle = queue.iter().all(|event| matches!(event.event, ChangeEvent::Progress(_)));
         if idle
             && !self.writer.expected.position.is_scanning()
             && self.last_checkpoint.elapsed() < self.limits.idle
         {
             if let Some(last) = queue.last() {
-                advance(&self.watermark, ProjectionPosition::At(last.cursor.clone()).watermark());
+                advance(&self.watermark, ProjectionPosition::At(last.cursor()).watermark());
             }
             return Ok(BatchStatus::Committed(queue.len()));
         }
@@ -258,11 +248,6 @@ impl<P: Projection> ProjectionTask<P> {
         advance(&self.watermark, self.writer.expected.position.watermark());
     }
 
-    #[cfg(test)]
-    pub(super) fn set_idle_interval(&mut self, idle: Duration) {
-        self.limits.idle = idle;
-    }
-
     async fn wait_after_error(&mut self, error: Error) {
         if self.warned.is_none_or(|warned| warned.elapsed() >= WARN_INTERVAL) {
             tracing::warn!(projection = self.writer.name, %error, "the projection has failed; retrying");
@@ -273,6 +258,10 @@ impl<P: Projection> ProjectionTask<P> {
     }
 }
 
-fn queued_event(delivery: Delivery) -> QueuedEvent {
-    QueuedEvent { cursor: delivery.cursor(), event: delivery.event }
+fn size_bytes(delivery: &Delivery) -> usize {
+    match &delivery.event {
+        ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
+        ChangeEvent::Changes(changes) => changes.size_bytes(),
+        ChangeEvent::Progress(_) => 0,
+    }
 }

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::task::BatchStatus;
-use super::writer::{BatchError, QueuedEvent};
+use super::writer::BatchError;
 use super::*;
-use crate::Since;
 use crate::fake::{CLUSTER, FakeCluster, FakeState, NodeFault};
+use crate::{Delivery, Since};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_types::{BeforeImage, Change, Changes, KeyRange, NodeId};
 
@@ -86,12 +86,13 @@ fn cursor(state: CursorState) -> Cursor {
     Cursor::new(CLUSTER.parse().expect("an id"), &key_ranges, state)
 }
 
-fn queued_event(ts: u64, event: ChangeEvent) -> QueuedEvent {
-    QueuedEvent { event, cursor: cursor(CursorState::Streaming { after: Timestamp(ts) }) }
+fn queued_event(ts: u64, event: ChangeEvent) -> Delivery {
+    let position = CursorState::Streaming { after: Timestamp(ts) };
+    Delivery { event, origin: Arc::new(cursor(position.clone())), position }
 }
 
 /// Returns the event of a transaction that wrote `value` to a subscribed key.
-fn wrote(ts: u64, value: i64) -> QueuedEvent {
+fn wrote(ts: u64, value: i64) -> Delivery {
     let change = Change {
         key: format!("order/{ts}").into(),
         value: Some(value.to_string().into()),
@@ -251,7 +252,7 @@ async fn commits_with_an_unknown_outcome_take_effect_once() {
 async fn batches_over_the_limits_are_split() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    let queue: Vec<QueuedEvent> = (10..18).map(|ts| wrote(ts, 1)).collect();
+    let queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 1)).collect();
     let (mut wide, _) = new_task(open_writer(&client, Sum { extra_keys: 3000, ..Sum::default() }).await, 8);
     assert_eq!(wide.process_queue(&queue).await, Ok(BatchStatus::Retry));
     assert_eq!(wide.process_queue(&queue).await, Ok(BatchStatus::Retry));
@@ -288,7 +289,7 @@ async fn conflicts_make_batches_smaller() {
     let conflicts = Arc::new(AtomicUsize::new(45));
     let sum = Sum { conflicts: Arc::clone(&conflicts), client: Some(client.clone()), ..Sum::default() };
     let (mut run, watermark_receiver) = new_task(open_writer(&client, sum).await, 8);
-    let mut queue: Vec<QueuedEvent> = (10..18).map(|ts| wrote(ts, 100)).collect();
+    let mut queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 100)).collect();
     let mut first = 0;
     while !queue.is_empty() {
         if let BatchStatus::Committed(count) = run.process_queue(&queue).await.expect("passes") {
@@ -307,7 +308,7 @@ async fn timeouts_make_batches_smaller() {
     let client = cluster.client().await;
     let slow = Sum { slow: SHORT / 6, ..Sum::default() };
     let (mut run, _) = new_task(open_writer(&client, slow).await, 8);
-    let queue: Vec<QueuedEvent> = (10..18).map(|ts| wrote(ts, 1)).collect();
+    let queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 1)).collect();
     assert_eq!(
         run.process_queue(&queue).await,
         Ok(BatchStatus::Retry),
@@ -361,7 +362,7 @@ async fn progress_is_reported_immediately_and_stored_occasionally() {
         Ok(BatchStatus::Committed(3))
     );
     assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(12));
-    run.set_idle_interval(Duration::ZERO);
+    run.limits.idle = Duration::ZERO;
     assert_eq!(run.process_queue(&[progress(20)]).await, Ok(BatchStatus::Committed(1)));
     assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(20), "stored after the interval");
 }

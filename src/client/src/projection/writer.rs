@@ -13,31 +13,14 @@ use bytes::Bytes;
 
 use super::Projection;
 use super::checkpoint::{ProjectionCheckpoint, ProjectionPosition};
-use crate::changes::{ChangeEvent, SubscribeOptions};
+use crate::changes::{ChangeEvent, Delivery, SubscribeOptions};
 use crate::{Client, TransactionBuilder, Txn};
 use kvorum_core::changelog::Cursor;
 use kvorum_rpc::convert;
-use kvorum_types::{ClusterId, Error, KeyRange, Result};
+use kvorum_types::{ClusterId, Error, KeyRange, Record, Result};
 
 /// The number of attempts before a transaction is tried with fewer events.
 const MAX_ATTEMPTS: u32 = 5;
-
-/// An event with its cursor. A subscription that starts at this cursor continues after the event.
-#[derive(Clone, Debug)]
-pub(super) struct QueuedEvent {
-    pub(super) event: ChangeEvent,
-    pub(super) cursor: Cursor,
-}
-
-impl QueuedEvent {
-    pub(super) fn size_bytes(&self) -> usize {
-        match &self.event {
-            ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
-            ChangeEvent::Changes(changes) => changes.size_bytes(),
-            ChangeEvent::Progress(_) => 0,
-        }
-    }
-}
 
 /// The reason why a batch was not committed, or why its outcome is unknown.
 #[derive(Debug)]
@@ -118,11 +101,11 @@ impl<P: Projection> ProjectionWriter<P> {
     }
 
     /// Applies events and stores the position after the last event, in one transaction.
-    pub(super) async fn apply_batch(&mut self, events: &[QueuedEvent]) -> Result<(), BatchError> {
+    pub(super) async fn apply_batch(&mut self, events: &[Delivery]) -> Result<(), BatchError> {
         let Some(last) = events.last() else { return Ok(()) };
         let next = ProjectionCheckpoint {
             owner: self.expected.owner,
-            position: ProjectionPosition::At(last.cursor.clone()),
+            position: ProjectionPosition::At(last.cursor()),
         };
         let (this, next_ref) = (&*self, &next);
         let applied = this.transaction().try_run(|txn| async move {
@@ -170,21 +153,20 @@ impl<P: Projection> ProjectionWriter<P> {
     /// Reads the stored checkpoint, after a commit with an unknown outcome.
     pub(super) async fn reload_checkpoint(&mut self) -> Result<()> {
         let record = self.client.with_deadline(self.deadline).get(&self.key).await?;
-        self.expected = self.check_ownership(record.map(|record| record.value))?;
+        self.expected = self.check_ownership(record)?;
         Ok(())
     }
 
     /// Fails if the stored checkpoint is not the expected checkpoint. The checkpoint is read in the
     /// transaction, so the commit fails if another run changes the checkpoint in the meantime.
     async fn check_checkpoint(&self, txn: &Txn) -> Result<(), BatchError> {
-        let value = txn.get(&self.key).await?.map(|record| record.value);
-        let found = self.check_ownership(value)?;
+        let found = self.check_ownership(txn.get(&self.key).await?)?;
         if found == self.expected { Ok(()) } else { Err(BatchError::CheckpointMoved(found)) }
     }
 
     /// Decodes the stored checkpoint. Fails with `Denied` if the checkpoint was deleted or belongs to another
     /// run.
-    fn check_ownership(&self, value: Option<Bytes>) -> Result<ProjectionCheckpoint> {
+    fn check_ownership(&self, stored: Option<Record>) -> Result<ProjectionCheckpoint> {
         let lost = |why: &str| {
             Error::denied(format!(
                 "this process no longer owns the projection {:?}: {why} (its checkpoint is the key {}). \
@@ -194,8 +176,8 @@ impl<P: Projection> ProjectionWriter<P> {
                 convert::printable(&self.key)
             ))
         };
-        let Some(value) = value else { return Err(lost("its checkpoint was deleted")) };
-        let found = ProjectionCheckpoint::decode(&self.key, &value)?;
+        let Some(stored) = stored else { return Err(lost("its checkpoint was deleted")) };
+        let found = ProjectionCheckpoint::decode(&self.key, &stored.value)?;
         if found.owner != self.expected.owner {
             return Err(lost("another process has started it"));
         }
@@ -226,7 +208,7 @@ impl<P: Projection> ProjectionWriter<P> {
     }
 
     /// Adds a description of the event to an error.
-    pub(super) fn error_for_event(&self, event: &QueuedEvent, error: Error) -> Error {
+    pub(super) fn error_for_event(&self, event: &Delivery, error: Error) -> Error {
         let description = match &event.event {
             ChangeEvent::Row(row) => format!("the row {}", convert::printable(&row.key)),
             ChangeEvent::Changes(changes) => format!("the transaction at {}", changes.commit_ts),

@@ -14,7 +14,7 @@
 //! The pivot is the step after which a saga can't be compensated. These functions don't help if it is unknown
 //! whether the pivot took effect. For this case, add a check to the saga's definition (`Step::check_with`).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::task::Task;
@@ -28,11 +28,8 @@ use kvorum_types::Result;
 /// lock sorts directly after the record.
 const LOCK_SUFFIX: &[u8] = b"\0saga-lock";
 
-fn lock_key(key: &[u8]) -> Bytes {
-    let mut lock = BytesMut::with_capacity(key.len() + LOCK_SUFFIX.len());
-    lock.put_slice(key);
-    lock.put_slice(LOCK_SUFFIX);
-    lock.freeze()
+fn lock_key(key: &[u8]) -> Vec<u8> {
+    [key, LOCK_SUFFIX].concat()
 }
 
 /// Returns the id of the saga that holds the semantic lock on a record, or `None` if the record is not
@@ -150,13 +147,11 @@ impl SagaWorker {
         self.txn(handler, move |task, txn| {
             let added = match task.info().kind {
                 TaskKind::Compensation => inverse_deltas(&task),
-                _ => deltas(&task).map(|deltas| (deltas, 1)),
+                _ => deltas(&task),
             };
             async move {
-                let (deltas, sign) = added?;
-                let mut applied = Vec::with_capacity(deltas.len());
-                for (key, delta) in deltas {
-                    let delta = signed_delta(delta, sign)?;
+                let mut applied = Vec::new();
+                for (key, delta) in added? {
                     txn.add(&key, delta)?;
                     applied.push((hex::encode(&key), delta));
                 }
@@ -166,19 +161,16 @@ impl SagaWorker {
     }
 }
 
-fn signed_delta(delta: i64, sign: i64) -> Result<i64, Failure> {
-    delta.checked_mul(sign).ok_or_else(|| Failure::refused(format!("{delta} can't be negated in 64 bits")))
-}
-
-/// Returns the amounts that the step has added, and the sign -1, so that the caller subtracts them.
-fn inverse_deltas(task: &Task) -> Result<(Vec<(Bytes, i64)>, i64), Failure> {
+/// Returns the negated amounts that the step has added.
+fn inverse_deltas(task: &Task) -> Result<Vec<(Bytes, i64)>, Failure> {
     // If there is no output, nothing was added, because the output is committed together with the additions.
     let applied: Vec<(String, i64)> = task.output_json(task.step())?.unwrap_or_default();
     let deltas = applied.into_iter().map(|(key, delta)| {
         let key = hex::decode(&key).map_err(|error| {
             Failure::refused(format!("the step's output contains an invalid key: {error}"))
         })?;
-        Ok((Bytes::from(key), delta))
+        let overflow = || Failure::refused(format!("{delta} can't be negated in 64 bits"));
+        Ok((Bytes::from(key), delta.checked_neg().ok_or_else(overflow)?))
     });
-    Ok((deltas.collect::<Result<_, Failure>>()?, -1))
+    deltas.collect()
 }

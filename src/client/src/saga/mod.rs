@@ -13,6 +13,8 @@ use crate::Client;
 use crate::decode::each;
 use crate::listing::Listing;
 use kvorum_definitions::saga::{Definition, Failure};
+use kvorum_rpc::v1::saga_task_report::What as Report;
+use kvorum_rpc::{convert, v1};
 use kvorum_types::Result;
 
 pub use filter::SagaFilter;
@@ -139,7 +141,9 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the saga doesn't exist or has ended.
     pub async fn signal(self, id: &str, name: &str, payload: impl Into<Bytes>) -> Result<()> {
-        self.client.connection.signal_saga(id, name, payload).await
+        let (id, name, payload) = (id.to_owned(), name.to_owned(), payload.into());
+        let signal = v1::SagaSignal { id, name, payload, ..Default::default() };
+        self.client.connection.send_signal(signal).await.map(drop)
     }
 
     /// Cancels a saga and compensates its completed steps. Returns false if the saga was already cancelled,
@@ -150,7 +154,7 @@ impl Sagas<'_> {
     /// `Invalid` if the saga doesn't exist, has ended in another way, or has passed its pivot, after which it
     /// can't be compensated.
     pub async fn cancel(self, id: &str, reason: &str) -> Result<bool> {
-        self.client.connection.cancel_saga(id, reason).await
+        self.control(id, "cancel", reason).await
     }
 
     /// Ends a saga without compensating its steps. Returns false if the saga was already terminated.
@@ -159,7 +163,7 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the saga doesn't exist or has ended in another way.
     pub async fn terminate(self, id: &str, reason: &str) -> Result<bool> {
-        self.client.connection.terminate_saga(id, reason).await
+        self.control(id, "terminate", reason).await
     }
 
     /// Pauses a saga, so that no further tasks are dispatched. Returns false if the saga was already paused.
@@ -168,7 +172,7 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the saga doesn't exist or has ended.
     pub async fn pause(self, id: &str, reason: &str) -> Result<bool> {
-        self.client.connection.pause_saga(id, reason).await
+        self.control(id, "pause", reason).await
     }
 
     /// Resumes a paused saga. Returns false if the saga was not paused.
@@ -179,7 +183,7 @@ impl Sagas<'_> {
     /// has failed permanently, or because the outcome of the pivot is unknown. In these cases, use
     /// [`retry`](Self::retry) or [`resolve`](Self::resolve).
     pub async fn resume(self, id: &str) -> Result<bool> {
-        self.client.connection.resume_saga(id).await
+        self.control(id, "resume", "").await
     }
 
     /// Immediately retries the steps of a saga that are waiting for their next attempt, and the steps that
@@ -189,7 +193,11 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if there is nothing to retry.
     pub async fn retry(self, id: &str, step: Option<&str>) -> Result<()> {
-        self.client.connection.retry_saga(id, step).await
+        self.client
+            .connection
+            .send_control(new_control(id, "retry", step.unwrap_or_default()))
+            .await
+            .map(drop)
     }
 
     /// Resolves a step that blocks a saga: a pivot whose outcome is unknown, or a step that has failed permanently.
@@ -198,7 +206,9 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the step does not need to be resolved.
     pub async fn resolve(self, id: &str, step: &str, resolution: StepResolution) -> Result<()> {
-        self.client.connection.resolve_saga(id, step, resolution == StepResolution::Done).await
+        let is_done = resolution == StepResolution::Done;
+        let control = v1::SagaControl { is_done, ..new_control(id, "resolve", step) };
+        self.client.connection.send_control(control).await.map(drop)
     }
 
     /// Compensates a step and all later steps, and then continues the saga from that step.
@@ -208,7 +218,13 @@ impl Sagas<'_> {
     /// `Invalid` if the saga has not reached the step, is being cancelled, or has ended. After the pivot,
     /// also `Invalid` for the pivot and all earlier steps.
     pub async fn reset(self, id: &str, step: &str) -> Result<()> {
-        self.client.connection.reset_saga(id, step).await
+        self.client.connection.send_control(new_control(id, "reset", step)).await.map(drop)
+    }
+
+    /// Returns whether the action has changed the saga.
+    async fn control(self, id: &str, action: &str, reason: &str) -> Result<bool> {
+        let control = v1::SagaControl { reason: reason.to_owned(), ..new_control(id, action, "") };
+        Ok(!self.client.connection.send_control(control).await?.no_change)
     }
 
     /// Creates or replaces a schedule, and returns it. Each run is a saga whose id consists of the schedule's
@@ -246,7 +262,8 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the schedule doesn't exist.
     pub async fn trigger_schedule(self, name: &str) -> Result<()> {
-        self.client.connection.trigger_saga_schedule(name).await
+        let trigger = v1::SagaTrigger { name: name.to_owned(), ..Default::default() };
+        self.client.connection.trigger_schedule(trigger).await
     }
 
     /// Limits the number of tasks per second that a queue dispatches in the whole cluster. 0 removes the
@@ -287,7 +304,8 @@ impl Sagas<'_> {
     /// be recorded, for example because it is too large. If the output can't be recorded, the task has failed
     /// and is not retried.
     pub async fn complete_task(self, token: &str, output: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        self.client.connection.complete_saga_task(token, output).await
+        let reply = self.client.connection.report_saga_task(token, Report::Output(output.into())).await?;
+        Ok(reply.no_change.then_some(reply.recorded))
     }
 
     /// Reports that an attempt at a task has failed.
@@ -296,7 +314,8 @@ impl Sagas<'_> {
     ///
     /// As for [`complete_task`](Self::complete_task).
     pub async fn fail_task(self, token: &str, failure: Failure) -> Result<()> {
-        self.client.connection.fail_saga_task(token, failure).await
+        let report = Report::Failure(convert::failure_to_proto(failure));
+        self.client.connection.report_saga_task(token, report).await.map(drop)
     }
 
     /// Reports that a worker is still executing a task. Returns true if the worker should stop the task,
@@ -306,8 +325,12 @@ impl Sagas<'_> {
     ///
     /// As for [`complete_task`](Self::complete_task).
     pub async fn heartbeat_task(self, token: &str) -> Result<bool> {
-        self.client.connection.heartbeat_saga_task(token).await
+        Ok(self.client.connection.report_saga_task(token, Report::Heartbeat(true)).await?.cancel_requested)
     }
+}
+
+fn new_control(id: &str, action: &str, step: &str) -> v1::SagaControl {
+    v1::SagaControl { id: id.into(), action: action.into(), step: step.into(), ..Default::default() }
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Saga workers: poll tasks from a queue, execute them, and report their results.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::Sagas;
 use super::task::Task;
-use crate::{Client, CommitResult, Txn};
+use crate::{Client, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::task_queue::{POLL_WAIT, new_poll, sendable_output};
@@ -33,10 +32,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the list of shards is refreshed.
 const SHARD_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-type ActivityHandler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
-type TxnHandler = Arc<dyn Fn(Task, Txn) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
+type ActivityHandler = Box<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
+type TxnHandler = Box<dyn Fn(Task, Txn) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
 
-#[derive(Clone)]
 enum Handler {
     Activity(ActivityHandler),
     Txn(TxnHandler),
@@ -139,7 +137,7 @@ impl SagaWorker {
         F: Fn(Task) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Bytes, Failure>> + Send + 'static,
     {
-        let run = Arc::new(move |task| run(task).boxed());
+        let run = Box::new(move |task| run(task).boxed());
         self.handlers.insert(handler.into(), Handler::Activity(run));
         self
     }
@@ -152,7 +150,7 @@ impl SagaWorker {
         F: Fn(Task, Txn) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Bytes, Failure>> + Send + 'static,
     {
-        let run = Arc::new(move |task, txn| run(task, txn).boxed());
+        let run = Box::new(move |task, txn| run(task, txn).boxed());
         self.handlers.insert(handler.into(), Handler::Txn(run));
         self
     }
@@ -179,24 +177,22 @@ impl SagaWorker {
                 limits::MAX_SAGA_ID_BYTES
             )));
         }
-        let (grace, tracker) = (self.grace, TaskTracker::new());
-        let abort = CancellationToken::new();
-        let worker = Arc::new(RunningWorker {
+        let running = Arc::new(RunningWorker {
             slots: Arc::new(Semaphore::new(self.concurrency)),
             slots_per_shard: AtomicUsize::new(1),
             worker: self,
-            tracker: tracker.clone(),
-            stop: stop.clone(),
-            abort: abort.clone(),
+            tracker: TaskTracker::new(),
+            stop,
+            abort: CancellationToken::new(),
         });
-        let polled = worker.clone().poll_all(&stop).await;
-        tracker.close();
-        if timeout(grace, tracker.wait()).await.is_err() {
-            abort.cancel();
+        running.poll_all().await;
+        running.tracker.close();
+        if timeout(running.worker.grace, running.tracker.wait()).await.is_err() {
+            running.abort.cancel();
             // Wait until the aborted tasks have reported their failure.
-            let _ = timeout(REPORT_TIMEOUT, tracker.wait()).await;
+            let _ = timeout(REPORT_TIMEOUT, running.tracker.wait()).await;
         }
-        polled
+        Ok(())
     }
 }
 
@@ -219,11 +215,10 @@ impl RunningWorker {
     /// loop for all shards instead. The reason is that a waiting poll reserves slots for the tasks that it
     /// may return. With a loop for each shard, the polls of shards without tasks would then reserve almost
     /// all slots.
-    async fn poll_all(self: Arc<Self>, stop: &CancellationToken) -> Result<()> {
+    async fn poll_all(self: &Arc<Self>) {
         let mut loops: HashMap<Bytes, AbortOnDropHandle<()>> = HashMap::new();
-        let stopping = CancellationToken::new();
         while let Some(shard_keys) =
-            stop.run_until_cancelled(self.worker.client.connection.saga_shard_starts()).await
+            self.stop.run_until_cancelled(self.worker.client.connection.saga_shard_starts()).await
         {
             match shard_keys {
                 Ok(shard_keys) => {
@@ -233,69 +228,59 @@ impl RunningWorker {
                     let shard_keys = if slots_per_shard >= 2 { shard_keys } else { vec![Bytes::new()] };
                     loops.retain(|shard_key, handle| shard_keys.contains(shard_key) && !handle.is_finished());
                     for shard_key in shard_keys {
-                        let (this, stopping) = (self.clone(), stopping.clone());
-                        let polls = || {
-                            let shard_key = shard_key.clone();
-                            AbortOnDropHandle::new(tokio::spawn(async move {
-                                if shard_key.is_empty() {
-                                    this.poll_all_shards_loop(stopping).await
-                                } else {
-                                    this.poll_shard_loop(shard_key, stopping).await
-                                }
-                            }))
-                        };
-                        loops.entry(shard_key.clone()).or_insert_with(polls);
+                        loops.entry(shard_key).or_insert_with_key(|shard_key| {
+                            AbortOnDropHandle::new(if shard_key.is_empty() {
+                                tokio::spawn(self.clone().poll_all_shards_loop())
+                            } else {
+                                tokio::spawn(self.clone().poll_shard_loop(shard_key.clone()))
+                            })
+                        });
                     }
                 }
                 Err(error) => tracing::debug!(%error, "cannot list the shards with sagas; retrying"),
             }
-            if stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
+            if self.stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
                 break;
             }
         }
         // Polls in flight can still return tasks. The worker executes these tasks before it stops.
-        stopping.cancel();
         futures::future::join_all(loops.into_values()).await;
-        Ok(())
     }
 
     /// Waits until a task slot is free, and takes up to `max` free slots. Returns `None` if the worker is
     /// stopping.
-    async fn free_slots(&self, max: usize, stopping: &CancellationToken) -> Option<OwnedSemaphorePermit> {
+    async fn free_slots(&self, max: usize) -> Option<OwnedSemaphorePermit> {
         let mut slot = tokio::select! {
             biased;
-            () = stopping.cancelled() => return None,
+            () = self.stop.cancelled() => return None,
             slot = self.slots.clone().acquire_owned() => slot.ok()?,
         };
-        while slot.num_permits() < max.min(limits::MAX_SAGA_TASKS) {
-            match self.slots.clone().try_acquire_owned() {
-                Ok(one) => slot.merge(one),
-                Err(_) => break,
-            }
+        while slot.num_permits() < max.min(limits::MAX_SAGA_TASKS)
+            && let Ok(one) = self.slots.clone().try_acquire_owned()
+        {
+            slot.merge(one);
         }
         Some(slot)
     }
 
-    async fn poll_shard_loop(self: Arc<Self>, shard_key: Bytes, stopping: CancellationToken) {
-        loop {
-            let max = self.slots_per_shard.load(Ordering::Relaxed);
-            let Some(slot) = self.free_slots(max, &stopping).await else { return };
-            match self.poll_shard(&shard_key, slot.num_permits(), &stopping).await {
+    async fn poll_shard_loop(self: Arc<Self>, shard_key: Bytes) {
+        while let Some(slot) = self.free_slots(self.slots_per_shard.load(Ordering::Relaxed)).await {
+            match self.poll_shard(&shard_key, slot.num_permits()).await {
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
                 Err(error) => self.pause(&error).await,
             }
         }
     }
 
-    async fn poll_all_shards_loop(self: Arc<Self>, stopping: CancellationToken) {
+    async fn poll_all_shards_loop(self: Arc<Self>) {
         let SagaWorker { client, queue, name, concurrency, .. } = &self.worker;
         let client = client.with_deadline(POLL_WAIT + Duration::from_secs(5));
-        while let Some(slot) = self.free_slots(*concurrency, &stopping).await {
+        while let Some(slot) = self.free_slots(*concurrency).await {
             // Don't cancel this poll when the worker stops, because the reply may contain tasks.
             match client.connection.poll_ready_tasks(queue, name, slot.num_permits()).await {
                 Ok(tasks) if tasks.is_empty() => {
                     let wait = client.connection.wait_for_saga_tasks(queue, name, POLL_WAIT);
-                    if let Some(Err(error)) = stopping.run_until_cancelled(wait).await {
+                    if let Some(Err(error)) = self.stop.run_until_cancelled(wait).await {
                         self.pause(&error).await;
                     }
                 }
@@ -310,12 +295,7 @@ impl RunningWorker {
         sleep(Backoff::REQUEST.steady_delay()).await;
     }
 
-    async fn poll_shard(
-        &self,
-        shard_key: &Bytes,
-        max: usize,
-        stopping: &CancellationToken,
-    ) -> Result<Vec<SagaTask>> {
+    async fn poll_shard(&self, shard_key: &Bytes, max: usize) -> Result<Vec<SagaTask>> {
         let poll = new_poll(&self.worker.queue, &self.worker.name, max, POLL_WAIT);
         let client = self.worker.client.with_deadline(POLL_WAIT + Duration::from_secs(5));
         let mut reply =
@@ -325,7 +305,7 @@ impl RunningWorker {
             // before the poll.
             biased;
             reply = &mut reply => reply?,
-            () = stopping.cancelled() => {
+            () = self.stop.cancelled() => {
                 // Tell the shard that the worker no longer waits. Otherwise, the shard could still dispatch a
                 // task to this poll, and the task would be blocked until its lease expires.
                 let disconnect = v1::SagaPoll { disconnect: true, ..poll };
@@ -357,15 +337,11 @@ impl RunningWorker {
     async fn execute(&self, task: SagaTask) -> Option<SagaTask> {
         let lease_end = Instant::now() + Duration::from_millis(task.lease_ms);
         let cancelled = CancellationToken::new();
-        let handler = self.worker.handlers.get(&task.handler).cloned();
         let attempt = async {
-            match handler {
-                Some(Handler::Activity(run)) if !task.is_txn => {
-                    run(Task::new(task.clone(), cancelled.clone())?).await
-                }
-                Some(Handler::Txn(run)) if task.is_txn => {
-                    self.commit(run, &task, &cancelled, lease_end).await
-                }
+            let new_task = || Task::new(task.clone(), cancelled.clone());
+            match self.worker.handlers.get(&task.handler) {
+                Some(Handler::Activity(run)) if !task.is_txn => run(new_task()?).await,
+                Some(Handler::Txn(run)) if task.is_txn => self.commit(run, &new_task()?, lease_end).await,
                 _ => {
                     let what = if task.is_txn { "transaction" } else { "activity" };
                     tracing::error!(
@@ -400,28 +376,17 @@ impl RunningWorker {
         self.report(&task, result).await
     }
 
-    async fn commit(
-        &self,
-        run: TxnHandler,
-        task: &SagaTask,
-        cancelled: &CancellationToken,
-        lease_end: Instant,
-    ) -> Result<Bytes, Failure> {
+    async fn commit(&self, run: &TxnHandler, task: &Task, lease_end: Instant) -> Result<Bytes, Failure> {
         let client = self.worker.client.with_deadline_at(lease_end.into_std());
-        let (run, cancelled) = (&run, cancelled);
-        let committed: Result<CommitResult<()>, Failure> = client
-            .transaction()
-            .label(task.idempotency_key.clone())
-            .try_run(|txn| async move {
-                let output = run(Task::new(task.clone(), cancelled.clone())?, txn.clone()).await?;
-                let (_, token) = TaskToken::from_text(&task.token)?;
-                let output = sendable_output(token.task.kind, output)?;
-                txn.set_step(v1::SagaStepDone { token: task.token.clone(), output });
-                Ok(())
-            })
-            .await;
+        let committed = client.transaction().label(task.idempotency_key()).try_run(|txn| async move {
+            let output = run(task.clone(), txn.clone()).await?;
+            let token = task.info().token.clone();
+            let output = sendable_output(TaskToken::from_text(&token)?.1.task.kind, output)?;
+            txn.set_step(v1::SagaStepDone { token, output });
+            Ok::<_, Failure>(())
+        });
         // The commit has already recorded the output.
-        committed.map(|_| Bytes::new())
+        committed.await.map(|_| Bytes::new())
     }
 
     /// Sends heartbeats until the attempt is no longer valid. Never returns if the task needs no heartbeats.

@@ -126,7 +126,7 @@ impl TxnBuffer {
     /// Makes the transaction read-only. Fails with `Invalid` if the transaction has already written.
     pub(super) fn read_only(&mut self) -> Result<()> {
         self.check_open()?;
-        if !self.writes.is_empty() {
+        if self.has_effects() {
             return Err(Error::invalid(
                 "the transaction has already written, so it can't become read-only: call `read_only` before \
                  the first write",
@@ -146,6 +146,22 @@ impl TxnBuffer {
         }
     }
 
+    /// Fails with `Invalid` unless the transaction may write. `action` describes the write.
+    fn check_writable(&self, action: impl FnOnce() -> String) -> Result<()> {
+        if self.phase == TxnPhase::ReadOnly {
+            return Err(Error::invalid(format!(
+                "a read-only transaction can't {}: use `transact`",
+                action()
+            )));
+        }
+        self.check_open()
+    }
+
+    fn has_effects(&self) -> bool {
+        !(self.writes.is_empty() && self.starts.is_empty() && self.workflows.is_empty())
+            || self.step.is_some()
+    }
+
     pub(super) fn may_write(&self) -> bool {
         self.phase == TxnPhase::Open
     }
@@ -157,13 +173,7 @@ impl TxnBuffer {
 
     /// Buffers a write and combines it with the transaction's earlier writes to the key.
     pub(super) fn write(&mut self, key: &[u8], write: BufferedWrite) -> Result<()> {
-        self.check_open()?;
-        if self.phase == TxnPhase::ReadOnly {
-            return Err(Error::invalid(format!(
-                "a read-only transaction can't write key {}: use `transact`",
-                convert::printable(key)
-            )));
-        }
+        self.check_writable(|| format!("write key {}", convert::printable(key)))?;
         validate::key(key)?;
         if let BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _) = &write {
             validate::value(key, value)?;
@@ -182,20 +192,14 @@ impl TxnBuffer {
     }
 
     pub(super) fn start_saga(&mut self, start: v1::SagaStart) -> Result<()> {
-        self.check_open()?;
-        if self.phase == TxnPhase::ReadOnly {
-            return Err(Error::invalid("a read-only transaction can't start a saga: use `transact`"));
-        }
+        self.check_writable(|| "start a saga".into())?;
         self.bytes += start.id.len() + start.input.len();
         self.starts.push(start);
         self.check_limits()
     }
 
     pub(super) fn add_workflow_operation(&mut self, operation: v1::WorkflowOperation) -> Result<()> {
-        self.check_open()?;
-        if self.phase == TxnPhase::ReadOnly {
-            return Err(Error::invalid("a read-only transaction can't change a workflow: use `transact`"));
-        }
+        self.check_writable(|| "change a workflow".into())?;
         self.bytes += validate::workflow_operation(&operation)?;
         self.workflows.push(operation);
         self.check_limits()
@@ -265,33 +269,26 @@ impl TxnBuffer {
     pub(super) fn check_commit(&self) -> Result<()> {
         let ranges = KeyRange::merge(self.ranges.clone());
         validate::txn_counts(self.reads.len(), ranges.len(), self.writes.len().max(1))?;
-        let bound = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
-        validate::txn_bytes(self.bytes + ranges.iter().map(bound).sum::<usize>())
+        validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
     }
 
     /// Ends the transaction. Returns the commit request, without a start timestamp, or `None` if there is
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
+        let ended = std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
         let Self { writes, reads, ranges, starts, step, workflows, .. } =
-            std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
-        if writes.is_empty() && starts.is_empty() && step.is_none() && workflows.is_empty() {
-            return None;
-        }
+            ended.has_effects().then_some(ended)?;
         let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
         let alone = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
         Some(v1::CommitRequest {
-            header: None,
-            start_ts: 0,
             read_keys: reads.into_iter().filter(alone).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
             saga_starts: starts,
             saga_step: step,
             workflow_operations: workflows,
-            delete_ranges: Vec::new(),
-            conditions: Vec::new(),
-            can_lock: false,
+            ..Default::default()
         })
     }
 }
@@ -414,5 +411,16 @@ mod tests {
         assert!(buffer.reads.is_empty() && buffer.bytes == 0);
         let error = buffer.write(b"a", BufferedWrite::Delete).expect_err("read-only");
         assert!(error.kind == ErrorKind::Invalid && error.message.contains("\"a\""), "{error}");
+    }
+
+    #[test]
+    fn a_transaction_with_a_saga_or_a_workflow_cannot_become_read_only() {
+        let (mut saga, mut workflow) = (TxnBuffer::default(), TxnBuffer::default());
+        saga.start_saga(v1::SagaStart::default()).expect("buffered");
+        workflow.add_workflow_operation(v1::WorkflowOperation::default()).expect("buffered");
+        for mut buffer in [saga, workflow] {
+            buffer.read_only().expect_err("the operation would be lost");
+            assert!(buffer.end().is_some());
+        }
     }
 }

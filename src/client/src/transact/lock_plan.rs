@@ -28,9 +28,12 @@ impl LockPlan {
     }
 
     pub(super) fn begin_attempt(&self) -> Txn {
-        let reader =
-            TxnReader::new(self.client.clone(), self.locks.clone(), self.keys.clone(), self.is_automatic);
-        Txn::new(self.client.clone(), reader)
+        Txn::new(TxnReader::new(
+            self.client.clone(),
+            self.locks.clone(),
+            self.keys.clone(),
+            self.is_automatic,
+        ))
     }
 
     /// Learns from a failed attempt. Returns whether the next one locks more keys, and therefore needs no backoff.

@@ -16,7 +16,6 @@ mod reader;
 mod scan;
 mod txn;
 
-use std::future::Future;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};

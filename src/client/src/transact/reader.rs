@@ -44,7 +44,7 @@ pub(super) struct AttemptNotes {
 }
 
 pub(super) struct TxnReader {
-    client: Client,
+    pub(super) client: Client,
     pub(super) locks: Arc<HeldLocks>,
     /// The keys to lock before the first read, because of earlier attempts.
     planned: BTreeSet<Bytes>,

@@ -73,7 +73,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
         // Read more stored rows than the limit, because each of the transaction's own writes can hide one.
         let wanted = options.limit_rows.map(|rows| rows.saturating_add(merger.own.len() as u64));
         let stored = ScanOptions { at: Some(at), limit_rows: wanted, limit_bytes: None, ..options.clone() };
-        let mut stored = inner.client.scan(stored);
+        let mut stored = inner.reader.client.scan(stored);
         let mut limits = RowBudget::new(&options);
         while limits.rows_left != Some(0) {
             if merger.stored.is_none() {
@@ -126,22 +126,17 @@ impl ScanMerger {
         if order == Ordering::Greater {
             return Ok(self.stored.take());
         }
-        let Some((key, write)) = self.own.pop_front() else { return Ok(None) };
+        let Some((key, mut write)) = self.own.pop_front() else { return Ok(None) };
         let base = if order == Ordering::Equal { self.stored.take() } else { None };
-        let record = match (self.keys_only, &write) {
+        match &mut write {
             // With `keys_only`, the stored rows are received without their values, so the sum can't be
             // computed. It isn't needed either, because the scan returns no values. So put an empty value.
-            (true, BufferedWrite::Add(_)) => {
-                buffer::apply_write(&key, Some(&BufferedWrite::Put(Bytes::new())), None)?
-            }
-            _ => buffer::apply_write(&key, Some(&write), base.map(|row| row.record))?,
-        };
-        Ok(record.map(|mut record| {
-            if self.keys_only {
-                record.value = Bytes::new();
-            }
-            Row { key, record }
-        }))
+            BufferedWrite::Add(_) if self.keys_only => write = BufferedWrite::Put(Bytes::new()),
+            BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _) if self.keys_only => value.clear(),
+            _ => {}
+        }
+        let record = buffer::apply_write(&key, Some(&write), base.map(|row| row.record))?;
+        Ok(record.map(|record| Row { key, record }))
     }
 }
 

@@ -9,7 +9,6 @@ use tokio::time::Instant;
 
 use super::buffer::{self, BufferedWrite, TxnBuffer};
 use super::reader::TxnReader;
-use crate::Client;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{
     Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, RequestId, Result, Timestamp, limits,
@@ -29,15 +28,14 @@ pub struct Txn {
 }
 
 pub(super) struct TxnInner {
-    pub(super) client: Client,
     pub(super) reader: TxnReader,
     pub(super) buffer: Mutex<TxnBuffer>,
 }
 
 impl Txn {
-    /// Starts a transaction whose reads have the deadline of `client`.
-    pub(super) fn new(client: Client, reader: TxnReader) -> Self {
-        Self { inner: Arc::new(TxnInner { client, reader, buffer: Mutex::default() }) }
+    /// Starts a transaction whose reads have the deadline of the reader's client.
+    pub(super) fn new(reader: TxnReader) -> Self {
+        Self { inner: Arc::new(TxnInner { reader, buffer: Mutex::default() }) }
     }
 
     /// Returns the timestamp of all reads. It is higher than every timestamp that was issued before the
@@ -232,13 +230,13 @@ impl Txn {
         let mut commit = self.inner.buffer.lock().end();
         let started = reader.end(commit.as_mut(), &writes).await?;
         let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };
-        let shared = &self.inner.client.connection.shared;
+        let shared = &reader.client.connection.shared;
         let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
         let seen_ts = match started {
             Some(seen) => seen,
             // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
             None if commit.writes.iter().any(has_lease) || !commit.workflow_operations.is_empty() => {
-                self.inner.client.timestamp().await?
+                reader.client.timestamp().await?
             }
             // The commit checks whether the data that was read has changed since the start timestamp. Nothing
             // was read here, so any recent timestamp will do.

@@ -71,11 +71,9 @@ impl Connection {
     }
 
     async fn send_consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Consumer(v1::ConsumerRequest { header, what: Some(what.clone()) }))
-        };
         let mode = if matches!(what, What::List(_)) { SendMode::LeaderRead } else { SendMode::Write };
-        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Consumer)?.consumers)
+        let request = Request::Consumer(v1::ConsumerRequest { header: None, what: Some(what) });
+        Ok(expect_reply!(self.send(mode, Destination::System, &request).await?, Reply::Consumer)?.consumers)
     }
 
     /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
@@ -88,40 +86,30 @@ impl Connection {
         for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
             let shard = router.shard_of(&range.start).map(|(shard, _)| shard);
             if shard.is_none_or(|shard| counted.insert(shard)) {
-                entries += self.count_changes(&range, after).await?;
+                let request = v1::ChangesPageRequest { count_only: true, ..changes_request(range, after) };
+                entries += self.changes_page(request).await?.behind;
             }
         }
         Ok(entries)
-    }
-
-    /// Returns the approximate number of changes after a timestamp in one shard: the one that contains the
-    /// start of `range`.
-    pub async fn count_changes(&self, range: &KeyRange, after: Timestamp) -> Result<u64> {
-        let request = v1::ChangesPageRequest {
-            range: Some(convert::range_to_proto(range.clone())),
-            after_ts: after.0,
-            count_only: true,
-            ..v1::ChangesPageRequest::default()
-        };
-        Ok(self.changes_page(request).await?.behind)
     }
 
     /// Reads a page of changes from the first shard in the request's range.
     pub async fn changes_page(&self, request: v1::ChangesPageRequest) -> Result<v1::ChangesPageReply> {
         let range = convert::range_from_proto(request.range.clone().unwrap_or_default())?;
         let build = |header, target: &RequestTarget| {
-            let shard = target.shard.as_ref().map(|(_, shard)| convert::user_range_of(shard));
-            let part = shard.and_then(|shard| shard.intersect(&range)).unwrap_or_else(|| range.clone());
-            let range = Some(convert::range_to_proto(part));
+            let range = Some(convert::range_to_proto(target.clip(&range)));
             Ok(Request::ChangesPage(v1::ChangesPageRequest { header, range, ..request.clone() }))
         };
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;
         let mode = SendMode::ReplicaRead(ReadRouting { is_long_poll, ..self.routing() });
-        Ok(*expect_reply!(
-            self.send(mode, Destination::Key(&range.start), &build).await?,
-            Reply::ChangesPage
-        )?)
+        let reply = self.send_with(mode, Destination::Key(&range.start), &build).await?;
+        Ok(*expect_reply!(reply, Reply::ChangesPage)?)
     }
+}
+
+pub fn changes_request(range: KeyRange, after: Timestamp) -> v1::ChangesPageRequest {
+    let range = Some(convert::range_to_proto(range));
+    v1::ChangesPageRequest { range, after_ts: after.0, ..v1::ChangesPageRequest::default() }
 }
 
 /// Checks that an existing consumer is opened with the same keys as before.

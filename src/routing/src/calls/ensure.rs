@@ -142,46 +142,38 @@ impl Connection {
                 // read.
                 after_version: record.active.as_ref().map_or(0, |active| active.number),
             }),
-            _ => return self.pending_status(action, found).await,
-        };
-        let changed = match self.change_index(change).await {
-            Ok(changed) => changed,
-            Err(error) if error.kind == ErrorKind::Invalid => {
-                let now = self.find_index(&spec.name).await?;
-                if next_action(now.as_ref(), spec)? == action {
-                    return Err(error);
-                }
-                // Another program has changed the index in the meantime.
-                let status = "another program is changing the index".to_owned();
-                return Ok(EnsureStatus::Pending { record: now.map(Box::new), is_building: false, status });
-            }
-            Err(error) => return Err(error),
-        };
-        let status = "the build is starting".to_owned();
-        Ok(EnsureStatus::Pending { record: Some(Box::new(changed)), is_building: true, status })
-    }
-
-    async fn pending_status(
-        &self,
-        action: EnsureAction,
-        record: Option<IndexRecord>,
-    ) -> Result<EnsureStatus> {
-        let (is_building, status) = match (action, &record) {
-            (EnsureAction::AwaitBuild(is_building, number), Some(record)) => {
+            (&EnsureAction::AwaitBuild(is_building, number), Some(record)) => {
                 let progress = self.index_progress(record.id, number).await?;
                 if progress.state == "halted" {
                     return Err(build_halted_error(&record.name, &progress));
                 }
                 let other = if is_building { "" } else { ", which has another definition," };
                 let rows = progress.scanned_rows;
-                (is_building, format!("version {number}{other} is being built: {rows} rows read"))
+                let status = format!("version {number}{other} is being built: {rows} rows read");
+                return Ok(pending(found, is_building, &status));
             }
             _ => {
-                (false, "an index of this name was dropped, and its rows are still being deleted".to_owned())
+                let status = "an index of this name was dropped, and its rows are still being deleted";
+                return Ok(pending(found, false, status));
             }
         };
-        Ok(EnsureStatus::Pending { record: record.map(Box::new), is_building, status })
+        match self.change_index(change).await {
+            Ok(changed) => Ok(pending(Some(changed), true, "the build is starting")),
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                let now = self.find_index(&spec.name).await?;
+                if next_action(now.as_ref(), spec)? == action {
+                    return Err(error);
+                }
+                // Another program has changed the index in the meantime.
+                Ok(pending(now, false, "another program is changing the index"))
+            }
+            Err(error) => Err(error),
+        }
     }
+}
+
+fn pending(record: Option<IndexRecord>, is_building: bool, status: &str) -> EnsureStatus {
+    EnsureStatus::Pending { record: record.map(Box::new), is_building, status: status.to_owned() }
 }
 
 /// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.

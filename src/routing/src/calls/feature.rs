@@ -19,6 +19,6 @@ impl Connection {
             Ok(Request::Feature(v1::FeatureRequest { header, ..request.clone() }))
         };
         let destination = Destination::Internal(&request.key);
-        expect_reply!(self.send(SendMode::Idempotent, destination, &build).await?, Reply::Feature)
+        expect_reply!(self.send_with(SendMode::Idempotent, destination, &build).await?, Reply::Feature)
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::Connection;
 use crate::request::SendMode;
-use crate::router::{Destination, RequestTarget};
+use crate::router::Destination;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{v1, validate};
@@ -18,27 +18,29 @@ impl Connection {
     ///
     /// `id` is the request id of a write. If the caller forwards the write again with the same id, it still
     /// takes effect only once. If `id` is `None`, the write gets a new id.
-    pub async fn forward(&self, mut request: Request, id: Option<RequestId>) -> Result<Reply> {
+    pub async fn forward(&self, request: Request, id: Option<RequestId>) -> Result<Reply> {
         if let Request::Commit(commit) = request {
             return self.forward_commit(commit, id).await;
         }
-        let Some((key, _)) = key_and_header(&mut request) else {
-            return Err(Error::invalid(
-                "this type of request can't be forwarded, because it is not a request to a single shard",
-            ));
-        };
-        let build = |header, _: &RequestTarget| {
-            let mut request = request.clone();
-            if let Some((_, field)) = key_and_header(&mut request) {
-                *field = header;
+        let key: &[u8] = match &request {
+            Request::Put(v1::PutRequest { key, .. })
+            | Request::Get(v1::GetRequest { key, .. })
+            | Request::Delete(v1::DeleteRequest { key, .. })
+            | Request::CompareAndSwap(v1::CompareAndSwapRequest { key, .. })
+            | Request::Add(v1::AddRequest { key, .. }) => key,
+            // An empty batch gets an empty key. The node that receives the batch rejects it.
+            Request::Batch(batch) => batch_keys(batch).next().map(|key| &key[..]).unwrap_or_default(),
+            _ => {
+                return Err(Error::invalid(
+                    "this type of request can't be forwarded, because it is not a request to a single shard",
+                ));
             }
-            Ok(request)
         };
         let mode = match &request {
             Request::Get(_) => SendMode::ReplicaRead(self.routing()),
             _ => id.map_or(SendMode::Write, SendMode::WriteAs),
         };
-        self.send(mode, Destination::Key(&key), &build).await
+        self.send(mode, Destination::Key(key), &request).await
     }
 
     async fn forward_commit(&self, commit: v1::CommitRequest, id: Option<RequestId>) -> Result<Reply> {
@@ -46,24 +48,6 @@ impl Connection {
         let id = validate::commit_id(id, validate::start_timestamp(commit.start_ts)?)?;
         let commit_ts = self.shared.commit(commit, id, self.deadline.until()?).await?;
         Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
-    }
-}
-
-/// Returns a key of the shard that serves a request, and the request's header, or `None` if the request can't be
-/// forwarded.
-fn key_and_header(request: &mut Request) -> Option<(Bytes, &mut Option<v1::Header>)> {
-    match request {
-        Request::Put(v1::PutRequest { key, header, .. })
-        | Request::Get(v1::GetRequest { key, header, .. })
-        | Request::Delete(v1::DeleteRequest { key, header })
-        | Request::CompareAndSwap(v1::CompareAndSwapRequest { key, header, .. })
-        | Request::Add(v1::AddRequest { key, header, .. }) => Some((key.clone(), header)),
-        Request::Batch(batch) => {
-            // An empty batch gets an empty key. The node that receives the batch rejects it.
-            let key = batch_keys(batch).next().cloned().unwrap_or_default();
-            Some((key, &mut batch.header))
-        }
-        _ => None,
     }
 }
 

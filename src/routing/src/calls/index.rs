@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::Connection;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
-use crate::router::{Destination, RequestTarget};
+use crate::router::Destination;
 use kvorum_rpc::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::index_version_reply::What as ReplyKind;
 use kvorum_rpc::v1::index_version_request::What as RequestKind;
@@ -217,13 +217,11 @@ impl Connection {
     /// Sends a request about indexes to the leader of the system shard. Requests are idempotent, so they are
     /// retried.
     pub async fn index_catalogue_request(&self, what: CatalogueRequest) -> Result<Vec<IndexRecord>> {
-        let build = |header, _: &RequestTarget| {
-            let request = v1::IndexCatalogueRequest { header, what: Some(what.clone()) };
-            Ok(Request::IndexCatalogue(request))
-        };
         let is_read = matches!(what, CatalogueRequest::List(_) | CatalogueRequest::Find(_));
         let mode = if is_read { SendMode::LeaderRead } else { SendMode::Write };
-        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::IndexCatalogue)?.indexes)
+        let request = Request::IndexCatalogue(v1::IndexCatalogueRequest { header: None, what: Some(what) });
+        let reply = self.send(mode, Destination::System, &request).await?;
+        Ok(expect_reply!(reply, Reply::IndexCatalogue)?.indexes)
     }
 
     /// Sends a request about one version of an index. The request goes to the leader of the version's shard
@@ -234,16 +232,13 @@ impl Connection {
         what: RequestKind,
     ) -> Result<ReplyKind> {
         let key = keyspace::index_version_range(id, version).start;
-        let build = |header, _: &RequestTarget| {
-            let what = Some(what.clone());
-            Ok(Request::IndexVersion(v1::IndexVersionRequest { header, id, version, what }))
-        };
         let mode = match what {
             RequestKind::Resume(_) | RequestKind::Replay(_) => SendMode::Idempotent,
             RequestKind::Query(_) | RequestKind::Dump(_) => SendMode::ReplicaRead(self.routing()),
             _ => SendMode::LeaderRead,
         };
-        let reply = self.send(mode, Destination::Internal(&key), &build).await?;
+        let request = v1::IndexVersionRequest { header: None, id, version, what: Some(what) };
+        let reply = self.send(mode, Destination::Internal(&key), &Request::IndexVersion(request)).await?;
         expect_reply!(reply, Reply::IndexVersion)?.what.ok_or_else(unexpected_reply)
     }
 }

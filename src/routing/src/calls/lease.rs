@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::Connection;
 use crate::request::{SendMode, expect_reply};
-use crate::router::{Destination, RequestTarget};
+use crate::router::Destination;
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::Lease;
 use kvorum_rpc::v1::lease_request::What;
@@ -86,13 +86,8 @@ impl Connection {
 
     /// Like [`lease_request`](Self::lease_request), in the name of `user`. Only administrators can choose the user.
     pub async fn lease_request_as(&self, user: &str, id: u64, what: What) -> Result<v1::LeaseReply> {
-        self.send_lease_request(v1::LeaseRequest {
-            id,
-            user: user.into(),
-            what: Some(what),
-            ..Default::default()
-        })
-        .await
+        let request = v1::LeaseRequest { id, user: user.into(), what: Some(what), ..Default::default() };
+        self.send_lease_request(request).await
     }
 
     /// Like [`lease_request`](Self::lease_request), with all fields.
@@ -104,11 +99,9 @@ impl Connection {
             }
             _ => {}
         }
-        let build =
-            |header, _: &RequestTarget| Ok(Request::Lease(v1::LeaseRequest { header, ..request.clone() }));
         let is_write = matches!(request.what, Some(What::GrantTtlMs(_) | What::Revoke(_)));
         let mode = if is_write { SendMode::Write } else { SendMode::LeaderRead };
-        expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Lease)
+        expect_reply!(self.send(mode, Destination::System, &Request::Lease(request)).await?, Reply::Lease)
     }
 }
 

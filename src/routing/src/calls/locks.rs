@@ -147,10 +147,8 @@ impl HeldLocks {
 
 async fn send(connection: &Connection, request: &v1::LockRequest) -> Result<v1::LockReply> {
     let build = |header, _: &RequestTarget| Ok(Request::Lock(v1::LockRequest { header, ..request.clone() }));
-    expect_reply!(
-        connection.send(SendMode::LeaderRead, Destination::Key(&request.key), &build).await?,
-        Reply::Lock
-    )
+    let reply = connection.send_with(SendMode::LeaderRead, Destination::Key(&request.key), &build).await?;
+    expect_reply!(reply, Reply::Lock)
 }
 
 fn deadlock(key: &Bytes) -> Error {

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::replicas::ReadRouting;
-use crate::request::{RequestSpec, SendMode, expect_reply, unexpected_reply};
+use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
 use crate::{Connection, ConnectionState};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::{Error, ReadAt, Record, Result, Timestamp};
 
 impl Connection {
@@ -35,7 +36,7 @@ impl Connection {
             if left.is_empty() {
                 break;
             }
-            let mut groups = self.shared.group_by_shard(keys, &left);
+            let mut groups = self.shared.map.router().group_by_shard(keys, &left);
             groups.sort_unstable_by_key(|group| group[0]);
             groups.truncate(CONCURRENT_SHARDS);
             let reads =
@@ -66,17 +67,12 @@ impl Connection {
     pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
         let payload = payload.into();
         let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
-        expect_reply!(self.send(SendMode::LeaderRead, Destination::Any, &build).await?, Reply::Empty)
-            .map(drop)
+        let reply = self.send_with(SendMode::LeaderRead, Destination::Any, &build).await?;
+        expect_reply!(reply, Reply::Empty).map(drop)
     }
 }
 
 impl ConnectionState {
-    /// Groups the remaining keys by their shards in the cached map.
-    pub fn group_by_shard(&self, keys: &[Bytes], left: &[usize]) -> Vec<Vec<usize>> {
-        self.map.router().group_by_shard(keys, left)
-    }
-
     /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
     pub async fn get_from_shard(
         self: &Arc<Self>,
@@ -89,11 +85,9 @@ impl ConnectionState {
         let split = AtomicBool::new(false);
         let (at_ts, max_staleness_ms) = level_to_proto(at);
         let build = |header, target: &RequestTarget| {
-            let inside = |index: &usize| match &target.shard {
-                Some((_, range)) => range.contains(&kvorum_types::codec::keyspace::user_key(&keys[*index])),
-                None => true,
-            };
-            if !group.iter().all(inside) {
+            if let Some((_, range)) = &target.shard
+                && !group.iter().all(|index| range.contains(&user_key(&keys[*index])))
+            {
                 split.store(true, Ordering::Relaxed);
                 return Err(Error::moved("the keys are no longer in one shard", Default::default()));
             }
@@ -106,13 +100,8 @@ impl ConnectionState {
                 limit_bytes: None,
             }))
         };
-        let spec = RequestSpec {
-            destination: Destination::Key(&keys[group[0]]),
-            build: &build,
-            fresh: at == ReadAt::Latest,
-            read: Some(reading),
-        };
-        match self.execute(spec, until).await {
+        let mode = SendMode::ReplicaRead(ReadRouting { is_latest: at == ReadAt::Latest, ..reading });
+        match self.send(mode, Destination::Key(&keys[group[0]]), &build, until).await {
             Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
             Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
                 "a node replied to a read of {} keys with {} records",

@@ -9,7 +9,7 @@ use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
-use kvorum_definitions::saga::{Definition, check_payload};
+use kvorum_definitions::saga::check_payload;
 use kvorum_rpc::v1::saga_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;
@@ -26,11 +26,6 @@ use kvorum_types::{Error, ErrorKind, Result};
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
 impl Connection {
-    /// Adds a version of a saga's definition. Adding the same definition again has no effect.
-    pub async fn define_saga(&self, definition: &Definition) -> Result<SagaDefinition> {
-        self.define_saga_json(&definition.to_json()).await
-    }
-
     /// Adds a version of a saga's definition from JSON. Adding the same definition again has no effect.
     pub async fn define_saga_json(&self, json: &str) -> Result<SagaDefinition> {
         let defined =
@@ -104,61 +99,12 @@ impl Connection {
         Ok((page.entries, page.next))
     }
 
-    /// Sends a signal to a saga. The signal is stored until a step waits for it.
-    pub async fn signal_saga(&self, id: &str, name: &str, payload: impl Into<Bytes>) -> Result<()> {
-        let (id, name, payload) = (id.to_owned(), name.to_owned(), payload.into());
-        self.send_signal(v1::SagaSignal { id, name, payload, ..v1::SagaSignal::default() }).await.map(drop)
-    }
-
     /// Sends a signal. A signal without an id gets a new id, so that retries don't send the signal twice.
     pub async fn send_signal(&self, mut signal: v1::SagaSignal) -> Result<SagaUpdateReply> {
         check_payload("the signal", signal.payload.len())?;
         ensure_id(&mut signal.signal_id);
         let id = signal.id.clone();
         expect_reply!(self.saga_request(&id, RequestKind::Signal(signal)).await?, ReplyKind::Update)
-    }
-
-    /// Cancels a saga and compensates its completed steps. Returns false if the saga was already cancelled,
-    /// or if all completed steps were already being compensated.
-    pub async fn cancel_saga(&self, id: &str, reason: &str) -> Result<bool> {
-        self.control(id, "cancel", reason).await
-    }
-
-    /// Ends a saga without compensating its steps. Returns false if the saga was already terminated.
-    pub async fn terminate_saga(&self, id: &str, reason: &str) -> Result<bool> {
-        self.control(id, "terminate", reason).await
-    }
-
-    /// Pauses a saga, so that no further tasks are dispatched. Returns false if the saga was already paused.
-    pub async fn pause_saga(&self, id: &str, reason: &str) -> Result<bool> {
-        self.control(id, "pause", reason).await
-    }
-
-    /// Resumes a paused saga. Returns false if the saga was not paused.
-    pub async fn resume_saga(&self, id: &str) -> Result<bool> {
-        self.control(id, "resume", "").await
-    }
-
-    /// Immediately retries the steps of a saga that are waiting for their next attempt, and the steps that
-    /// block the saga because they have failed permanently. If `step` is given, retries only that step.
-    pub async fn retry_saga(&self, id: &str, step: Option<&str>) -> Result<()> {
-        let step = step.unwrap_or_default().to_owned();
-        self.send_control(SagaControl { step, ..new_control(id, "retry") }).await.map(drop)
-    }
-
-    /// Resolves a step that blocks a saga:
-    ///
-    /// - If it is unknown whether the pivot has taken effect, `is_done` states whether it has.
-    /// - If a step has failed permanently, set `is_done` to state that it was completed by other means.
-    pub async fn resolve_saga(&self, id: &str, step: &str, is_done: bool) -> Result<()> {
-        let control = SagaControl { step: step.to_owned(), is_done, ..new_control(id, "resolve") };
-        self.send_control(control).await.map(drop)
-    }
-
-    /// Compensates a step and all later steps, and then continues the saga from that step.
-    pub async fn reset_saga(&self, id: &str, step: &str) -> Result<()> {
-        let control = SagaControl { step: step.to_owned(), ..new_control(id, "reset") };
-        self.send_control(control).await.map(drop)
     }
 
     /// Creates or replaces a schedule, and returns it. Each run is a saga whose id consists of the schedule's
@@ -189,22 +135,12 @@ impl Connection {
         Ok(schedules(self.saga_request(name, RequestKind::DropSchedule(name.to_owned())).await?)?.existed)
     }
 
-    /// Starts a run of a schedule immediately.
-    pub async fn trigger_saga_schedule(&self, name: &str) -> Result<()> {
-        self.trigger_schedule(v1::SagaTrigger { name: name.to_owned(), ..v1::SagaTrigger::default() }).await
-    }
-
     /// Starts a run of a schedule. A request without an id gets a new id, so that retries don't start two
     /// runs.
     pub async fn trigger_schedule(&self, mut trigger: v1::SagaTrigger) -> Result<()> {
         ensure_id(&mut trigger.request_id);
         let name = trigger.name.clone();
         schedules(self.saga_request(&name, RequestKind::TriggerSchedule(trigger)).await?).map(drop)
-    }
-
-    async fn control(&self, id: &str, action: &str, reason: &str) -> Result<bool> {
-        let control = SagaControl { reason: reason.to_owned(), ..new_control(id, action) };
-        Ok(!self.send_control(control).await?.no_change)
     }
 
     /// Controls a saga. A request without an id gets a new id, so that retries don't repeat the action.
@@ -227,22 +163,19 @@ impl Connection {
             Ok(Request::Saga(Box::new(request)))
         };
         let mode = if has_effect(&what) { SendMode::Idempotent } else { SendMode::LeaderRead };
-        let reply = self.send(mode, Destination::Internal(key), &build).await?;
+        let reply = self.send_with(mode, Destination::Internal(key), &build).await?;
         expect_reply!(reply, Reply::Saga)?.what.ok_or_else(unexpected_reply)
     }
 
     /// Sends a request about definitions or queues to the leader of the system shard. Requests are
     /// idempotent, so they are retried.
     pub async fn saga_catalogue_request(&self, what: CatalogueRequest) -> Result<v1::SagaCatalogueReply> {
-        let build = |header, _: &RequestTarget| {
-            let request = v1::SagaCatalogueRequest { header, what: Some(what.clone()) };
-            Ok(Request::SagaCatalogue(request))
-        };
         let mode = match what {
             CatalogueRequest::Define(_) | CatalogueRequest::SetQueue(_) => SendMode::Idempotent,
             CatalogueRequest::Find(_) | CatalogueRequest::Queues(_) => SendMode::LeaderRead,
         };
-        expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::SagaCatalogue)
+        let request = Request::SagaCatalogue(v1::SagaCatalogueRequest { header: None, what: Some(what) });
+        expect_reply!(self.send(mode, Destination::System, &request).await?, Reply::SagaCatalogue)
     }
 
     /// For each shard that can contain sagas, returns the lowest possible key of a saga. The shards come from
@@ -288,10 +221,6 @@ fn ensure_id(id: &mut Bytes) {
     if id.is_empty() {
         *id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     }
-}
-
-fn new_control(id: &str, action: &str) -> SagaControl {
-    SagaControl { id: id.to_owned(), action: action.to_owned(), ..SagaControl::default() }
 }
 
 fn schedules(reply: ReplyKind) -> Result<v1::SagaSchedules> {

@@ -127,24 +127,6 @@ impl Connection {
             }
         }
     }
-
-    /// Reports a task as completed, for workers that don't use `SagaWorker`. If the task
-    /// was already completed, returns the output that was recorded then.
-    pub async fn complete_saga_task(&self, token: &str, output: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        let reply = self.report_saga_task(token, Report::Output(output.into())).await?;
-        Ok(reply.no_change.then_some(reply.recorded))
-    }
-
-    /// Reports that an attempt at a task has failed.
-    pub async fn fail_saga_task(&self, token: &str, failure: Failure) -> Result<()> {
-        self.report_saga_task(token, Report::Failure(failure_to_proto(failure))).await.map(drop)
-    }
-
-    /// Reports that a worker is still executing a task. Returns true if the worker should stop the task,
-    /// because the saga is being compensated.
-    pub async fn heartbeat_saga_task(&self, token: &str) -> Result<bool> {
-        Ok(self.report_saga_task(token, Report::Heartbeat(true)).await?.cancel_requested)
-    }
 }
 
 /// Checks that an output is small enough for a message. An oversized output of a compensation or a check is

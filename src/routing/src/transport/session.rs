@@ -245,12 +245,9 @@ impl SessionCore {
     fn spawn_connect(self: &Arc<Self>) -> Connecting {
         let core = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let result = match timeout(CONNECT_TIMEOUT, core.connect()).await {
-                Ok(result) => result,
-                Err(_) => {
-                    Err(Error::unavailable(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs())))
-                }
-            };
+            let result = timeout(CONNECT_TIMEOUT, core.connect()).await.unwrap_or_else(|_| {
+                Err(Error::unavailable(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs())))
+            });
             let mut state = core.state.lock();
             match &result {
                 // The stream has already broken. Its `ReplyReader` does not call `back_off`, because the
@@ -291,13 +288,7 @@ impl SessionCore {
 /// Returns the message of an error with all of its causes. The top-level message of a tonic error is only
 /// "transport error".
 fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", error_chain(cause)))
 }
 
 impl SessionState {
@@ -521,7 +512,7 @@ struct ReplyReader {
 impl ReplyReader {
     async fn run(mut self, mut replies: tonic::Streaming<v1::SessionReplies>) {
         let mut first = true;
-        loop {
+        self.reason = loop {
             match replies.message().await {
                 Ok(Some(message)) => {
                     if std::mem::take(&mut first)
@@ -531,16 +522,10 @@ impl ReplyReader {
                     }
                     self.calls.resolve_all(message.replies).await;
                 }
-                Ok(None) => {
-                    self.reason = "the node ended the session".into();
-                    return;
-                }
-                Err(status) => {
-                    self.reason = format!("the stream broke: {}", error_chain(&status)).into();
-                    return;
-                }
+                Ok(None) => break "the node ended the session".into(),
+                Err(status) => break format!("the stream broke: {}", error_chain(&status)).into(),
             }
-        }
+        };
     }
 }
 

@@ -32,10 +32,7 @@ pub struct ChangesQuery {
 
 pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<ChangesQuery> {
     let range = range_from_proto(request.range.unwrap_or_default())?;
-    let up_to = match request.up_to_ts {
-        0 => None,
-        up_to => Some(validate::timestamp("up_to_ts", up_to)?),
-    };
+    let up_to = Some(validate::timestamp("up_to_ts", request.up_to_ts)?).filter(|ts| *ts != Timestamp::ZERO);
     let after = validate::timestamp("after_ts", request.after_ts)?;
     if let Some(up_to) = up_to.filter(|up_to| *up_to < after) {
         return Err(Error::invalid(format!("up_to_ts {up_to} is lower than after_ts {after}: swap them")));

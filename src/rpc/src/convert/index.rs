@@ -1,9 +1,7 @@
 //! Conversions of index definitions from and to protobuf messages.
 
 use crate::v1;
-use kvorum_definitions::index::{
-    Field, IndexDefinition, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
-};
+use kvorum_definitions::index::{Field, IndexDefinition, ParsedIndexSpec};
 use kvorum_types::Result;
 
 /// Converts and validates an index definition.
@@ -18,18 +16,18 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
         prefix: spec.prefix,
         kind: spec.kind.parse()?,
         on: fields(spec.on)?,
-        measure: (!spec.measure.is_empty()).then(|| spec.measure.parse()).transpose()?,
+        measure: parse_if_set(&spec.measure)?,
         covering: fields(spec.covering)?,
-        missing: if spec.missing.is_empty() {
-            MissingFieldPolicy::default()
-        } else {
-            spec.missing.parse()?
-        },
-        on_error: if spec.on_error.is_empty() { RowErrorPolicy::default() } else { spec.on_error.parse()? },
+        missing: parse_if_set(&spec.missing)?.unwrap_or_default(),
+        on_error: parse_if_set(&spec.on_error)?.unwrap_or_default(),
     };
     // `IndexDefinition::new` validates the definition. The two zeros are placeholders for the id and the
     // version.
     Ok(IndexDefinition::new(0, 0, spec)?.spec().clone())
+}
+
+fn parse_if_set<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
 }
 
 /// Returns whether a requested definition equals that of an existing index. The field `on_error` is compared

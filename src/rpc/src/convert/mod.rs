@@ -29,7 +29,7 @@ pub use reply::{
 pub use request::{
     FeatureOperations, ScanQuery, ValidatedRequest, WriteKind, batch_from_proto, expect_from_proto,
     expect_to_proto, header_of, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto,
-    validate_request,
+    validate_request, with_header,
 };
 pub use saga::{failure_from_proto, failure_to_proto};
 

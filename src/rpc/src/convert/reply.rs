@@ -43,12 +43,10 @@ pub fn row_to_proto(key: &Bytes, record: Record) -> Result<v1::Row> {
 }
 
 pub fn row_from_proto(row: v1::Row) -> Result<(Bytes, Record)> {
-    match row.record {
-        Some(record) => Ok((row.key, record_from_proto(record))),
-        None => {
-            Err(Error::corrupt(format!("the peer sent the row {} without a record", printable(&row.key))))
-        }
-    }
+    let missing =
+        || Error::corrupt(format!("the peer sent the row {} without a record", printable(&row.key)));
+    let record = row.record.ok_or_else(missing)?;
+    Ok((row.key, record_from_proto(record)))
 }
 
 pub fn get_reply(record: Option<Record>, read_info: v1::ReadInfo) -> v1::GetReply {
@@ -143,14 +141,7 @@ pub fn write_reply(kind: WriteKind, outcome: Outcome) -> Result<Reply> {
             Reply::Batch(v1::BatchReply { succeeded, commit_ts: commit_ts.0, results })
         }
         (_, Outcome::Refused(refusal)) => return Err(refusal_to_error(&refusal)),
-        // The client has already sent a request of another kind with the same id. This is the outcome of that
-        // request (rule R8 in docs/architecture/rules.md).
-        _ => {
-            return Err(Error::invalid(
-                "a write returned the outcome of another kind of request, because its request id was used \
-                 before: generate a new id for each write",
-            ));
-        }
+        _ => return Err(reused_id("a write", "write")),
     })
 }
 
@@ -206,23 +197,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         Reply::Commit(commit) => {
             Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(commit.commit_ts) })
         }
-        Reply::Get(_)
-        | Reply::GetMany(_)
-        | Reply::Lock(_)
-        | Reply::ScanPage(_)
-        | Reply::ChangesPage(_)
-        | Reply::Consumer(_)
-        | Reply::IndexCatalogue(_)
-        | Reply::IndexVersion(_)
-        | Reply::SagaCatalogue(_)
-        | Reply::Saga(_)
-        | Reply::Backup(_)
-        | Reply::Lease(_)
-        | Reply::Feature(_)
-        | Reply::Timestamp(_)
-        | Reply::Empty(_) => {
-            return Err(Error::corrupt("the peer responded to a write with the reply of another call"));
-        }
+        _ => return Err(Error::corrupt("the peer responded to a write with the reply of another call")),
     })
 }
 
@@ -257,11 +232,15 @@ pub fn commit_reply(outcome: Outcome) -> Result<v1::CommitReply> {
              never the time of a clock"
         ))),
         Outcome::Refused(refusal) => Err(refusal_to_error(&refusal)),
-        // The client has already sent a request of another kind with the same id. This is the outcome of that
-        // request (rule R8 in docs/architecture/rules.md).
-        _ => Err(Error::invalid(
-            "a commit returned the outcome of another kind of request, because its request id was used \
-             before: generate a new id for each transaction",
-        )),
+        _ => Err(reused_id("a commit", "transaction")),
     }
+}
+
+/// Returns the error for the outcome of an earlier request of another kind, which the client has sent with the same id
+/// (rule R8 in docs/architecture/rules.md).
+fn reused_id(request: &str, unit: &str) -> Error {
+    Error::invalid(format!(
+        "{request} returned the outcome of another kind of request, because its request id was used before: \
+         generate a new id for each {unit}"
+    ))
 }

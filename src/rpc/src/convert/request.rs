@@ -97,43 +97,52 @@ pub struct ScanQuery {
     pub at: ReadAt,
 }
 
-/// Returns a reference to the header of a request: a shared one with `as_ref`, or a mutable one with `as_mut`.
+/// Calls a method of `Option` on the header field of a request.
 macro_rules! header_field {
-    ($request:expr, $borrow:ident) => {
+    ($request:expr, $($call:tt)+) => {
         match $request {
-            Request::Put(request) => request.header.$borrow(),
-            Request::Get(request) => request.header.$borrow(),
-            Request::GetMany(request) => request.header.$borrow(),
-            Request::Delete(request) => request.header.$borrow(),
-            Request::CompareAndSwap(request) => request.header.$borrow(),
-            Request::Add(request) => request.header.$borrow(),
-            Request::Batch(request) => request.header.$borrow(),
-            Request::ScanPage(request) => request.scan.$borrow().and_then(|scan| scan.header.$borrow()),
-            Request::Lock(request) => request.header.$borrow(),
-            Request::Commit(request) => request.header.$borrow(),
-            Request::ChangesPage(request) => request.header.$borrow(),
-            Request::Consumer(request) => request.header.$borrow(),
-            Request::IndexCatalogue(request) => request.header.$borrow(),
-            Request::IndexVersion(request) => request.header.$borrow(),
-            Request::SagaCatalogue(request) => request.header.$borrow(),
-            Request::Saga(request) => request.header.$borrow(),
-            Request::Backup(request) => request.header.$borrow(),
-            Request::Lease(request) => request.header.$borrow(),
-            Request::Feature(request) => request.header.$borrow(),
-            Request::Timestamp(request) => request.header.$borrow(),
-            Request::Empty(_) => None,
+            Request::Put(request) => request.header.$($call)+,
+            Request::Get(request) => request.header.$($call)+,
+            Request::GetMany(request) => request.header.$($call)+,
+            Request::Delete(request) => request.header.$($call)+,
+            Request::CompareAndSwap(request) => request.header.$($call)+,
+            Request::Add(request) => request.header.$($call)+,
+            Request::Batch(request) => request.header.$($call)+,
+            Request::ScanPage(v1::ScanPageRequest { scan: Some(scan), .. }) => scan.header.$($call)+,
+            Request::Lock(request) => request.header.$($call)+,
+            Request::Commit(request) => request.header.$($call)+,
+            Request::ChangesPage(request) => request.header.$($call)+,
+            Request::Consumer(request) => request.header.$($call)+,
+            Request::IndexCatalogue(request) => request.header.$($call)+,
+            Request::IndexVersion(request) => request.header.$($call)+,
+            Request::SagaCatalogue(request) => request.header.$($call)+,
+            Request::Saga(request) => request.header.$($call)+,
+            Request::Backup(request) => request.header.$($call)+,
+            Request::Lease(request) => request.header.$($call)+,
+            Request::Feature(request) => request.header.$($call)+,
+            Request::Timestamp(request) => request.header.$($call)+,
+            Request::ScanPage(_) | Request::Empty(_) => None,
         }
     };
 }
 
 /// Returns the header of a request, if it has one.
 pub fn raw_header(request: &Request) -> Option<&v1::Header> {
-    header_field!(request, as_ref)
+    header_field!(request, as_ref())
 }
 
 /// Returns the header of a request, if it has one.
 pub fn raw_header_mut(request: &mut Request) -> Option<&mut v1::Header> {
-    header_field!(request, as_mut)
+    header_field!(request, as_mut())
+}
+
+/// Returns a copy of a request. A given header replaces the request's own.
+pub fn with_header(request: &Request, header: Option<v1::Header>) -> Request {
+    let mut request = request.clone();
+    if let Some(header) = header {
+        header_field!(&mut request, replace(header));
+    }
+    request
 }
 
 /// Validates the header of a request. Returns the defaults if there is none.
@@ -143,36 +152,25 @@ pub fn header_of(request: &Request) -> Result<RequestOptions> {
 
 /// Validates a request, except its header: see [`header_of`].
 pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
+    let write = |kind, operation| ValidatedRequest::Write { kind, operation };
+    let checked_key = |key: &[u8]| validate::key(key).map(|()| user_key(key));
     Ok(match request {
         Request::Put(put) => {
-            validate::key(&put.key)?;
-            validate::value(&put.key, &put.value)?;
-            let operation = Operation::Put { key: user_key(&put.key), value: put.value };
-            ValidatedRequest::Write { kind: WriteKind::Put, operation }
+            validate::entry(&put.key, &put.value)?;
+            write(WriteKind::Put, Operation::Put { key: user_key(&put.key), value: put.value })
         }
         Request::Delete(delete) => {
-            validate::key(&delete.key)?;
-            let operation = Operation::Delete { key: user_key(&delete.key) };
-            ValidatedRequest::Write { kind: WriteKind::Delete, operation }
+            write(WriteKind::Delete, Operation::Delete { key: checked_key(&delete.key)? })
         }
-        Request::CompareAndSwap(swap) => {
-            ValidatedRequest::Write { kind: WriteKind::CompareAndSwap, operation: compare_and_swap(swap)? }
-        }
+        Request::CompareAndSwap(swap) => write(WriteKind::CompareAndSwap, compare_and_swap(swap)?),
         Request::Add(add) => {
-            validate::key(&add.key)?;
-            let operation = Operation::Add { key: user_key(&add.key), delta: add.delta };
-            ValidatedRequest::Write { kind: WriteKind::Add, operation }
+            write(WriteKind::Add, Operation::Add { key: checked_key(&add.key)?, delta: add.delta })
         }
-        Request::Batch(request) => {
-            ValidatedRequest::Write { kind: WriteKind::Batch, operation: batch_from_proto(request)? }
-        }
-        Request::Get(get) => {
-            validate::key(&get.key)?;
-            ValidatedRequest::Get {
-                key: user_key(&get.key),
-                at: validate::read_at(get.at_ts, get.max_staleness_ms)?,
-            }
-        }
+        Request::Batch(batch) => write(WriteKind::Batch, batch_from_proto(batch)?),
+        Request::Get(get) => ValidatedRequest::Get {
+            key: checked_key(&get.key)?,
+            at: validate::read_at(get.at_ts, get.max_staleness_ms)?,
+        },
         Request::GetMany(get) => {
             validate::keys(&get.keys)?;
             let keys = get.keys.iter().map(|key| user_key(key)).collect();
@@ -208,10 +206,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
 }
 
 fn compare_and_swap(swap: v1::CompareAndSwapRequest) -> Result<Operation> {
-    validate::key(&swap.key)?;
-    if let Some(value) = &swap.value {
-        validate::value(&swap.key, value)?;
-    }
+    validate::entry(&swap.key, swap.value.as_deref().unwrap_or_default())?;
     let expect = expect_from_proto(&swap.key, swap.expect)?;
     Ok(Operation::CompareAndSwap { key: user_key(&swap.key), expect, value: swap.value })
 }
