@@ -42,7 +42,7 @@ pub fn serve(
         .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     let port = KvorumPort { public: GrpcApi::new(gateway.clone(), &KVORUM_DIALECT, methods), peers };
     let settings = PortSettings { max_streams: MAX_STREAMS, keep_alive: KEEP_ALIVE, ..settings.clone() };
-    Ok(kvorum_gateway::serve(listener, settings, Arc::new(port), core.stopping().clone()))
+    Ok(kvorum_gateway::serve(listener, settings, Arc::new(port), core.stopping.clone()))
 }
 
 struct KvorumPort {

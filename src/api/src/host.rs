@@ -31,7 +31,7 @@ impl GatewayHost {
     pub fn start(core: Arc<NodeLifecycle>) -> Arc<dyn GatewayNode> {
         let responses = Arc::<OpenResponses>::default();
         task::spawn(watch_memory(Arc::downgrade(&core), responses.clone()));
-        let call_limits = CallLimits::new(core.config().max_requests);
+        let call_limits = CallLimits::new(core.config.max_requests);
         Arc::new(Self { access: AccessService::new(core.clone()), core, call_limits, responses })
     }
 }
@@ -39,15 +39,15 @@ impl GatewayHost {
 #[tonic::async_trait]
 impl GatewayNode for GatewayHost {
     fn uses_tls(&self) -> bool {
-        self.core.security().uses_tls()
+        self.core.security.uses_tls()
     }
 
     fn is_node_name(&self, name: &str) -> bool {
-        self.core.security().is_node_name(name)
+        self.core.security.is_node_name(name)
     }
 
     fn cluster(&self) -> Result<ClusterId> {
-        Ok(self.core.member()?.cluster())
+        Ok(self.core.member()?.cluster)
     }
 
     fn check_no_rival(&self) -> Result<()> {
@@ -63,11 +63,11 @@ impl GatewayNode for GatewayHost {
     }
 
     fn stopping(&self) -> &CancellationToken {
-        self.core.stopping()
+        &self.core.stopping
     }
 
     fn memory(&self) -> &MemoryLimit {
-        self.core.memory()
+        &self.core.memory
     }
 
     fn responses(&self) -> &OpenResponses {
@@ -79,26 +79,26 @@ impl GatewayNode for GatewayHost {
     }
 
     fn audit(&self) -> &AuditLog {
-        &self.core.security().audit
+        &self.core.security.audit
     }
 
     async fn authenticate(&self, token: &str) -> Result<Principal> {
-        self.core.gate()?.rules().authenticate(token).await
+        self.core.gate()?.rules.authenticate(token).await
     }
 
     async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>> {
         match principal {
-            Principal::User { .. } => self.core.gate()?.rules().rights(principal).await,
+            Principal::User { .. } => self.core.gate()?.rules.rights(principal).await,
             Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserRights::root()),
         }
     }
 
     fn count_connection(&self, user: &UserRights) -> Result<QuotaPermit> {
-        self.core.gate()?.quotas().open_connection(user)
+        self.core.gate()?.quotas.open_connection(user)
     }
 
     fn count_request(&self, user: &UserRights) -> Result<()> {
-        self.core.gate()?.quotas().count_request(user)
+        self.core.gate()?.quotas.count_request(user)
     }
 
     async fn client(&self) -> Result<Client> {
@@ -126,8 +126,8 @@ impl GatewayNode for GatewayHost {
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
 async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<OpenResponses>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
-    while let Some(core) = core.upgrade().filter(|core| !core.stopping().is_cancelled()) {
-        let (memory, plan) = (core.memory(), MemoryPlan::new(core.config().memory_mib));
+    while let Some(core) = core.upgrade().filter(|core| !core.stopping.is_cancelled()) {
+        let (memory, plan) = (&core.memory, MemoryPlan::new(core.config.memory_mib));
         let cancelled = responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
         metrics::counter!("kvorum_unread_responses_total").increment(cancelled);
         metrics::gauge!("kvorum_memory_limit_bytes").set(plan.limit_bytes as f64);

@@ -1,7 +1,7 @@
 //! Metrics for the lag of the changelog's named consumers, reported by the leader of the system shard.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -24,17 +24,14 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
     let mut reported = HashSet::new();
     let has_consumers = SystemCache::default();
     while let Some(core) = next_tick(&mut timer, &core, &stopping).await {
-        let consumers = match consumers(&core, &has_consumers).await {
-            Ok(consumers) => consumers,
-            Err(error) => {
-                tracing::debug!(%error, "can't read the lag of the consumers; retrying");
-                Vec::new()
-            }
-        };
+        let consumers = consumers(&core, &has_consumers).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "can't read the lag of the consumers; retrying");
+            Vec::new()
+        });
         let names: HashSet<String> = consumers.iter().map(|consumer| consumer.record.name.clone()).collect();
         if let Ok(member) = core.member() {
             for consumer in &consumers {
-                report(member.lag(), consumer);
+                report(&member.lag, consumer);
             }
         }
         reported.difference(&names).for_each(|name| set(name, f64::NAN, f64::NAN));
@@ -43,14 +40,10 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
 }
 
 /// Returns all consumers if this node leads the system shard, otherwise an empty list.
-async fn consumers(
-    core: &Arc<NodeLifecycle>,
-    has_consumers: &SystemCache<bool>,
-) -> Result<Vec<LaggingConsumer>> {
-    let Ok(member) = core.member() else { return Ok(Vec::new()) };
-    if !member.leads_system() {
+async fn consumers(core: &NodeLifecycle, has_consumers: &SystemCache<bool>) -> Result<Vec<LaggingConsumer>> {
+    let Some(member) = core.member().ok().filter(|member| member.leads_system()) else {
         return Ok(Vec::new());
-    }
+    };
     let client = core.client().await?;
     // Cache only whether there are any consumers. Their lag must always be read, because it also changes
     // without writes to the system shard.

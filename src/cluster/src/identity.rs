@@ -48,23 +48,19 @@ pub fn open(data_dir: &Path) -> Result<Identity> {
     create_dir_durably(data_dir).map_err(|error| io_error("create the data directory", data_dir, &error))?;
     let path = data_dir.join(FILE_NAME);
     let store_exists = file_system().contains(&store_dir(data_dir));
-    let text = match file_system().read(&path) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            if store_exists {
-                return Err(Error::corrupt(format!(
-                    "{} has a store but no {FILE_NAME}, so part of the data directory was deleted. Restore \
-                     the file, or delete the whole directory to start as a new node",
-                    data_dir.display()
-                )));
-            }
-            let identity = Identity { store_id: StoreId(rand::random()), membership: None };
-            write(data_dir, &identity)?;
-            return Ok(identity);
+    let Some(bytes) = read_if_exists(&path)? else {
+        if store_exists {
+            return Err(Error::corrupt(format!(
+                "{} has a store but no {FILE_NAME}, so part of the data directory was deleted. Restore \
+                 the file, or delete the whole directory to start as a new node",
+                data_dir.display()
+            )));
         }
-        Err(error) => return Err(io_error("read", &path, &error)),
+        let identity = Identity { store_id: StoreId(rand::random()), membership: None };
+        write(data_dir, &identity)?;
+        return Ok(identity);
     };
-    let identity = parse(&text, &path)?;
+    let identity = parse(&bytes, &path)?;
     if identity.membership.is_some() && !store_exists {
         return Err(Error::corrupt(format!(
             "{} belongs to a member of a cluster, but its store is missing. The node has lost acknowledged \
@@ -79,10 +75,14 @@ pub fn open(data_dir: &Path) -> Result<Identity> {
 #[cfg(feature = "rocksdb")]
 pub fn read(data_dir: &Path) -> Result<Option<Identity>> {
     let path = data_dir.join(FILE_NAME);
-    match file_system().read(&path) {
-        Ok(bytes) => parse(&String::from_utf8_lossy(&bytes), &path).map(Some),
+    let bytes = read_if_exists(&path).map_err(|error| Error::invalid(error.message))?;
+    bytes.map(|bytes| parse(&bytes, &path)).transpose()
+}
+
+pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
+    match file_system().read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::invalid(format!("can't read {}: {error}", path.display()))),
+        read => read.map(Some).map_err(|error| io_error("read", path, &error)),
     }
 }
 
@@ -96,9 +96,10 @@ pub fn log_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("log")
 }
 
-fn parse(text: &str, path: &Path) -> Result<Identity> {
+fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
+    let text = String::from_utf8_lossy(bytes);
     let damaged = |why: String| Error::corrupt(format!("{} is damaged: {why}", path.display()));
-    let stored: IdentityFile = serde_json::from_str(text).map_err(|error| damaged(error.to_string()))?;
+    let stored: IdentityFile = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
     if stored.format != DATA_FORMAT {
         let advice = if stored.format < DATA_FORMAT {
             "To move the data, create a backup with the version that wrote it, and restore the backup into a new \
@@ -122,11 +123,7 @@ fn parse(text: &str, path: &Path) -> Result<Identity> {
             let cluster_id = cluster_id.parse().map_err(|error: Error| damaged(error.message))?;
             Some(Membership { cluster_id, node_id: NodeId(node_id) })
         }
-        _ => {
-            return Err(damaged(
-                "it must have both cluster_id and node_id (above 0), or neither".to_string(),
-            ));
-        }
+        _ => return Err(damaged("it must have both cluster_id and node_id (above 0), or neither".into())),
     };
     Ok(Identity { store_id, membership })
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_raft::{Group, Host};
-use kvorum_types::NodeId;
+use kvorum_types::{NodeId, Result};
 
 /// The time limit for transferring the leadership to one voter. After this time, the next voter is tried.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -17,9 +18,9 @@ const TOTAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// For each shard that this node leads, transfers the leadership to another voter, which must be alive and up
 /// to date.
-pub async fn transfer_all(host: &Arc<Host>, own: NodeId) {
+pub async fn transfer_all(host: &Host) {
     let led = host.groups().into_iter().filter(|group| group.leadership().token().is_some());
-    let all = join_all(led.map(|group| transfer(group, own)));
+    let all = join_all(led.map(transfer));
     match tokio::time::timeout(TOTAL_TIMEOUT, all).await {
         Ok(results) => {
             let shards = results.iter().filter(|transferred| **transferred).count();
@@ -31,22 +32,22 @@ pub async fn transfer_all(host: &Arc<Host>, own: NodeId) {
     }
 }
 
-/// Tries the voters in turn until one accepts the leadership. Different shards start with different voters,
-/// so that no single node takes over all of them.
-async fn transfer(group: Arc<Group>, own: NodeId) -> bool {
-    let mut voters: Vec<NodeId> = group.status().voters.into_iter().filter(|voter| *voter != own).collect();
-    if voters.is_empty() {
-        return false;
-    }
-    let first = group.id().0 as usize % voters.len();
+/// Different shards start with different voters, so that no single node takes over all of them.
+async fn transfer(group: Arc<Group>) -> bool {
+    let mut voters = group.status().voters;
+    voters.retain(|voter| *voter != group.node());
+    let first = group.id().0 as usize % voters.len().max(1);
     voters.rotate_left(first);
-    for voter in voters {
-        match group.transfer_leader(voter, TRANSFER_TIMEOUT).await {
-            Ok(()) => return true,
-            Err(error) => {
-                tracing::debug!(shard = %group.id(), to = %voter, %error, "can't transfer the leadership")
-            }
-        }
-    }
-    false
+    transfer_to_any(&group, voters, TRANSFER_TIMEOUT).await.is_ok()
+}
+
+/// Tries the voters in turn until one accepts the leadership within `timeout`.
+pub async fn transfer_to_any(group: &Arc<Group>, voters: Vec<NodeId>, timeout: Duration) -> Result<()> {
+    Candidates { nodes: voters, limit: TimeLimit::Each(timeout), follow_hints: false }
+        .try_each("the group has no voter that could take over the leadership", |to, timeout| async move {
+            group.transfer_leader(to, timeout).await.inspect_err(
+                |error| tracing::debug!(shard = %group.id(), %to, %error, "can't transfer the leadership"),
+            )
+        })
+        .await
 }

@@ -7,7 +7,7 @@
 
 pub mod identity;
 mod leadership_transfer;
-mod peer_client;
+pub mod peer_client;
 mod replica_manager;
 pub mod replica_problems;
 pub mod store;

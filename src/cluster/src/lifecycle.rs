@@ -7,12 +7,11 @@
 //!   assignment.
 //! - `kvorum cluster init` on another node, which sends this node its assignment: [`NodeLifecycle::adopt`].
 //! - One of its `join` addresses belongs to a member of a cluster, which registers this node:
-//!   [`NodeLifecycle::register_node`].
+//!   [`register`](crate::membership::registration::register).
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::identity::{self, Identity, Membership};
 use crate::local_dialer::{LocalNode, NodeDialer};
 use crate::membership::bootstrap::{self, BootstrapPlan, NodeAssignment};
-use crate::membership::{addresses, foreign_cluster, rebuild, registration};
+use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::running_member::{NodeResources, RunningMember};
 use crate::store::OpenStore;
 use crate::{peer_client, placement, status};
@@ -34,11 +33,13 @@ use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::security::NodeSecurity;
 use kvorum_pacing::Backoff;
 use kvorum_platform::reached;
-use kvorum_raft::{self as raft, SegmentDirectory, task};
+use kvorum_raft::{self as raft, task};
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_routing::GrpcDialer;
+use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
-use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
-use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
+use kvorum_storage::engine::{Durability, Family, WriteBatch};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
 
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,24 +52,24 @@ pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosti
 
 /// The state that all services of a node share.
 pub struct NodeLifecycle {
-    config: NodeConfig,
+    pub config: NodeConfig,
     features: &'static [FeatureEntry],
-    security: NodeSecurity,
-    engine: SharedEngine,
-    log: Arc<dyn SegmentDirectory>,
-    /// A weak reference that expires when the store is closed. `close` waits until it has expired.
-    store_open: Weak<()>,
-    identity: Mutex<Identity>,
+    pub security: NodeSecurity,
+    store: OpenStore,
+    /// Empty until the node joins a cluster.
+    membership: OnceLock<Membership>,
     /// The registry record of this node, always with the ID 0. [`record`](Self::record) returns it with the
     /// assigned ID.
     own: NodeRecord,
     member: watch::Sender<Option<Arc<RunningMember>>>,
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
-    memory: Arc<MemoryLimit>,
+    /// The memory for the calls on all ports.
+    pub memory: Arc<MemoryLimit>,
     pub diagnostics: OnceLock<DiagnosticsSource>,
     started: Instant,
-    stopping: CancellationToken,
+    /// Cancelled when the node starts to shut down.
+    pub stopping: CancellationToken,
 }
 
 impl NodeLifecycle {
@@ -88,10 +89,8 @@ impl NodeLifecycle {
             config,
             features,
             security,
-            engine: store.engine,
-            log: store.log,
-            store_open: store.is_open,
-            identity: Mutex::new(identity),
+            store,
+            membership: identity.membership.map(OnceLock::from).unwrap_or_default(),
             own,
             member: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::new(()),
@@ -107,15 +106,10 @@ impl NodeLifecycle {
     ///
     /// `Corrupt` if stored data can't be read.
     pub async fn start(self: &Arc<Self>) -> Result<()> {
-        let membership = self.identity.lock().membership;
-        match membership {
+        match self.membership.get().copied() {
             Some(membership) => self.run(membership, Vec::new()).await,
             None if self.config.join.is_empty() => {
-                let plan = BootstrapPlan::single(self.own.clone());
-                let own =
-                    plan.nodes.first().ok_or_else(|| Error::corrupt("the bootstrap plan has no nodes"))?;
-                let assignment = bootstrap::parse_assignment(self.own.store, plan.assignment_for(own))?;
-                self.adopt(assignment).await?;
+                self.adopt(BootstrapPlan::single(self.own.clone()).own_assignment(self.own.store)?).await?;
                 self.member()?.host().peers().impostors().record_founding();
                 Ok(())
             }
@@ -137,7 +131,7 @@ impl NodeLifecycle {
     ///
     /// `Unavailable` while the node waits for its cluster, and when it is stopping.
     pub fn member(&self) -> Result<Arc<Member>> {
-        Ok(self.running()?.member().clone())
+        Ok(self.running()?.member.clone())
     }
 
     /// Returns the gate, which handles client requests.
@@ -146,74 +140,48 @@ impl NodeLifecycle {
     ///
     /// The same as [`member`](Self::member).
     pub fn gate(&self) -> Result<Arc<RequestGate>> {
-        Ok(self.running()?.gate().clone())
+        Ok(self.running()?.gate.clone())
     }
 
     /// Compacts files for an operator; see [`Compactor::compact_now`](crate::maintenance::compaction::Compactor::compact_now).
     pub async fn compact(&self, shard: Option<kvorum_types::ShardId>) -> Result<()> {
         let running = self.running()?;
-        running.compactor().compact_now(running.member(), shard).await
-    }
-
-    pub fn features(&self) -> &'static [FeatureEntry] {
-        self.features
-    }
-
-    pub fn config(&self) -> &NodeConfig {
-        &self.config
-    }
-
-    pub fn security(&self) -> &NodeSecurity {
-        &self.security
+        running.compactor.compact_now(&running.member, shard).await
     }
 
     /// Like [`client`](Self::client), but with the permissions of a user.
     pub async fn client_of(&self, user: &str) -> Result<Client> {
-        self.running()?.delegated_clients().get(user).await
+        self.running()?.delegated_clients.get(user).await
     }
 
     /// Returns a client that calls this node without a network connection. If another node leads the
     /// requested shard, the client sends the request to that node.
     pub async fn client(&self) -> Result<Client> {
-        let client = self.running()?.client().clone();
+        let client = self.running()?.gate.dispatcher.node.client.clone();
         client.get().await
     }
 
     /// Returns the registry record of this node. Its ID is 0 while the node waits for its cluster.
     pub fn record(&self) -> NodeRecord {
         match &*self.member.borrow() {
-            Some(running) => running.member().record().clone(),
+            Some(running) => running.member.record.clone(),
             None => self.own.clone(),
         }
     }
 
-    /// The memory for the calls on all ports.
-    pub fn memory(&self) -> &Arc<MemoryLimit> {
-        &self.memory
-    }
-
-    /// A token that is cancelled when the node starts to shut down.
-    pub fn stopping(&self) -> &CancellationToken {
-        &self.stopping
-    }
-
     pub fn status(&self) -> v1::GetStatusReply {
         let state = if self.stopping.is_cancelled() { "stopping" } else { "waiting" };
-        let status = v1::GetStatusReply {
+        let mut status = v1::GetStatusReply {
             node: Some(convert::node_to_proto(&self.record())),
             state: state.to_string(),
             uptime_s: self.started.elapsed().as_secs(),
-            store_bytes: self.engine.stats().size_bytes
-                + self.member().map_or(0, |member| member.host().log_bytes()),
+            store_bytes: self.store.engine.stats().size_bytes,
             ..Default::default()
         };
-        let mut status = match self.member() {
-            Ok(member) => status::add_member(&member, status),
-            Err(_) => v1::GetStatusReply {
-                problems: vec![status::not_member(self.stopping.is_cancelled())],
-                ..status
-            },
-        };
+        match self.member() {
+            Ok(member) => status::add_member(&member, &mut status),
+            Err(_) => status.problems.push(status::not_member(self.stopping.is_cancelled())),
+        }
         let warnings = self.security.problems(kvorum_platform::wall_time());
         status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
         status
@@ -223,7 +191,7 @@ impl NodeLifecycle {
     /// join a cluster.
     pub fn probe(&self) -> internal::ProbeReply {
         let record = self.record();
-        let membership = self.identity.lock().membership;
+        let membership = self.membership.get();
         internal::ProbeReply {
             cluster_id: membership.map(|membership| membership.cluster_id.to_string()).unwrap_or_default(),
             node_id: membership.map_or(0, |membership| membership.node_id.0),
@@ -248,7 +216,7 @@ impl NodeLifecycle {
     pub async fn init(self: &Arc<Self>, request: v1::InitRequest) -> Result<BootstrapPlan> {
         let plan = {
             let _guard = self.membership_change.lock().await;
-            if let Some(membership) = self.identity.lock().membership {
+            if let Some(membership) = self.membership.get() {
                 return Err(Error::denied(format!(
                     "this node already belongs to cluster {}, as node {}. To add more nodes to the cluster, \
                      start them with `kvorum serve --join`",
@@ -260,10 +228,7 @@ impl NodeLifecycle {
             bootstrap::assign_others(&self.security.connector, &plan, self.own.store).await?;
             plan
         };
-        let own = plan.nodes.iter().find(|node| node.store == self.own.store);
-        let own =
-            own.ok_or_else(|| Error::corrupt("the stored bootstrap plan does not contain this node"))?;
-        self.adopt(bootstrap::parse_assignment(self.own.store, plan.assignment_for(own))?).await?;
+        self.adopt(plan.own_assignment(self.own.store)?).await?;
         // Do this before waiting for the leaders, because the placement driver waits only a few seconds for
         // the settings.
         self.store_settings((request.replicas != 0).then_some(request.replicas)).await?;
@@ -271,21 +236,19 @@ impl NodeLifecycle {
         Ok(plan)
     }
 
-    /// Stores the number of replicas, as soon as the system shard has a leader.
+    /// Stores the number of replicas, as soon as the system shard has a leader. `None` stands for the default.
     async fn store_settings(&self, replicas: Option<u32>) -> Result<()> {
         let member = self.member()?;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let mut backoff = Backoff::REQUEST;
-        while let Err(error) = placement::set_replicas(&member, replicas).await {
-            if Instant::now() >= deadline {
-                return Err(Error::unavailable(format!(
-                    "the cluster is bootstrapped, but its settings are not stored ({error}): run `kvorum cluster \
-                     settings --replicas N`"
-                )));
-            }
-            backoff.wait().await;
-        }
-        Ok(())
+        let what = Some(What::Settings(v1::PlacementSettings { replicas, ..Default::default() }));
+        let request = Protobuf(v1::ChangePlacementRequest { what, dry_run: false });
+        let store = || member.call_system_leader(placement::CHANGE_PLACEMENT, &request);
+        Backoff::REQUEST.retry(store, |_| Instant::now() < deadline).await.map(drop).map_err(|error| {
+            Error::unavailable(format!(
+                "the cluster is bootstrapped, but its settings are not stored ({error}): run `kvorum cluster \
+                 settings --replicas N`"
+            ))
+        })
     }
 
     async fn wait_for_leaders(&self) -> Result<()> {
@@ -321,8 +284,7 @@ impl NodeLifecycle {
             ))
         })?;
         let new = Membership { cluster_id: assignment.cluster, node_id: assignment.node };
-        let current = self.identity.lock().membership;
-        match current {
+        match self.membership.get().copied() {
             Some(membership) if membership != new => {
                 return Err(Error::denied(format!(
                     "this node belongs to cluster {} as node {}, so it can't become node {} of cluster {}",
@@ -337,7 +299,7 @@ impl NodeLifecycle {
                 reached("first_replicas_created");
                 let identity = Identity { store_id: self.own.store, membership: Some(new) };
                 identity::write(&self.config.data_dir, &identity)?;
-                *self.identity.lock() = identity;
+                self.membership.get_or_init(|| new);
             }
         }
         self.run(new, assignment.peers).await
@@ -350,20 +312,20 @@ impl NodeLifecycle {
         for family in Family::ALL {
             clean.delete_range(family, KeyRange::all());
         }
-        self.engine.write(clean, Durability::Synced)?;
-        raft::SegmentLog::create(self.log.as_ref())?;
-        raft::create_groups(&*self.engine, &assignment.shards)?;
+        self.store.engine.write(clean, Durability::Synced)?;
+        raft::SegmentLog::create(self.store.log.as_ref())?;
+        raft::create_groups(&*self.store.engine, &assignment.shards)?;
         // Store the peers before the identity: a member without peers could not find its cluster after a
         // restart.
         let others: Vec<NodeRecord> =
             assignment.peers.iter().filter(|peer| peer.id != assignment.node).cloned().collect();
-        raft::PeerBook::open(self.engine.clone(), assignment.node, &others)?;
-        self.engine.write(WriteBatch::new(), Durability::Synced)
+        raft::PeerBook::open(self.store.engine.clone(), assignment.node, &others)?;
+        self.store.engine.write(WriteBatch::new(), Durability::Synced)
     }
 
     async fn run(self: &Arc<Self>, membership: Membership, peers: Vec<NodeRecord>) -> Result<()> {
         let record = NodeRecord { id: membership.node_id, ..self.own.clone() };
-        addresses::claim(&self.security.connector, &self.config, &self.engine, &record).await?;
+        addresses::claim(&self.security.connector, &self.config, &self.store.engine, &record).await?;
         let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
@@ -375,16 +337,16 @@ impl NodeLifecycle {
             features: self.features,
             memory: self.memory.clone(),
         };
-        let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
         let running =
-            RunningMember::start(engine, log, cluster, record, peers, &self.config, resources).await?;
+            RunningMember::start(&self.store, membership.cluster_id, record, peers, &self.config, resources)
+                .await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
-        rebuild::attach(&self.config, &self.engine, running.member())?;
+        rebuild::attach(&self.config, &self.store.engine, &running.member)?;
         self.member.send_replace(Some(running.clone()));
         running.start_features(&self.stopping);
         let (connector, join) = (self.security.connector.clone(), self.config.join.clone());
-        let search = addresses::search(connector, join, Arc::downgrade(running.member()));
+        let search = addresses::search(connector, join, Arc::downgrade(&running.member));
         task::spawn(self.stopping.clone().run_until_cancelled_owned(search));
         Ok(())
     }
@@ -423,29 +385,16 @@ impl NodeLifecycle {
     /// cluster, or if `addr` is the address of this node.
     async fn join_through(self: &Arc<Self>, addr: &str) -> Result<bool> {
         let node = peer_client::probe(&self.security.connector, addr).await?;
-        let Some(cluster) = bootstrap::parse_optional::<ClusterId>(&node.cluster_id)? else {
-            return Ok(false);
-        };
-        if node.store_id == self.own.store.to_string() {
+        if node.cluster_id.is_empty() || node.store_id == self.own.store.to_string() {
             return Ok(false);
         }
-        raft::check_version(
-            ClusterVersion(node.cluster_version),
-            "this node",
-            self.config.max_cluster_version,
-        )?;
-        let reply =
-            peer_client::join(&self.security.connector, addr, bootstrap::peer_to_proto(&self.own), false)
-                .await?;
-        let peers = reply.peers.into_iter().map(bootstrap::peer_from_proto).collect::<Result<Vec<_>>>()?;
+        let (cluster, version) = (node.cluster_id.parse()?, ClusterVersion(node.cluster_version));
+        raft::check_version(version, "this node", self.config.max_cluster_version)?;
+        let reply = peer_client::join(&self.security.connector, addr, &self.own, false).await?;
+        let peers = reply.peers.into_iter().map(peer_client::peer_from_proto).collect::<Result<Vec<_>>>()?;
         let assignment = NodeAssignment { cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
         self.adopt(assignment).await?;
         Ok(true)
-    }
-
-    /// Adds a node to the cluster; see [`registration::register`].
-    pub async fn register_node(&self, joining: NodeRecord, forwarded: bool) -> Result<internal::JoinReply> {
-        registration::register(&self.security.connector, &self.member()?, joining, forwarded).await
     }
 
     /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
@@ -454,7 +403,7 @@ impl NodeLifecycle {
         let Ok(Some(running)) = member.wait_for(Option::is_some).await.map(|member| member.clone()) else {
             return std::future::pending().await;
         };
-        let member = running.member();
+        let member = &running.member;
         let disk_failed = async {
             let error = member.host().disk_failed().await;
             // A compaction has found a damaged file. It would find it again after a restart.
@@ -499,7 +448,7 @@ impl NodeLifecycle {
     /// Shuts the node down, and waits until the store is closed, so that it can be opened again.
     pub async fn close(self: Arc<Self>) -> Result<()> {
         let stopped = self.shutdown().await;
-        let open = self.store_open.clone();
+        let open = self.store.is_open.clone();
         drop(self);
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         // The remaining tasks release the store one after another. Poll, because there is no notification
@@ -522,7 +471,7 @@ impl NodeLifecycle {
         let member = self.member.borrow().clone();
         match member {
             Some(member) => member.shutdown().await,
-            None => self.engine.flush(),
+            None => self.store.engine.flush(),
         }
     }
 }

@@ -36,6 +36,10 @@ pub struct NodeDialer {
     pub memory: Arc<MemoryLimit>,
 }
 
+fn running(node: &Weak<dyn LocalNode>) -> Result<Arc<RunningMember>> {
+    node.upgrade().ok_or_else(stopped)?.running()
+}
+
 fn stopped() -> Error {
     Error::unavailable("the node has stopped")
 }
@@ -54,10 +58,7 @@ impl Dialer for NodeDialer {
             return self.others.map(addr);
         }
         let node = self.node.clone();
-        Box::pin(async move {
-            let running = node.upgrade().ok_or_else(stopped)?.running()?;
-            cluster_map::read(running.member()).await
-        })
+        Box::pin(async move { cluster_map::read(&running(&node)?.member).await })
     }
 
     fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
@@ -89,13 +90,10 @@ impl Link for InProcessLink {
         let (node, mut memory) = (self.node.clone(), reply_memory(&self.memory, &request, deadline));
         let request = Box::new(request);
         Box::pin(async move {
-            let not_sent = |error: Error| LinkError::NotSent(error.message);
-            let running =
-                node.upgrade().ok_or_else(stopped).and_then(|node| node.running()).map_err(not_sent)?;
-            let mut reply =
-                timeout_at(deadline, running.gate().call(&Caller::THIS_NODE, request, &mut memory))
-                    .await
-                    .map_err(|_| LinkError::Unknown("no reply within the deadline".to_owned()))?;
+            let running = running(&node).map_err(|error| LinkError::NotSent(error.message))?;
+            let reply =
+                timeout_at(deadline, running.gate.call(&Caller::THIS_NODE, request, &mut memory)).await;
+            let mut reply = reply.map_err(|_| LinkError::Unknown("no reply within the deadline".into()))?;
             memory.hand_over(&mut reply);
             Ok(reply)
         })

@@ -10,10 +10,11 @@ use kvorum_rpc::internal::v1::{
     AdoptRequest, JoinReply, JoinRequest, Peer, ProbeReply, ProbeRequest, RetireRequest,
 };
 use kvorum_tls::Connector;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn connect(connector: &Connector, addr: &str, timeout: Duration) -> Result<NodeClient<Channel>> {
@@ -48,27 +49,49 @@ pub async fn probe_with(connector: &Connector, addr: &str, request: ProbeRequest
 }
 
 /// Sends a node its assignment in a new cluster.
-pub async fn adopt(
-    connector: &Connector,
-    addr: &str,
-    assignment: AdoptRequest,
-    timeout: Duration,
-) -> Result<()> {
-    let mut client = connect(connector, addr, timeout).await?;
+pub async fn adopt(connector: &Connector, addr: &str, assignment: AdoptRequest) -> Result<()> {
+    let mut client = connect(connector, addr, ADOPT_TIMEOUT).await?;
     client.adopt(assignment).await.map(|_| ()).map_err(|status| convert::error_from_status(&status))
 }
 
 /// Registers a new node with the cluster member at `addr`, which returns the ID of the new node. Set
 /// `forwarded` if this node forwards the request for the new node.
-pub async fn join(connector: &Connector, addr: &str, node: Peer, forwarded: bool) -> Result<JoinReply> {
+pub async fn join(
+    connector: &Connector,
+    addr: &str,
+    node: &NodeRecord,
+    forwarded: bool,
+) -> Result<JoinReply> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let reply = client.join(JoinRequest { node: Some(node), forwarded }).await;
+    let reply = client.join(JoinRequest { node: Some(peer_to_proto(node)), forwarded }).await;
     reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
 }
 
 /// Asks the cluster of the node at `addr` to mark `node` as lost.
-pub async fn retire(connector: &Connector, addr: &str, node: Peer) -> Result<()> {
+pub async fn retire(connector: &Connector, addr: &str, node: &NodeRecord) -> Result<()> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let reply = client.retire(RetireRequest { node: Some(node) }).await;
+    let reply = client.retire(RetireRequest { node: Some(peer_to_proto(node)) }).await;
     reply.map(drop).map_err(|status| convert::error_from_status(&status))
+}
+
+pub fn peer_to_proto(record: &NodeRecord) -> Peer {
+    Peer {
+        node_id: record.id.0,
+        store_id: record.store.to_string(),
+        grpc_addr: record.grpc_addr.clone(),
+        http_addr: record.http_addr.clone(),
+        zone: record.zone.clone(),
+        version: record.version.clone(),
+    }
+}
+
+pub fn peer_from_proto(peer: Peer) -> Result<NodeRecord> {
+    Ok(NodeRecord {
+        id: NodeId(peer.node_id),
+        store: peer.store_id.parse()?,
+        grpc_addr: peer.grpc_addr,
+        http_addr: peer.http_addr,
+        zone: peer.zone,
+        version: peer.version,
+    })
 }

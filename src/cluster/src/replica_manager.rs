@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_node::member::Member;
+use kvorum_node::member::{Member, upgrade};
 use kvorum_node::oracle_client::OracleClient;
 use kvorum_pacing::Backoff;
 use kvorum_raft::{Group, NewShard, Vote, task};
@@ -37,7 +37,7 @@ impl ReplicaManager {
     ///
     /// `Corrupt` if a replica can't be read.
     pub async fn open_all(self: &Arc<Self>) -> Result<()> {
-        for group in self.member()?.host().open_groups().await? {
+        for group in upgrade(&self.member)?.host().open_groups().await? {
             self.start(group)?;
         }
         Ok(())
@@ -47,7 +47,7 @@ impl ReplicaManager {
     /// another one absorbs. Runs until the node stops.
     pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
         loop {
-            let Ok(member) = self.member() else { return };
+            let Ok(member) = upgrade(&self.member) else { return };
             let new = tokio::select! {
                 () = stopping.cancelled() => return,
                 new = member.host().next_new_shard() => new,
@@ -67,7 +67,7 @@ impl ReplicaManager {
     }
 
     async fn start_new(self: &Arc<Self>, member: &Arc<Member>, new: NewShard) -> Result<()> {
-        let _guard = member.lock_replica_changes().await;
+        let _guard = member.replica_changes.lock().await;
         // Protect the shard before `open_new_shard` removes it from the list of new shards. Otherwise,
         // garbage collection could delete files with rows that the shard still needs.
         self.context.gc_watermarks.protect_new(new.id);
@@ -75,7 +75,7 @@ impl ReplicaManager {
     }
 
     async fn remove_absorbed(&self, member: &Arc<Member>, shard: ShardId) -> Result<()> {
-        let _guard = member.lock_replica_changes().await;
+        let _guard = member.replica_changes.lock().await;
         member.replicas().remove(shard);
         // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
         // states.
@@ -96,8 +96,8 @@ impl ReplicaManager {
     ///
     /// The errors of `Host::remove_leftover`.
     pub async fn remove_leftover(&self, shard: ShardId) -> Result<()> {
-        let member = self.member()?;
-        let _guard = member.lock_replica_changes().await;
+        let member = upgrade(&self.member)?;
+        let _guard = member.replica_changes.lock().await;
         member.replicas().remove(shard);
         member.host().remove_leftover(shard).await?;
         self.context.gc_watermarks.forget(shard);
@@ -113,8 +113,8 @@ impl ReplicaManager {
     /// `Unavailable` if the node is stopping, or if it still has rows in the range; see
     /// [`Host::create_empty_replica`](kvorum_raft::Host::create_empty_replica). Errors of the store.
     pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
-        let member = self.member()?;
-        let _guard = member.lock_replica_changes().await;
+        let member = upgrade(&self.member)?;
+        let _guard = member.replica_changes.lock().await;
         if let Some(existing) = member.host().all_groups().iter().find(|group| group.id() == shard) {
             if existing.replica().has_diverged() {
                 return Err(Error::unavailable(format!(
@@ -130,9 +130,8 @@ impl ReplicaManager {
         self.start(group)
     }
 
-    /// Removes this node's replica of a shard if the node is not a member of the shard's group. Returns
-    /// whether the replica was removed. `is_removed` must return the result of [`Group::removal_vote`] at the
-    /// shard's leader.
+    /// Removes this node's replica of a shard if the node is not a member of the shard's group.
+    /// `is_removed` must return the result of [`Group::removal_vote`] at the shard's leader.
     ///
     /// # Errors
     ///
@@ -141,21 +140,14 @@ impl ReplicaManager {
         self: &Arc<Self>,
         shard: ShardId,
         is_removed: impl Fn() -> BoxFuture<'static, Result<Option<Vote>>> + Send + Sync,
-    ) -> Result<bool> {
-        let member = self.member()?;
-        let _guard = member.lock_replica_changes().await;
+    ) -> Result<()> {
+        let member = upgrade(&self.member)?;
+        let _guard = member.replica_changes.lock().await;
         let find = || member.host().all_groups().into_iter().find(|group| group.id() == shard);
-        let before = find();
-        if before.is_none() {
-            return Ok(false);
-        }
-        let removed = member.host().remove_replica(shard, is_removed).await;
+        let Some(before) = find() else { return Ok(()) };
+        let removed = member.host().remove_replica(shard, is_removed).await.map(drop);
         let after = find();
-        let is_unchanged = match (&before, &after) {
-            (Some(before), Some(after)) => Arc::ptr_eq(before, after),
-            _ => false,
-        };
-        if is_unchanged {
+        if after.as_ref().is_some_and(|after| Arc::ptr_eq(&before, after)) {
             return removed;
         }
         // The replica has stopped. It was either removed, or started again.
@@ -183,8 +175,8 @@ impl ReplicaManager {
             loop {
                 tokio::time::sleep(DATA_CHECK_INTERVAL).await;
                 let Some(manager) = manager.upgrade() else { return };
-                let Ok(member) = manager.member() else { return };
-                let _guard = member.lock_replica_changes().await;
+                let Some(member) = manager.member.upgrade() else { return };
+                let _guard = member.replica_changes.lock().await;
                 // Stop waiting if the replica was removed in the meantime.
                 if !member.host().all_groups().iter().any(|running| Arc::ptr_eq(running, &group)) {
                     return;
@@ -200,20 +192,16 @@ impl ReplicaManager {
     }
 
     fn serve(&self, group: Arc<Group>) -> Result<()> {
-        let member = self.member()?;
+        let member = upgrade(&self.member)?;
         // Another task may already have started the replica. Don't start it again: a second `Replica` would
         // have its own read barrier, so its reads wouldn't wait for the writes of the first one.
         if member.replicas().of(group.id()).is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
             return Ok(());
         }
         if group.id() == ShardId::SYSTEM {
-            self.oracle.set_local(Some(OracleServer::start(group.clone(), member.clocks().clone())));
+            self.oracle.set_local(Some(OracleServer::start(group.clone(), member.clocks.clone())));
         }
         member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
         Ok(())
-    }
-
-    fn member(&self) -> Result<Arc<Member>> {
-        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
     }
 }

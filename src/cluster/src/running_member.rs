@@ -6,14 +6,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::leadership_transfer;
 use crate::maintenance::compaction::Compactor;
-use crate::maintenance::disk_reclaim::{self, DiskReclaimer};
+use crate::maintenance::disk_reclaim;
 use crate::maintenance::gc;
 use crate::membership::own_record;
 use crate::placement::Placement;
 use crate::replica_manager::ReplicaManager;
+use crate::store::OpenStore;
 use kvorum_core::shard;
-use kvorum_node::access::{self, DelegatedClients, RulesCache};
-use kvorum_node::calls;
+use kvorum_node::access::{self, DelegatedClients};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::disk_monitor::{self, DiskMonitor};
 use kvorum_node::internal_client::InternalClient;
@@ -21,27 +21,24 @@ use kvorum_node::internal_rows::InternalRows;
 use kvorum_node::member::Member;
 use kvorum_node::memory_plan::MemoryPlan;
 use kvorum_node::oracle_client::OracleClient;
+use kvorum_node::reads::closed_timestamp_updates;
 use kvorum_node::requests::dispatch::Dispatcher;
-use kvorum_node::requests::feature::{FeatureContext, FeatureEntry, Features, SharedValues};
+use kvorum_node::requests::feature::{FeatureContext, FeatureEntry, SharedValues};
 use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::requests::in_flight::InFlightRequests;
 use kvorum_node::requests::{backup, history};
 use kvorum_node::security::NodeSecurity;
 use kvorum_node::txn::{self, TxnRouter};
-use kvorum_node::{cluster_map, reads, stall_detector};
-use kvorum_raft::{
-    ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, Timing, task,
-};
+use kvorum_node::{calls, cluster_map, reads, stall_detector};
+use kvorum_raft::{ByteSemaphore, ELECTION_INTERVAL, Group, Host, HostConfig, StoredVersion, Timing, task};
 use kvorum_replica::clocks;
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::read_index::{self, ReadIndexes};
-use kvorum_replica::replica::{AddressResolver, ReplicaContext};
-use kvorum_replica::sequencer::RowAllowance;
+use kvorum_replica::replica::ReplicaContext;
 use kvorum_replica::timestamps::Timestamps;
 use kvorum_routing::Dialer;
-use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_types::{ClusterId, LeaderHint, NodeId, NodeRecord, Result};
+use kvorum_types::{ClusterId, NodeRecord, Result};
 
 /// What a member shares with the rest of its node.
 pub struct NodeResources {
@@ -53,16 +50,14 @@ pub struct NodeResources {
 }
 
 pub struct RunningMember {
-    member: Arc<Member>,
+    pub member: Arc<Member>,
     oracle: Arc<OracleClient>,
+    rows: Arc<InternalRows>,
     replicas: Arc<ReplicaManager>,
     placement: Arc<Placement>,
-    rows: Arc<InternalRows>,
-    compactor: Arc<Compactor>,
-    dispatcher: Arc<Dispatcher>,
-    gate: Arc<RequestGate>,
-    node: Arc<FeatureContext>,
-    delegated_clients: DelegatedClients,
+    pub compactor: Arc<Compactor>,
+    pub gate: Arc<RequestGate>,
+    pub delegated_clients: DelegatedClients,
     stopping: CancellationToken,
 }
 
@@ -73,8 +68,7 @@ impl RunningMember {
     ///
     /// `Corrupt` if stored data can't be read. `Denied` if this node doesn't support the cluster version.
     pub async fn start(
-        engine: SharedEngine,
-        log: Arc<dyn SegmentDirectory>,
+        OpenStore { engine, log, .. }: &OpenStore,
         cluster: ClusterId,
         record: NodeRecord,
         peers: Vec<NodeRecord>,
@@ -88,7 +82,7 @@ impl RunningMember {
         let log_caches_bytes = kvorum_platform::tunable("log_caches_bytes", log_caches_bytes);
         let host = Host::start(HostConfig {
             engine: engine.clone(),
-            log,
+            log: log.clone(),
             cluster,
             node: record.clone(),
             peers,
@@ -104,85 +98,63 @@ impl RunningMember {
         let member = Arc::new(Member::new(cluster, record, host, timestamps));
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
-        let (replicas, closed) = (member.replicas().clone(), member.closed_timestamps().clone());
         let node = Arc::new(FeatureContext {
             member: member.clone(),
-            rows: InternalRows::new(replicas, member.timestamps().clone(), router.clone(), closed),
+            rows: InternalRows::new(&member, router),
             client,
-            in_flight: InFlightRequests::new(member.record().id),
+            in_flight: InFlightRequests::new(member.record.id),
             memory,
-            security: security.clone(),
+            security,
             config: config.clone(),
             shared: SharedValues::default(),
         });
-        let dispatcher =
-            Arc::new(Dispatcher::new(node.clone(), router.clone(), Features::new(features, &node)));
-        let gate = Arc::new(RequestGate::new(
-            dispatcher.clone(),
-            RulesCache::new(member.clone()),
-            security.audit.clone(),
-            member.traffic().clone(),
-            config,
-        ));
+        let gate = Arc::new(RequestGate::new(Dispatcher::new(node.clone(), features)));
         let context = replica_context(&member, gc_watermarks.clone(), config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
-        let placement = Placement::new(&member, replicas.clone(), router.clone(), config);
-        let running = Arc::new(Self {
-            member,
-            oracle,
-            replicas,
-            placement: Arc::new(placement),
-            rows: Arc::new(node.rows.clone()),
-            compactor: Compactor::new(engine.clone(), gc_watermarks.clone()),
-            dispatcher,
-            gate,
-            node,
-            delegated_clients,
-            stopping,
-        });
+        let placement = Placement::new(&node, replicas.clone());
+        let compactor = Compactor::new(engine.clone(), gc_watermarks);
+        let rows = Arc::new(node.rows.clone());
+        let running =
+            Self { member, oracle, rows, replicas, placement, compactor, gate, delegated_clients, stopping };
         running.answer_peer_calls();
         // Measure the disk before the replicas receive entries.
         let monitor =
             if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
         running.replicas.open_all().await?;
         if let Some(monitor) = monitor {
-            let monitor = monitor.run(Arc::downgrade(&running.member));
-            task::spawn(running.stopping.clone().run_until_cancelled_owned(monitor));
+            running.spawn(monitor.run(Arc::downgrade(&running.member)));
         }
         running.start_elections().await;
-        running.start_tasks(engine, gc_watermarks, router, config);
-        Ok(running)
+        running.start_tasks(&node);
+        Ok(Arc::new(running))
     }
 
-    fn start_tasks(
-        &self,
-        engine: SharedEngine,
-        gc_watermarks: Arc<GcWatermarks>,
-        router: TxnRouter,
-        config: &NodeConfig,
-    ) {
+    fn start_tasks(&self, FeatureContext { rows, config, .. }: &FeatureContext) {
         let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
         task::spawn(self.replicas.clone().run(stopping.clone()));
-        task::spawn(stopping.clone().run_until_cancelled_owned(self.member.clocks().clone().run()));
-        task::spawn(stopping.clone().run_until_cancelled_owned(history::prefetch(member.clone())));
-        task::spawn(stopping.clone().run_until_cancelled_owned(backup::watch_restores(member.clone())));
+        self.spawn(self.member.clocks.clone().run());
+        self.spawn(history::prefetch(member.clone()));
+        self.spawn(backup::watch_restores(member.clone()));
         task::spawn(own_record::run(member.clone(), stopping.clone()));
         if !config.in_memory {
-            let compactions = self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog));
-            task::spawn(stopping.clone().run_until_cancelled_owned(compactions));
+            self.spawn(self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog)));
         }
-        let reclaimer = DiskReclaimer::new(self.compactor.clone());
-        task::spawn(stopping.clone().run_until_cancelled_owned(reclaimer.run(member.clone())));
-        task::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
-        task::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
-        task::spawn(reads::run_closed_timestamp_updates(member.clone(), stopping.clone()));
-        self.placement.start_tasks(member.clone(), config.compare_interval, stopping);
-        task::spawn(txn::run_recovery(member, router));
+        self.spawn(disk_reclaim::run(member.clone(), self.compactor.clone()));
+        task::spawn(gc::run(member.clone(), self.compactor.clone(), config.changelog, stopping.clone()));
+        self.spawn(stall_detector::run(self.member.health.clone()));
+        task::spawn(closed_timestamp_updates::run(member.clone(), stopping.clone()));
+        self.placement.start_tasks(stopping);
+        task::spawn(txn::run_recovery(member, rows.router.clone()));
+    }
+
+    /// Starts a task that is aborted when the member stops.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        task::spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 
     /// Starts the background work of the features, which runs until `stopping` is cancelled.
     pub fn start_features(&self, stopping: &CancellationToken) {
-        for feature in self.dispatcher.features().all() {
+        for feature in self.gate.dispatcher.features.all() {
             let (feature, stopping) = (feature.clone(), stopping.clone());
             task::spawn(async move { feature.run(stopping).await });
         }
@@ -194,7 +166,7 @@ impl RunningMember {
         let mut new = Vec::new();
         for group in self.member.host().groups() {
             let status = group.status();
-            let is_first = group.state().descriptor.replicas.first() == Some(&self.member.record().id);
+            let is_first = group.state().descriptor.replicas.first() == Some(&self.member.record.id);
             if status.voters.len() == 1 {
                 elect(&group).await;
             } else if is_first && status.term == 0 {
@@ -220,45 +192,24 @@ impl RunningMember {
         handlers.add(txn::CALL, member.replicas(), txn::answer);
         handlers.add(txn::WAITING_CALL, member.replicas(), txn::answer);
         handlers.add(read_index::CALL, member.replicas(), reads::answer_read_indexes);
-        handlers.add(reads::CLOSED_TIMESTAMP_CALL, member, reads::answer_closed_timestamp_request);
+        handlers.add(closed_timestamp_updates::CALL, member, closed_timestamp_updates::answer);
         handlers.add(access::GET_RULES, &self.rows, access::answer_get);
         handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);
         handlers.add(disk_monitor::CALL, member, disk_monitor::answer);
         handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
-        handlers.add(clocks::CALL, member.clocks(), clocks::PeerClocks::answer);
+        handlers.add(clocks::CALL, &member.clocks, clocks::PeerClocks::answer);
         handlers.add(history::CALL, &self.oracle, history::answer);
         self.placement.add_peer_calls(&mut handlers);
-        for feature in self.dispatcher.features().all() {
+        for feature in self.gate.dispatcher.features.all() {
             feature.add_peer_calls(&mut handlers);
         }
         handlers.install(member.host());
     }
 
-    pub fn member(&self) -> &Arc<Member> {
-        &self.member
-    }
-
-    pub fn compactor(&self) -> &Compactor {
-        &self.compactor
-    }
-
-    pub fn gate(&self) -> &Arc<RequestGate> {
-        &self.gate
-    }
-
-    pub fn delegated_clients(&self) -> &DelegatedClients {
-        &self.delegated_clients
-    }
-
-    /// Returns the client that calls this node without a network connection.
-    pub fn client(&self) -> &Arc<InternalClient> {
-        &self.node.client
-    }
-
     /// Transfers the leadership of this node's shards, stops all tasks and Raft groups, and flushes the
     /// store.
     pub async fn shutdown(&self) -> Result<()> {
-        leadership_transfer::transfer_all(self.member.host(), self.member.record().id).await;
+        leadership_transfer::transfer_all(self.member.host()).await;
         self.stopping.cancel();
         let stopped = self.member.host().shutdown().await;
         // The oracle and its client refer to each other, and would keep the store open.
@@ -276,23 +227,11 @@ async fn elect(group: &Group) {
 
 fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &NodeConfig) -> ReplicaContext {
     ReplicaContext {
-        round_trips: member.clocks().round_trips().clone(),
-        timestamps: member.timestamps().clone(),
-        rows: RowAllowance::new(MemoryPlan::new(config.memory_mib).limit_bytes / 16),
+        round_trips: member.clocks.round_trips().clone(),
+        timestamps: member.timestamps.clone(),
+        row_allowance: ByteSemaphore::new(MemoryPlan::new(config.memory_mib).limit_bytes as u64 / 16),
         gc_watermarks,
         read_indexes: Arc::new(ReadIndexes::new(member.host())),
-        closed_timestamps: member.closed_timestamps().clone(),
-        resolve: resolver(member),
+        closed_timestamps: member.closed_timestamps.clone(),
     }
-}
-
-/// Returns a function that finds the address of a node. Errors that name the leader of a shard include this
-/// address.
-fn resolver(member: &Member) -> AddressResolver {
-    let peers = member.host().peers().clone();
-    let own = member.record().clone();
-    Arc::new(move |node: NodeId| {
-        let grpc_addr = if node == own.id { own.grpc_addr.clone() } else { peers.get(node)?.grpc_addr };
-        Some(LeaderHint { node, grpc_addr })
-    })
 }

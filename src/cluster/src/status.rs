@@ -23,10 +23,10 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     let mut problems = problems_of_replicas(member);
     problems.extend(kvorum_node::requests::backup::unfinished_restore(member));
 
-    problems.extend(member.disk().problems(member.record().id, member.host()));
+    problems.extend(member.disk.problems(member.record.id, member.host()));
     problems.extend(addresses::problem(member));
     problems.extend(foreign_cluster::problem(member));
-    problems.extend(member.clocks().problems());
+    problems.extend(member.clocks.problems());
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
     problems
 }
@@ -37,9 +37,9 @@ fn problems_of_replicas(member: &Member) -> Vec<Problem> {
         return vec![Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix)];
     }
     let health = member.host().health();
-    let rebuild = member.rebuild();
+    let rebuild = member.rebuild.lock();
     let damage = health.damage.as_ref().map(|damage| {
-        let mut problem = replica_problems::of_damage(member.record().id, damage);
+        let mut problem = replica_problems::of_damage(member.record.id, damage);
         if let Some(obstacle) = rebuild.obstacle.as_ref().filter(|_| problem.kind != ProblemKind::Forked) {
             problem.fix =
                 format!("the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes");
@@ -63,23 +63,24 @@ pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
 }
 
 /// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
-pub fn add_member(member: &Member, status: v1::GetStatusReply) -> v1::GetStatusReply {
-    let disk = member.disk().own().usage;
-    let (disk_free_bytes, disk_total_bytes) = disk.map(|disk| (disk.spare_bytes(), disk.total_bytes)).unzip();
-    let status = v1::GetStatusReply { disk_free_bytes, disk_total_bytes, ..status };
-    let problems: Vec<_> = problems(member).into_iter().map(convert::problem_to_proto).collect();
+pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
+    status.cluster_id = member.cluster.to_string();
+    status.store_bytes += member.host().log_bytes();
+    let disk = member.disk.own().usage;
+    status.disk_free_bytes = disk.map(|disk| disk.spare_bytes());
+    status.disk_total_bytes = disk.map(|disk| disk.total_bytes);
+    status.problems = problems(member).into_iter().map(convert::problem_to_proto).collect();
     let serving = member.host().serving_shards();
-    let describe = |group: &Group| {
-        replica_status(group, member.replicas().of(group.id()).as_deref(), serving.contains(&group.id()))
-    };
-    let replicas = member.host().groups().iter().map(|group| describe(group)).collect();
-    let state = match problems.iter().all(|problem| problem.is_warning) {
+    for group in member.host().groups() {
+        let replica = member.replicas().of(group.id());
+        status.replicas.push(replica_status(&group, replica.as_deref(), serving.contains(&group.id())));
+    }
+    let state = match status.problems.iter().all(|problem| problem.is_warning) {
         _ if member.is_removed() => "removed",
         true => "serving",
         false => "not_ready",
     };
-    let state = state.to_string();
-    v1::GetStatusReply { cluster_id: member.cluster().to_string(), replicas, state, problems, ..status }
+    status.state = state.to_string();
 }
 
 fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 
 use crate::identity;
 use kvorum_node::config::NodeConfig;
-use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory};
-use kvorum_storage::engine::{MemoryEngine, SharedEngine};
+use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory, task};
+use kvorum_storage::engine::{Durability, MemoryEngine, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result};
 
 /// The open data of a node.
@@ -40,6 +40,12 @@ pub async fn open(config: &NodeConfig, max_open_files: u32) -> Result<OpenStore>
     Ok(OpenStore { engine, log, is_open })
 }
 
+/// Makes all earlier writes durable, by syncing an empty batch.
+pub async fn sync(engine: &SharedEngine) -> Result<()> {
+    let engine = engine.clone();
+    task::run_blocking("syncing the store", move || engine.write(WriteBatch::new(), Durability::Synced)).await
+}
+
 fn open_simulated(simulator: &dyn kvorum_platform::Simulator, directory: &Path) -> Result<SharedEngine> {
     let engine = simulator
         .open_engine(directory)
@@ -53,7 +59,6 @@ async fn open_engine(
     directory: &Path,
     max_open_files: u32,
 ) -> Result<(SharedEngine, Weak<()>)> {
-    use kvorum_raft::task;
     use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 
     let plan = kvorum_node::memory_plan::MemoryPlan::new(config.memory_mib);

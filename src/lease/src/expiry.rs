@@ -9,15 +9,14 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use crate::keeper::{KeeperTerm, LeaseKeeper};
+use crate::keeper::{KeeperTerm, LeaseFeature};
 use crate::rows::{EndCause, LeaseRows, decode};
 use crate::timers::LeaseInstance;
 use kvorum_client::Client;
-use kvorum_node::internal_client::InternalClient;
 use kvorum_node::internal_rows::local_rows;
 use kvorum_raft::AlignedTimer;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp, key_after};
+use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp};
 
 const TICK: Duration = Duration::from_millis(500);
 /// How often the records are searched for leases without a timer, such as restored ones.
@@ -28,35 +27,28 @@ const SWEEP_PAUSE_FACTOR: u32 = 50;
 const MAX_CONCURRENT_EXPIRIES: usize = 64;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct KeeperTasks<'k> {
-    pub client: &'k InternalClient,
-    pub keeper: &'k LeaseKeeper,
-}
-
-impl KeeperTasks<'_> {
+impl LeaseFeature {
     /// Never returns.
-    pub async fn run(&self) {
+    pub async fn run_tasks(&self) {
         tokio::join!(self.search(), self.expire(), self.sweep());
     }
 
     fn rows<'a>(&'a self, client: &'a Client) -> LeaseRows<'a> {
-        LeaseRows { rows: &self.keeper.rows, client, deadline: Instant::now() + STEP_TIMEOUT }
+        LeaseRows { rows: &self.node.rows, client, deadline: Instant::now() + STEP_TIMEOUT }
     }
 
     /// Returns a value that changes with each write to the system shard, or `None` if this node doesn't lead it.
     fn led_version(&self) -> Option<Timestamp> {
-        let system =
-            self.keeper.system().ok().filter(|system| system.group().leadership().token().is_some())?;
+        let system = self.system().ok().filter(|system| system.group().leadership().token().is_some())?;
         Some(system.group().state().closed)
     }
 
     async fn local_rows(&self, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
-        local_rows(&*self.keeper.system()?, range, max_rows).await
+        local_rows(&*self.system()?, range, max_rows).await
     }
 
     async fn is_restoring(&self) -> Result<bool> {
-        let record = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
-        Ok(!self.local_rows(record, 1).await?.is_empty())
+        Ok(!self.local_rows(KeyRange::single(keyspace::RESTORE_PROGRESS.into()), 1).await?.is_empty())
     }
 
     /// No lease expires during a restore, because its client can't renew it yet.
@@ -72,7 +64,7 @@ impl KeeperTasks<'_> {
         let mut last: Option<(Option<u128>, Timestamp, Instant)> = None;
         loop {
             timer.tick().await;
-            let epoch = self.keeper.current_term().map(|term| term.epoch);
+            let epoch = self.current_term().map(|term| term.epoch);
             let Some(version) = self.led_version() else {
                 last = None;
                 continue;
@@ -94,7 +86,7 @@ impl KeeperTasks<'_> {
         if records.is_empty() {
             return Ok(());
         }
-        let term = self.keeper.take_over(Instant::now() + STEP_TIMEOUT).await?;
+        let term = self.take_over(Instant::now() + STEP_TIMEOUT).await?;
         for (key, value) in records {
             let id = keyspace::lease_of_record(&key)
                 .ok_or_else(|| Error::corrupt("a lease has a malformed key"))?;
@@ -111,7 +103,7 @@ impl KeeperTasks<'_> {
                 () = timer.tick() => {}
                 Some(()) = ending.next() => {}
             }
-            let term = self.keeper.current_term();
+            let term = self.current_term();
             let count = term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64;
             // Only the leader of the system shard knows the number.
             metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
@@ -129,11 +121,11 @@ impl KeeperTasks<'_> {
 
     async fn delete_expired(&self, term: Arc<KeeperTerm>, (id, grant): LeaseInstance) {
         let delete = async {
-            let client = self.client.get().await?;
+            let client = self.node.client.get().await?;
             let ended = self.rows(&client).end(id, EndCause::Expired { grant, epoch: term.epoch }).await;
             if ended.is_err() && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
             {
-                self.keeper.resign(&term);
+                self.resign(&term);
             }
             ended
         };
@@ -167,9 +159,9 @@ impl KeeperTasks<'_> {
         if self.local_rows(range.clone(), 1).await?.is_empty() {
             return Ok(());
         }
-        let client = self.client.get().await?;
+        let client = self.node.client.get().await?;
         loop {
-            let at = self.keeper.rows.now().await?;
+            let at = self.node.rows.now().await?;
             let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;
             // A restore may write the keys before their leases.
             if self.is_restoring().await? {

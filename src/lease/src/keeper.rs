@@ -1,7 +1,6 @@
 //! Handles requests about leases on the leader of the system shard.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,8 +8,7 @@ use tokio::time::Instant;
 
 use crate::rows::{EndCause, LeaseRows, LeaseSnapshot, decode, not_keeper};
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
-use kvorum_client::Client;
-use kvorum_node::internal_rows::InternalRows;
+use kvorum_node::FeatureContext;
 use kvorum_raft::LeaderToken;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::v1::lease_request::What;
@@ -36,19 +34,16 @@ impl KeeperTerm {
     }
 }
 
-pub struct LeaseKeeper {
-    pub(super) rows: InternalRows,
-    term: Mutex<Option<Arc<KeeperTerm>>>,
-    taking_over: tokio::sync::Mutex<()>,
+/// The leases of a node. It acts as the keeper while it leads the system shard.
+pub struct LeaseFeature {
+    pub(super) node: Arc<FeatureContext>,
+    pub(super) term: Mutex<Option<Arc<KeeperTerm>>>,
+    pub(super) taking_over: tokio::sync::Mutex<()>,
 }
 
-impl LeaseKeeper {
-    pub fn new(rows: InternalRows) -> Self {
-        Self { rows, term: Mutex::default(), taking_over: tokio::sync::Mutex::default() }
-    }
-
+impl LeaseFeature {
     pub(super) fn system(&self) -> Result<Arc<Replica>> {
-        self.rows.containing(keyspace::LEASE_KEEPER)
+        self.node.rows.containing(keyspace::LEASE_KEEPER)
     }
 
     /// Returns the current term, if this node has already taken over.
@@ -70,9 +65,10 @@ impl LeaseKeeper {
             return Ok(term);
         }
         let (leadership, epoch) = (self.system()?.leader_token()?, rand::random::<u128>());
-        self.check_version(deadline).await?;
+        let version = self.node.rows.records(&self.system()?, deadline).cluster_version().await?;
+        ClusterVersion::LEASES.check_reached(version, "leases")?;
         let put = Operation::Put { key: keyspace::LEASE_KEEPER.into(), value: codec::encode(&epoch).into() };
-        let id = RequestId { seen_ts: self.rows.now().await?, unique: epoch };
+        let id = RequestId { seen_ts: self.node.rows.now().await?, unique: epoch };
         match self.system()?.execute(id, &put, deadline).await {
             Ok(Outcome::Put { .. }) => {}
             // The caller's request has not had an effect, even if the outcome of this write is unknown.
@@ -89,26 +85,18 @@ impl LeaseKeeper {
         self.term.lock().take_if(|current| current.epoch == term.epoch);
     }
 
-    async fn check_version(&self, deadline: Instant) -> Result<()> {
-        let (_, mut records) =
-            self.rows.read(&[keyspace::CLUSTER_VERSION.into()], ReadAt::Latest, deadline).await?;
-        let stored =
-            records.pop().flatten().map(|record| codec::decode(&record.value, "the cluster version"));
-        ClusterVersion::LEASES.check_reached(stored.transpose()?.unwrap_or_default(), "leases")
-    }
-
     /// Handles a request. `request_id` identifies the attempts of a grant.
-    pub async fn serve(
+    pub(super) async fn serve(
         &self,
-        client: &Client,
         request: v1::LeaseRequest,
         request_id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<v1::LeaseReply> {
+        let client = &self.node.client_until(deadline).await?;
         let what = request.what.ok_or_else(|| {
             Error::invalid("the lease request is empty: set one of its operations, such as keep_alive")
         })?;
-        let (id, rows) = (request.id, LeaseRows { rows: &self.rows, client, deadline });
+        let (id, rows) = (request.id, LeaseRows { rows: &self.node.rows, client, deadline });
         if !matches!(what, What::List(_)) {
             lease::check_id(id)?;
         }
@@ -136,7 +124,7 @@ impl LeaseKeeper {
 }
 
 struct KeeperCall<'a> {
-    keeper: &'a LeaseKeeper,
+    keeper: &'a LeaseFeature,
     term: Arc<KeeperTerm>,
     rows: &'a LeaseRows<'a>,
     id: u64,
@@ -149,7 +137,7 @@ impl KeeperCall<'_> {
     async fn grant(&self, ttl_ms: u64, request_id: Option<RequestId>) -> Result<v1::LeaseReply> {
         let request_id = match request_id {
             Some(request_id) => request_id,
-            None => RequestId { seen_ts: self.keeper.rows.now().await?, unique: rand::random() },
+            None => self.keeper.node.member.new_request_id().await?,
         };
         if self.term.timers.lock().count() >= limits::MAX_LEASES {
             return Err(Error::invalid(format!(
@@ -262,11 +250,11 @@ impl KeeperCall<'_> {
     }
 
     async fn list(&self) -> Result<v1::LeaseReply> {
-        let at = self.keeper.rows.now().await?;
-        let within: Duration = self.rows.deadline.saturating_duration_since(Instant::now());
+        let at = self.rows.rows.now().await?;
+        let within = self.rows.deadline.saturating_duration_since(Instant::now());
         let range = keyspace::lease_records();
         let (mut leases, mut from) = (Vec::new(), Some(range.start.clone()));
-        while let Some(rows) = self.keeper.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
+        while let Some(rows) = self.rows.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
             let listed = leases.len();
             for (key, row) in rows {
                 let record = decode(&row.value)?;

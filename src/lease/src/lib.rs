@@ -33,7 +33,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::timers::add_attachments;
-use keeper::LeaseKeeper;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
@@ -46,15 +45,12 @@ use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, RequestId, Result, TxnWrite};
 
-pub struct LeaseFeature {
-    node: Arc<FeatureContext>,
-    keeper: LeaseKeeper,
-}
+pub use keeper::LeaseFeature;
 
 #[tonic::async_trait]
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self { keeper: LeaseKeeper::new(node.rows.clone()), node }
+        Self { node, term: Default::default(), taking_over: Default::default() }
     }
 
     fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
@@ -70,8 +66,7 @@ impl Feature for LeaseFeature {
     }
 
     async fn run(&self, stopping: CancellationToken) {
-        let tasks = expiry::KeeperTasks { client: &self.node.client, keeper: &self.keeper };
-        stopping.run_until_cancelled(tasks.run()).await;
+        stopping.run_until_cancelled(self.run_tasks()).await;
     }
 
     async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {
@@ -95,8 +90,7 @@ impl Feature for LeaseFeature {
         if matches!(request.what, Some(What::GrantTtlMs(_))) {
             self.node.rows.check_space(&keyspace::lease_record(request.id)).await?;
         }
-        let client = self.node.client_until(deadline).await?;
-        self.keeper.serve(&client, request, id, deadline).await.map(Reply::Lease)
+        self.serve(request, id, deadline).await.map(Reply::Lease)
     }
 
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
@@ -115,13 +109,8 @@ impl Feature for LeaseFeature {
     async fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
         let client = self.node.client_until(deadline).await?;
         for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
-            if client
-                .connection()
-                .lease_request(lease, What::ExistsAtTs(commit.start_ts().0))
-                .await?
-                .leases
-                .is_empty()
-            {
+            let exists = What::ExistsAtTs(commit.start_ts().0);
+            if client.connection().lease_request(lease, exists).await?.leases.is_empty() {
                 return Err(not_found(lease));
             }
             commit.part.reads.push(keyspace::lease_record(lease));
@@ -138,13 +127,9 @@ impl Feature for LeaseFeature {
     async fn before_restore(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
         let lease_of = |write: &TxnWrite| write.lease().or_else(|| keyspace::lease_of_record(write.key()));
         let Some(lease) = commit.part.writes.iter().find_map(lease_of) else { return Ok(commit) };
+        let client = self.node.client_until(deadline).await?;
         // Only checks the cluster version.
-        self.node
-            .client_until(deadline)
-            .await?
-            .connection()
-            .lease_request(lease, What::GetWithKeys(false))
-            .await?;
+        client.connection().lease_request(lease, What::GetWithKeys(false)).await?;
         add_attachments(&mut commit.part);
         commit.normalise_internal()
     }

@@ -11,11 +11,8 @@ use kvorum_rpc::v1::lease_request::What;
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Leases", CallRoute::DATA, ())
         .unary("Grant", |call, request: v1::GrantLeaseRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .grant_lease(Duration::from_millis(request.ttl_ms))
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().grant_lease(Duration::from_millis(request.ttl_ms)).await
         })
         .unary("KeepAlive", |call, request: v1::LeaseRef| async move {
             let lease =
@@ -28,12 +25,8 @@ pub fn methods() -> Vec<GrpcMethod> {
             Ok(v1::CommitReply { commit_ts: revoked.ok_or_else(|| not_found(request.id))?.0 })
         })
         .unary("GetLease", |call, request: v1::LeaseRef| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .lease(request.id)
-                .await?
-                .ok_or_else(|| not_found(request.id))
+            let client = call.client_for(request.header).await?;
+            client.connection().lease(request.id).await?.ok_or_else(|| not_found(request.id))
         })
         .unary("ListLeases", |call, request: v1::ListLeasesRequest| async move {
             call.client_for(request.header).await?.connection().lease_request(0, What::List(true)).await

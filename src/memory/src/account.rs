@@ -99,6 +99,7 @@ pub(crate) enum Shortfall {
     Share,
 }
 
+#[derive(Default)]
 struct MemoryPool {
     size_bytes: usize,
     used_bytes: AtomicUsize,
@@ -121,16 +122,7 @@ pub struct MemoryLimit {
 impl MemoryLimit {
     /// Creates a pool of `size_bytes`.
     pub fn new(size_bytes: usize) -> Self {
-        let pool = MemoryPool {
-            size_bytes,
-            used_bytes: AtomicUsize::new(0),
-            node_bytes: AtomicUsize::new(0),
-            purpose_bytes: Default::default(),
-            deciding: Mutex::default(),
-            refused_at: Mutex::default(),
-            waiters: AtomicUsize::new(0),
-            released: Notify::new(),
-        };
+        let pool = MemoryPool { size_bytes, ..MemoryPool::default() };
         Self { node: MemoryAccount::new(Arc::new(pool), AccountOwner::Node), users: Mutex::default() }
     }
 

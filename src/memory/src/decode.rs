@@ -57,24 +57,15 @@ pub struct DecodeCosts {
     requests: HashMap<String, usize>,
 }
 
-/// Estimates the memory for messages of one type.
-#[derive(Clone, Copy)]
-pub struct MessageCost<'a> {
-    types: &'a [MessageShape],
-    position: usize,
-}
-
 impl DecodeCosts {
-    /// Reads encoded `FileDescriptorSet`s.
+    /// Reads an encoded `FileDescriptorSet`.
     ///
     /// # Errors
     ///
-    /// `Corrupt` if one of them can't be decoded.
-    pub fn new(descriptor_sets: &[&[u8]]) -> Result<Self> {
-        let mut set = FileDescriptorSet::default();
-        for encoded in descriptor_sets {
-            set.merge(*encoded).map_err(|error| Error::corrupt(format!("invalid descriptors: {error}")))?;
-        }
+    /// `Corrupt` if it can't be decoded.
+    pub fn new(descriptors: &[u8]) -> Result<Self> {
+        let set = FileDescriptorSet::decode(descriptors)
+            .map_err(|error| Error::corrupt(format!("invalid descriptors: {error}")))?;
         let mut messages = Vec::new();
         for file in &set.file {
             collect(&format!(".{}", file.package()), &file.message_type, &mut messages);
@@ -93,11 +84,6 @@ impl DecodeCosts {
             }));
         }
         Ok(costs)
-    }
-
-    /// Returns the estimator for the requests of a method, such as `/kvorum.v1.Kv/Put`.
-    pub fn request(&self, grpc_path: &str) -> Option<MessageCost<'_>> {
-        self.requests.get(grpc_path).map(|&position| MessageCost { types: &self.types, position })
     }
 
     /// Computes the size of a generated struct, which contains its nested messages unless they are repeated.
@@ -155,18 +141,20 @@ struct WireTally {
     size_bytes: usize,
 }
 
-impl MessageCost<'_> {
+impl DecodeCosts {
     /// Returns the memory for the structs and vectors of the decoded message. It includes room to quote the strings in an
     /// error, but not the contents of the strings and bytes themselves.
     ///
+    /// `grpc_path` names the method, such as `/kvorum.v1.Kv/Put`. The result is `None` if it is unknown.
     /// A malformed message is counted up to the fault, where its decoding will fail.
     ///
     /// # Errors
     ///
     /// `Invalid` if the message has too many fields.
-    pub fn decoded_bytes(self, message: &[u8]) -> Result<usize> {
+    pub fn decoded_bytes(&self, grpc_path: &str, message: &[u8]) -> Result<Option<usize>> {
+        let Some(&position) = self.requests.get(grpc_path) else { return Ok(None) };
         let mut tally = WireTally::default();
-        self.walk(message, 0, &mut tally);
+        self.walk(position, message, 0, &mut tally);
         if tally.fields > MAX_FIELDS {
             return Err(Error::invalid(format!(
                 "the message of {} bytes exceeds the budget of {MAX_FIELDS} fields and elements. Nothing was done: \
@@ -174,12 +162,12 @@ impl MessageCost<'_> {
                 message.len()
             )));
         }
-        Ok(tally.size_bytes)
+        Ok(Some(tally.size_bytes))
     }
 
     /// Returns `None` at the first fault, and after too many fields.
-    fn walk(self, mut rest: &[u8], depth: usize, tally: &mut WireTally) -> Option<()> {
-        let fields = &self.types[self.position].fields;
+    fn walk(&self, position: usize, mut rest: &[u8], depth: usize, tally: &mut WireTally) -> Option<()> {
+        let fields = &self.types[position].fields;
         while !rest.is_empty() {
             tally.fields += 1;
             if tally.fields > MAX_FIELDS || depth > MAX_DEPTH {
@@ -206,7 +194,7 @@ impl MessageCost<'_> {
                     // A single message may be boxed.
                     tally.size_bytes += copies.max(1) * self.types[position].struct_bytes;
                     // A fault in an unknown group doesn't stop the decoder, so it must not stop the count.
-                    Self { position, ..self }.walk(data, depth + 1, tally);
+                    self.walk(position, data, depth + 1, tally);
                 }
             }
         }
@@ -240,14 +228,15 @@ mod tests {
             service: vec![ServiceDescriptorProto { name: Some("Trees".into()), method, options: None }],
             ..Default::default()
         };
-        DecodeCosts::new(&[&FileDescriptorSet { file: vec![file] }.encode_to_vec()]).expect("valid")
+        DecodeCosts::new(&FileDescriptorSet { file: vec![file] }.encode_to_vec()).expect("valid")
     }
 
     #[test]
     fn elements_cost_their_structs_and_values_cost_nothing() {
         let costs = costs();
-        let cost =
-            |message: &[u8]| costs.request("/test.Trees/Put").expect("known").decoded_bytes(message).ok();
+        let cost = |message: &[u8]| {
+            costs.decoded_bytes("/test.Trees/Put", message).ok().map(|cost| cost.expect("known"))
+        };
         let element_bytes = ELEMENT_COPIES * (SCALAR_BYTES + 2 * HANDLE_BYTES);
         assert_eq!(cost(&[0x0a, 0].repeat(1000)), Some(1000 * element_bytes));
         assert_eq!(cost(&[0x0a, 4, 0x0a, 0, 0x0a, 0]), Some(3 * element_bytes));

@@ -20,6 +20,6 @@ mod turns;
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
 pub use call::{CallMemory, ChargeMark, charge, inherit, reserve};
 pub use compute::ComputeTurns;
-pub use decode::{DecodeCosts, MessageCost, REQUEST_COPIES};
+pub use decode::{DecodeCosts, REQUEST_COPIES};
 pub use reservation::Reservation;
 pub use turns::{FairTurn, FairTurns};

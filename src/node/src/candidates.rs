@@ -2,7 +2,6 @@
 //! leader if it doesn't know which node is the leader.
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -36,14 +35,11 @@ impl Candidates {
     ///
     /// The error of the last node that was tried, or `Unavailable` with the message `no_candidates` if no
     /// node was tried.
-    pub async fn try_each<T, F>(
+    pub async fn try_each<T, F: Future<Output = Result<T>>>(
         self,
         no_candidates: &str,
         mut send: impl FnMut(NodeId, Duration) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
+    ) -> Result<T> {
         let started = Instant::now();
         let mut nodes = VecDeque::from(self.nodes);
         let mut tried = Vec::new();

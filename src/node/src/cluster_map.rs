@@ -14,13 +14,13 @@ use futures::future::BoxFuture;
 use crate::calls;
 use crate::candidates::{Candidates, TimeLimit};
 use crate::member::Member;
-use kvorum_core::shard;
-use kvorum_raft::{Group, Leadership};
+use kvorum_raft::Group;
 use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::{convert, v1};
+use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp, limits,
+    Direction, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -48,11 +48,7 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
         // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
         for group in member.host().groups().into_iter().filter(|group| group.state().frozen.is_none()) {
             let descriptor = group.state().descriptor.clone();
-            let leader = match group.leadership() {
-                Leadership::Leading(_) => group.node(),
-                Leadership::Following { leader } => leader.unwrap_or_default(),
-                Leadership::Stopped { .. } => NodeId(0),
-            };
+            let leader = leader_of(&group).unwrap_or_default();
             let newer = shards.get(&descriptor.id).is_some_and(|(known, _)| known.epoch > descriptor.epoch);
             if !newer {
                 shards.insert(descriptor.id, (descriptor, leader));
@@ -69,8 +65,14 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
     })
 }
 
+/// Returns the leader that a replica knows, which may be the replica itself.
+pub fn leader_of(group: &Group) -> Option<NodeId> {
+    let leadership = group.leadership();
+    leadership.token().map(|_| group.node()).or(leadership.other_leader())
+}
+
 /// Returns this node's replica of the system shard, unless another node should provide the catalogue instead.
-pub fn readable_system(member: &Member) -> Option<Arc<Group>> {
+fn readable_system(member: &Member) -> Option<Arc<Group>> {
     let is_damaged = |system: &Group| member.host().damage().is_some() || system.replica().has_diverged();
     member.host().group(ShardId::SYSTEM).filter(|system| !is_damaged(system) || catalogue(system).is_ok())
 }
@@ -101,10 +103,13 @@ pub fn without_merged<T>(mut shards: Vec<T>, descriptor: impl Fn(&T) -> &ShardDe
 pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
     let shards = placements(member).await?;
     let mut nodes = member.host().peers().all();
-    nodes.push(member.record().clone());
+    nodes.push(member.record.clone());
     nodes.sort_by_key(|node| node.id);
+    // A new client uses this timestamp in its request IDs. If the oracle is unreachable, it may be too old. The
+    // client's first write is then rejected, and retried with a new timestamp.
+    let recent = member.timestamps.recent(Duration::from_secs(5)).await;
     Ok(v1::GetMapReply {
-        cluster_id: member.cluster().to_string(),
+        cluster_id: member.cluster.to_string(),
         nodes: nodes.iter().map(convert::node_to_proto).collect(),
         shards: shards
             .iter()
@@ -113,17 +118,8 @@ pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
                 leader: leader.0,
             })
             .collect(),
-        seen_ts: recent_timestamp(member).await.0,
+        seen_ts: recent.unwrap_or_else(|_| member.timestamps.newest_seen()).0,
     })
-}
-
-/// Returns a recent timestamp, which a new client uses in its request IDs. If the oracle is unreachable, the
-/// timestamp may be too old. The client's first write is then rejected, and retried with a new timestamp.
-async fn recent_timestamp(member: &Member) -> Timestamp {
-    match member.timestamps().recent(Duration::from_secs(5)).await {
-        Ok(ts) => ts,
-        Err(_) => member.timestamps().newest_seen(),
-    }
 }
 
 /// Reads the shard catalogue from this node's replica of the system shard. The result may be out of date.
@@ -142,31 +138,21 @@ pub fn registry(system: &Group) -> Result<Vec<NodeRecord>> {
 }
 
 fn read_all<T: codec::Stored>(system: &Group, range: KeyRange, what: &str) -> Result<Vec<T>> {
-    let replica = system.replica();
+    // The result may be out of date anyway, so the locks of unfinished transactions don't matter.
+    let rows = applied_rows(system, &range, usize::MAX)?;
+    rows.iter().map(|(_, value)| codec::decode(value, what)).collect()
+}
+
+/// Returns the first rows of a range as the replica has applied them. Ignores locks, and doesn't wake the shard.
+pub(crate) fn applied_rows(group: &Group, range: &KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+    let replica = group.replica();
     let view = replica.view()?;
-    let mut values = Vec::new();
-    let mut request = shard::PageRequest {
-        range,
-        direction: Direction::Forward,
-        keys_only: false,
-        at: Timestamp::MAX,
-        max_rows: limits::MAX_PAGE_ROWS,
-        max_bytes: limits::MAX_PAGE_BYTES,
+    let rows = mvcc::scan(&*view, range, Direction::Forward, Timestamp::MAX);
+    let existing = |mvcc::ScannedKey { key, row }| {
+        let version = row.map(|row| row.load(&*view, &key)).transpose()?;
+        Ok(version.and_then(|version| Some((key, version.value?))))
     };
-    loop {
-        // The result may be out of date anyway, so ignore the locks of unfinished transactions. With the
-        // default `TxnCounts`, which count no locks, the scan doesn't search for them.
-        let page =
-            shard::scan_page(&*view, shard::TxnCounts::default(), &request, &shard::ResolvedTxns::new())?
-                .unlocked()?;
-        for (_, record) in &page.rows {
-            values.push(codec::decode(&record.value, what)?);
-        }
-        match page.next {
-            Some(next) => request = request.rest(next),
-            None => return Ok(values),
-        }
-    }
+    rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
 }
 
 /// Answers [`calls::GET_MAP`]. Doesn't forward it: two nodes without a replica of the system shard would forward it to

@@ -30,7 +30,7 @@ const RESERVE_RETRY: Duration = Duration::from_secs(30);
 ///
 /// The errors of [`FullDisk::admit`].
 pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
-    let full = member.disk().full_disks();
+    let full = member.disk.full_disks();
     if full.is_empty() {
         return Ok(());
     }
@@ -49,7 +49,7 @@ pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, 
 
 /// Handles [`CALL`].
 pub async fn answer(member: Arc<Member>, (node, disk): (NodeId, Option<FullDisk>)) -> Result<()> {
-    member.disk().record(node, disk);
+    member.disk.record(node, disk);
     Ok(())
 }
 
@@ -78,7 +78,7 @@ impl DiskMonitor {
             timer.tick().await;
             let Some(member) = member.upgrade() else { return };
             self.check(&member).await;
-            let usage = member.disk().own().usage;
+            let usage = member.disk.own().usage;
             let is_near = usage
                 .is_some_and(|usage| usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes());
             timer.set_period(if is_near { NEAR_INTERVAL } else { INTERVAL });
@@ -103,10 +103,10 @@ impl DiskMonitor {
         };
         // An error means that the node is stopping.
         let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else { return };
-        let before = member.disk().own().level;
-        member.disk().own.send_modify(|own| own.update(usage));
+        let before = member.disk.own().level;
+        member.disk.own.send_modify(|own| own.update(usage));
         self.report(member);
-        let (Some(usage), level) = (usage, member.disk().own().level) else { return };
+        let (Some(usage), level) = (usage, member.disk.own().level) else { return };
         if level != before {
             match disk_space::problem(usage, level) {
                 Some(problem) => tracing::warn!("{}: {}", problem.message, problem.fix),
@@ -128,8 +128,8 @@ impl DiskMonitor {
 
     /// Tells all nodes about each change at once, and repeats the report while the disk is full.
     fn report(&mut self, member: &Arc<Member>) {
-        let (own, disk) = (member.record().id, member.disk().own().if_full());
-        member.disk().record(own, disk);
+        let (own, disk) = (member.record.id, member.disk.own().if_full());
+        member.disk.record(own, disk);
         let [now, before] = [disk, self.reported.0].map(|disk| disk.map(|disk| disk.pauses_deletions));
         if now == before && (disk.is_none() || self.reported.1.elapsed() < INTERVAL / 2) {
             return;

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::cluster_map::applied_rows;
+use crate::member::Member;
 use crate::reads::ReplicaReader;
 use crate::system_records::SystemRecords;
 use crate::txn::{self, TxnRouter};
@@ -18,10 +20,9 @@ use kvorum_replica::closed_timestamps::ClosedTimestamps;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::Timestamps;
-use kvorum_storage::mvcc;
 use kvorum_types::{
     Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
-    TxnWrite, WriteGuard, limits,
+    TxnWrite, WriteGuard,
 };
 
 /// The maximum number of rows in a page that [`InternalRows::next`] returns.
@@ -34,18 +35,14 @@ const MAX_KEYS: usize = 2_000;
 pub struct InternalRows {
     replicas: Arc<LocalReplicas>,
     timestamps: Timestamps,
-    router: TxnRouter,
+    pub router: TxnRouter,
     closed_timestamps: Arc<ClosedTimestamps>,
 }
 
 impl InternalRows {
-    pub fn new(
-        replicas: Arc<LocalReplicas>,
-        timestamps: Timestamps,
-        router: TxnRouter,
-        closed_timestamps: Arc<ClosedTimestamps>,
-    ) -> Self {
-        Self { replicas, timestamps, router, closed_timestamps }
+    pub fn new(member: &Member, router: TxnRouter) -> Self {
+        let (timestamps, closed_timestamps) = (member.timestamps.clone(), member.closed_timestamps.clone());
+        Self { replicas: member.replicas().clone(), timestamps, router, closed_timestamps }
     }
 
     /// Returns all replicas of this node.
@@ -78,12 +75,7 @@ impl InternalRows {
     ///
     /// `Moved` if this node has no replica of the shard.
     pub fn containing(&self, key: &[u8]) -> Result<Arc<Replica>> {
-        self.replicas.containing(key).ok_or_else(|| {
-            Error::moved(
-                "this node has no replica of the requested shard: refresh the cluster map",
-                Moved::default(),
-            )
-        })
+        self.replicas.containing(key).ok_or_else(|| not_here("the requested shard"))
     }
 
     /// Returns a new timestamp, larger than all earlier ones.
@@ -124,12 +116,10 @@ impl InternalRows {
         at: ReadAt,
         deadline: Instant,
     ) -> Result<(Timestamp, Vec<Option<Record>>)> {
-        let (mut read_ts, mut records) = self.read_first(keys, at, deadline).await?;
+        let (read_ts, mut records) = self.read_first(keys, at, deadline).await?;
         while records.len() < keys.len() {
-            let (at, more) =
-                self.read_first(&keys[records.len()..], ReadAt::Snapshot(read_ts), deadline).await?;
-            read_ts = at;
-            records.extend(more);
+            let unread = &keys[records.len()..];
+            records.extend(self.read_first(unread, ReadAt::Snapshot(read_ts), deadline).await?.1);
         }
         Ok((read_ts, records))
     }
@@ -173,23 +163,9 @@ impl InternalRows {
                 None => self.containing(&range.start)?,
             },
         };
-        let shard = replica.group().state().descriptor.range.clone();
-        // Otherwise, the page would skip the rows in a shard that this node lacks, or that was just split off.
-        let comes_first = |here: &KeyRange| match direction {
-            Direction::Forward => here.start == range.start,
-            Direction::Reverse => here.end == range.end,
-        };
-        let Some(here) = shard.intersect(&range).filter(comes_first) else {
-            return Err(replica.moved(None));
-        };
-        let request = PageRequest {
-            range: here.clone(),
-            direction,
-            keys_only: false,
-            at: Timestamp::ZERO,
-            max_rows,
-            max_bytes: limits::MAX_PAGE_BYTES,
-        };
+        let here = first_part(&replica.group().state().descriptor.range, &range, direction);
+        let here = here.ok_or_else(|| replica.moved(None))?;
+        let request = PageRequest { direction, max_rows, ..PageRequest::new(here.clone(), Timestamp::ZERO) };
         let mut page = self.reads(&replica, deadline).page(request, at).await?.value;
         page.next = page.next.or_else(|| rest(&here, &range, direction));
         Ok(page)
@@ -230,16 +206,11 @@ impl InternalRows {
 
     /// Returns this node's replica of the system shard, or `Moved` if it has none.
     pub fn system(&self) -> Result<Arc<Replica>> {
-        self.replicas.of(ShardId::SYSTEM).ok_or_else(|| {
-            Error::moved(
-                "this node has no replica of the system shard: refresh the cluster map",
-                Moved::default(),
-            )
-        })
+        self.replicas.of(ShardId::SYSTEM).ok_or_else(|| not_here("the system shard"))
     }
 
     pub fn records<'a>(&'a self, system: &'a Arc<Replica>, deadline: Instant) -> SystemRecords<'a> {
-        SystemRecords { system, reads: self.reads(system, deadline), deadline }
+        SystemRecords { reads: self.reads(system, deadline) }
     }
 
     pub fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
@@ -288,17 +259,18 @@ impl InternalRows {
 
 /// Returns the first rows of a range as the replica has applied them, without waking the shard.
 pub async fn local_rows(replica: &Replica, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
-    let replica = replica.group().replica();
-    let read = task::spawn_blocking(move || {
-        let view = replica.view()?;
-        let rows = mvcc::scan(&*view, &range, Direction::Forward, Timestamp::MAX);
-        let existing = |mvcc::ScannedKey { key, row }| {
-            let version = row.map(|row| row.load(&*view, &key)).transpose()?;
-            Ok(version.and_then(|version| Some((key, version.value?))))
-        };
-        rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
-    });
+    let group = replica.group().clone();
+    let read = task::spawn_blocking(move || applied_rows(&group, &range, max_rows));
     read.await.map_err(|error| Error::unavailable(format!("a read was interrupted: {error}")))?
+}
+
+/// Returns the part of `range` in `shard`, if a scan begins with it. Otherwise, the scan would skip the rows in a shard
+/// that this node lacks, or that was just split off.
+pub(crate) fn first_part(shard: &KeyRange, range: &KeyRange, direction: Direction) -> Option<KeyRange> {
+    shard.intersect(range).filter(|part| match direction {
+        Direction::Forward => part.start == range.start,
+        Direction::Reverse => part.end == range.end,
+    })
 }
 
 /// Returns the key from which a scan of `range` continues in the next shard, or `None` if the scan is
@@ -311,9 +283,28 @@ pub fn rest(part: &KeyRange, range: &KeyRange, direction: Direction) -> Option<B
     }
 }
 
+pub(crate) fn not_here(shard: &str) -> Error {
+    Error::moved(format!("this node has no replica of {shard}: refresh the cluster map"), Moved::default())
+}
+
 /// Counts a read in the metrics. Tests use this metric to check that idle sagas and indexes cause no reads.
 fn count_read() {
     static READS: LazyLock<metrics::Counter> =
         LazyLock::new(|| metrics::counter!("kvorum_internal_reads_total"));
     READS.increment(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_never_skips_the_other_half_of_a_split_shard() {
+        let (left, right) = (KeyRange::new("a", Some("m".into())), KeyRange::new("m", None));
+        let part = |shard, direction| first_part(shard, &KeyRange::new("a", None), direction);
+        assert_eq!(part(&left, Direction::Forward), Some(left.clone()));
+        assert_eq!(part(&left, Direction::Reverse), None);
+        assert_eq!(part(&right, Direction::Forward), None);
+        assert_eq!(part(&right, Direction::Reverse), Some(right.clone()));
+    }
 }

@@ -1,7 +1,7 @@
 //! The state that the components of a cluster member share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use tokio::time::{Duration, Instant};
 
@@ -35,24 +35,28 @@ pub struct RebuildProgress {
 }
 
 pub struct Member {
-    cluster: ClusterId,
-    record: NodeRecord,
+    pub cluster: ClusterId,
+    pub record: NodeRecord,
     host: Opaque<Arc<Host>>,
-    timestamps: Timestamps,
-    clocks: Arc<PeerClocks>,
+    pub timestamps: Timestamps,
+    pub clocks: Arc<PeerClocks>,
     replicas: Opaque<Arc<LocalReplicas>>,
-    closed_timestamps: Arc<ClosedTimestamps>,
-    health: Arc<NodeHealth>,
+    pub closed_timestamps: Arc<ClosedTimestamps>,
+    pub health: Arc<NodeHealth>,
     /// Held while replicas are created or removed, and while files with old data are deleted.
-    replica_changes: tokio::sync::Mutex<()>,
-    disk: DiskSpace,
+    pub replica_changes: tokio::sync::Mutex<()>,
+    pub disk: DiskSpace,
     is_removed: AtomicBool,
-    rebuild: parking_lot::Mutex<RebuildProgress>,
-    history_start: OnceLock<Timestamp>,
-    is_restoring: AtomicBool,
+    pub rebuild: parking_lot::Mutex<RebuildProgress>,
+    /// The start of the cluster's history when this node first looked it up. Shards may have a later one.
+    pub history_start: OnceLock<Timestamp>,
+    /// Whether this node's replica of the system shard contains the record of an unfinished restore.
+    pub is_restoring: AtomicBool,
     started: Instant,
-    traffic: Arc<TrafficRecorder>,
-    lag: Arc<LagHistory>,
+    /// The recent requests of this node, for the console.
+    pub traffic: TrafficRecorder,
+    /// The lag of consumers and indexes that this node has measured recently, for the console.
+    pub lag: LagHistory,
 }
 
 impl Member {
@@ -75,8 +79,8 @@ impl Member {
             history_start: OnceLock::new(),
             is_restoring: AtomicBool::new(false),
             started: Instant::now(),
-            traffic: Arc::default(),
-            lag: Arc::default(),
+            traffic: TrafficRecorder::default(),
+            lag: LagHistory::default(),
         }
     }
 
@@ -98,17 +102,24 @@ impl Member {
 
     /// Executes an operation on the system keyspace. If another node leads the system shard, sends the
     /// operation to that node.
-    pub async fn execute_system(&self, id: RequestId, operation: Operation) -> Result<Outcome> {
+    pub async fn write_system(&self, operation: Operation) -> Result<Outcome> {
+        let id = self.new_request_id().await?;
         if self.leads_system() {
             return self.execute_here(id, operation).await;
         }
         self.call_system_leader(calls::SYSTEM_OPERATION, &(id, operation)).await
     }
 
-    /// Like [`execute_system`](Self::execute_system), but also creates the request id.
-    pub async fn write_system(&self, operation: Operation) -> Result<Outcome> {
-        let id = RequestId { seen_ts: self.timestamps.take(1).await?, unique: rand::random() };
-        self.execute_system(id, operation).await
+    /// Increments a counter in the system keyspace, and returns its new value. `what` names it in errors.
+    pub async fn increment(&self, key: &'static [u8], what: &str) -> Result<u64> {
+        match self.write_system(Operation::Add { key: key.into(), delta: 1 }).await? {
+            Outcome::Added { value, .. } => Ok(value as u64),
+            other => Err(Error::corrupt(format!("unexpected outcome of incrementing {what}: {other:?}"))),
+        }
+    }
+
+    pub async fn new_request_id(&self) -> Result<RequestId> {
+        Ok(RequestId { seen_ts: self.timestamps.take(1).await?, unique: rand::random() })
     }
 
     /// Whether this node leads the system shard.
@@ -145,24 +156,8 @@ impl Member {
             .await?
     }
 
-    pub fn cluster(&self) -> ClusterId {
-        self.cluster
-    }
-
-    pub fn record(&self) -> &NodeRecord {
-        &self.record
-    }
-
     pub fn host(&self) -> &Arc<Host> {
         &self.host
-    }
-
-    pub fn timestamps(&self) -> &Timestamps {
-        &self.timestamps
-    }
-
-    pub fn clocks(&self) -> &Arc<PeerClocks> {
-        &self.clocks
     }
 
     /// Fails with `Unavailable` if this node has taken the place of a member of another cluster. Its clients most
@@ -194,40 +189,8 @@ impl Member {
         Error::unavailable(format!("node {} has no replica of shard {shard}", self.record.id))
     }
 
-    pub fn health(&self) -> &Arc<NodeHealth> {
-        &self.health
-    }
-
-    pub fn rebuild(&self) -> parking_lot::MutexGuard<'_, RebuildProgress> {
-        self.rebuild.lock()
-    }
-
-    pub fn disk(&self) -> &DiskSpace {
-        &self.disk
-    }
-
-    /// The start of the cluster's history when this node first looked it up. Shards may have a later one.
-    pub fn history_start(&self) -> &OnceLock<Timestamp> {
-        &self.history_start
-    }
-
-    /// Whether this node's replica of the system shard contains the record of an unfinished restore.
-    pub fn is_restoring(&self) -> &AtomicBool {
-        &self.is_restoring
-    }
-
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
-    }
-
-    /// The recent requests of this node, for the console.
-    pub fn traffic(&self) -> &Arc<TrafficRecorder> {
-        &self.traffic
-    }
-
-    /// The lag of consumers and indexes that this node has measured recently, for the console.
-    pub fn lag(&self) -> &Arc<LagHistory> {
-        &self.lag
     }
 
     /// Records that this node was removed from the cluster.
@@ -241,14 +204,9 @@ impl Member {
     pub fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed)
     }
+}
 
-    /// Prevents other tasks from creating or removing replicas, and from deleting files with old data, until
-    /// the guard is dropped.
-    pub async fn lock_replica_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.replica_changes.lock().await
-    }
-
-    pub fn closed_timestamps(&self) -> &Arc<ClosedTimestamps> {
-        &self.closed_timestamps
-    }
+/// Returns the member for a background task, or `Unavailable` if it has been dropped.
+pub fn upgrade(member: &Weak<Member>) -> Result<Arc<Member>> {
+    member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
 }

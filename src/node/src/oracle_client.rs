@@ -30,6 +30,7 @@ const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long to use a relay before trying the direct connection again.
 const RELAY_PERIOD: Duration = Duration::from_secs(3);
 
+#[derive(Default)]
 pub struct OracleClient {
     host: Weak<Host>,
     own: NodeId,
@@ -48,15 +49,7 @@ impl OracleClient {
     /// Creates a client. It keeps only a weak reference to the host, so that background tasks that use the
     /// client don't keep the host alive.
     pub fn new(host: &Arc<Host>, own: NodeId) -> Self {
-        Self {
-            host: Arc::downgrade(host),
-            own,
-            local: RwLock::default(),
-            last_leader: Mutex::new(None),
-            rotation: AtomicUsize::new(0),
-            relay: Mutex::new(None),
-            relay_rotation: AtomicUsize::new(0),
-        }
+        Self { host: Arc::downgrade(host), own, ..Self::default() }
     }
 
     /// Sets the oracle that runs on this node. `server` must be `None` if the node has no replica of the
@@ -76,11 +69,9 @@ impl OracleClient {
             match self.try_allocate_or_relay(count).await {
                 Ok(first) => return Ok(first),
                 Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
-                Err(error) => {
-                    tracing::debug!(%error, "can't allocate timestamps; retrying");
-                    backoff.wait().await;
-                }
+                Err(error) => tracing::debug!(%error, "can't allocate timestamps; retrying"),
             }
+            backoff.wait().await;
         }
     }
 
@@ -105,10 +96,17 @@ impl OracleClient {
     fn next_relay(&self) -> Option<NodeId> {
         let host = self.host.upgrade()?;
         let leader = running_system_group(&host).and_then(|group| group.leadership().other_leader());
-        let mut others: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
-        others.retain(|id| Some(*id) != leader && *id != self.own);
-        let index = self.relay_rotation.fetch_add(1, Ordering::Relaxed).checked_rem(others.len())?;
-        Some(others[index])
+        self.rotated_peers(&host, leader, &self.relay_rotation).first().copied()
+    }
+
+    /// Returns the other nodes except `skipped`, starting with another node each time. Otherwise, unreachable nodes
+    /// could use up the time before the right one is tried.
+    fn rotated_peers(&self, host: &Host, skipped: Option<NodeId>, rotation: &AtomicUsize) -> Vec<NodeId> {
+        let mut peers: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        peers.retain(|id| Some(*id) != skipped && *id != self.own);
+        let first = rotation.fetch_add(1, Ordering::Relaxed) % peers.len().max(1);
+        peers.rotate_left(first);
+        peers
     }
 
     /// Tries once to allocate timestamps: first on this node, and then on the other nodes that may lead the
@@ -123,28 +121,21 @@ impl OracleClient {
         }
         let nodes = self.candidates(&host);
         let limit = TimeLimit::Each(if nodes.len() == 1 { LEADER_TIMEOUT } else { CANDIDATE_TIMEOUT });
-        Candidates { nodes, limit, follow_hints: false }
-            .try_each("the leader of the system shard is unknown: retry", |node, timeout| {
-                self.allocate_from(&host, node, count, timeout)
-            })
-            .await
-    }
-
-    async fn allocate_from(
-        &self,
-        host: &Host,
-        node: NodeId,
-        count: u64,
-        timeout: Duration,
-    ) -> Result<Timestamp> {
-        // Reset `last_leader` before the call, so that a cancelled call counts as failed.
-        let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
-        let reply = calls::ALLOCATE_TIMESTAMPS.send(host, node, &(count, false), timeout).await;
-        match &reply {
-            Ok(_) => *self.last_leader.lock() = Some(node),
-            Err(error) => tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node"),
-        }
-        reply
+        let host = &host;
+        let allocate_from = |node: NodeId, timeout| async move {
+            // Reset `last_leader` before the call, so that a cancelled call counts as failed.
+            let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
+            let reply = calls::ALLOCATE_TIMESTAMPS.send(host, node, &(count, false), timeout).await;
+            match &reply {
+                Ok(_) => *self.last_leader.lock() = Some(node),
+                Err(error) => {
+                    tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node")
+                }
+            }
+            reply
+        };
+        let candidates = Candidates { nodes, limit, follow_hints: false };
+        candidates.try_each("the leader of the system shard is unknown: retry", allocate_from).await
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
@@ -165,15 +156,7 @@ impl OracleClient {
             return group.leadership().other_leader().into_iter().collect();
         }
         let first = *self.last_leader.lock();
-        let mut others: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
-        others.retain(|id| Some(*id) != first && *id != self.own);
-        if !others.is_empty() {
-            // Start with another node each time. Otherwise, unreachable nodes could use up the time before
-            // the leader is tried.
-            let rotation = self.rotation.fetch_add(1, Ordering::Relaxed) % others.len();
-            others.rotate_left(rotation);
-        }
-        first.into_iter().chain(others).collect()
+        first.into_iter().chain(self.rotated_peers(host, first, &self.rotation)).collect()
     }
 }
 

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use kvorum_types::NodeId;
 
@@ -93,6 +92,7 @@ impl StallReport {
 }
 
 /// The stalls of this node and its peers.
+#[derive(Default)]
 pub struct NodeHealth {
     own: NodeId,
     stalls: Mutex<StallDetector>,
@@ -104,13 +104,7 @@ pub struct NodeHealth {
 
 impl NodeHealth {
     pub fn new(own: NodeId) -> Self {
-        Self {
-            own,
-            stalls: Mutex::default(),
-            others: Mutex::default(),
-            slow: Mutex::new(Arc::new([])),
-            reported: Mutex::default(),
-        }
+        Self { own, ..Self::default() }
     }
 
     /// Returns the reports to send to peers: the measurement of this node, and the reports that peers have
@@ -179,14 +173,11 @@ fn slow_among(reports: &StallReports) -> Vec<NodeId> {
     reports.iter().filter(|(_, permille)| is_slow(*permille)).map(|(node, _)| *node).collect()
 }
 
-/// Measures the stalls of this process until the node stops.
-pub async fn run(health: Arc<NodeHealth>, stopping: CancellationToken) {
+/// Measures the stalls of this process. Never returns.
+pub async fn run(health: Arc<NodeHealth>) {
     let mut due = Instant::now();
     loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = tokio::time::sleep_until(due) => {}
-        }
+        tokio::time::sleep_until(due).await;
         let quiet_tick = health.quiet_tick();
         due = health.stalls.lock().tick(Instant::now(), quiet_tick);
     }

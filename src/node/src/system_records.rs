@@ -1,27 +1,22 @@
 //! Small named records in the system keyspace, such as consumers of the changelog. The leader of the system
 //! shard updates them with compare-and-swap.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::reads::ReplicaReader;
 use kvorum_core::shard::PageRequest;
-use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
-use kvorum_types::codec;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, Error, ErrorKind, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp,
-    limits,
+    ClusterVersion, Error, ErrorKind, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,
+    Timestamp, limits,
 };
 
 /// Reads and updates the records on behalf of one request.
 pub struct SystemRecords<'a> {
-    /// This node's replica of the system shard.
-    pub system: &'a Arc<Replica>,
+    /// Reads this node's replica of the system shard.
     pub reads: ReplicaReader<'a>,
-    pub deadline: Instant,
 }
 
 impl SystemRecords<'_> {
@@ -31,7 +26,7 @@ impl SystemRecords<'_> {
     ///
     /// `Moved` if another node leads the shard.
     pub fn check_leads(&self) -> Result<()> {
-        self.system.check_leads()
+        self.reads.replica.check_leads()
     }
 
     /// Returns a new timestamp.
@@ -40,7 +35,7 @@ impl SystemRecords<'_> {
     ///
     /// `Unavailable` if the oracle does not reply in time.
     pub async fn now(&self) -> Result<Timestamp> {
-        self.system.read_timestamp(Timestamp::ZERO).await
+        self.reads.replica.read_timestamp(Timestamp::ZERO).await
     }
 
     /// Returns the current record at `key`. `what` describes the record in error messages.
@@ -49,16 +44,12 @@ impl SystemRecords<'_> {
     ///
     /// The errors of [`ReplicaReader::get`]; `Corrupt` if the record can't be decoded.
     pub async fn find<T: codec::Stored>(&self, key: &Bytes, what: &str) -> Result<Option<T>> {
-        Ok(self.find_version(key, what).await?.map(|(_, record)| record))
+        let found = self.reads.get(key, ReadAt::Latest).await?.value;
+        found.map(|record| codec::decode(&record.value, what)).transpose()
     }
 
-    async fn find_version<T: codec::Stored>(
-        &self,
-        key: &Bytes,
-        what: &str,
-    ) -> Result<Option<(Timestamp, T)>> {
-        let found = self.reads.get(key, ReadAt::Latest).await?.value;
-        found.map(|record| Ok((record.commit_ts, codec::decode(&record.value, what)?))).transpose()
+    pub async fn cluster_version(&self) -> Result<ClusterVersion> {
+        Ok(self.find(&keyspace::CLUSTER_VERSION.into(), "the cluster version").await?.unwrap_or_default())
     }
 
     /// Returns all records of a range, in key order and from one snapshot. The keys are returned without the
@@ -68,14 +59,7 @@ impl SystemRecords<'_> {
     ///
     /// `Invalid` if the records don't fit into a reply. Otherwise, the errors of [`find`](Self::find).
     pub async fn list<T: codec::Stored>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
-        let mut request = PageRequest {
-            range: range.clone(),
-            direction: Direction::Forward,
-            keys_only: false,
-            at: Timestamp::ZERO,
-            max_rows: limits::MAX_PAGE_ROWS,
-            max_bytes: limits::MAX_PAGE_BYTES,
-        };
+        let mut request = PageRequest::new(range.clone(), Timestamp::ZERO);
         let mut at = ReadAt::Latest;
         let (mut records, mut size_bytes) = (Vec::new(), 0);
         loop {
@@ -119,39 +103,31 @@ impl SystemRecords<'_> {
         change: impl Fn(Option<T>, Timestamp) -> Result<Option<T>>,
     ) -> Result<(Option<T>, Option<T>)> {
         loop {
-            let found = self.find_version(key, what).await?;
-            let (expect, old) = match found {
-                Some((commit_ts, record)) => (Expect::CommitTs(commit_ts), Some(record)),
-                None => (Expect::Absent, None),
-            };
+            let found = self.reads.get(key, ReadAt::Latest).await?.value;
+            let expect = found.as_ref().map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
+            let old: Option<T> = found.map(|record| codec::decode(&record.value, what)).transpose()?;
             let new = change(old.clone(), self.now().await?)?;
             let value = new.as_ref().map(codec::encode);
             if value == old.as_ref().map(codec::encode) {
                 return Ok((old, new));
             }
-            let value = value.map(Bytes::from);
-            if self.swap(key, expect, value).await? {
+            let swap = Operation::CompareAndSwap { key: key.clone(), expect, value: value.map(Bytes::from) };
+            if self.swap(&swap, what).await? {
                 return Ok((old, new));
-            }
-            if Instant::now() >= self.deadline {
-                return Err(Error::new(
-                    ErrorKind::Conflict,
-                    format!(
-                        "other requests kept changing {what} until the deadline. Nothing was done: retry"
-                    ),
-                ));
             }
         }
     }
 
-    /// Writes or deletes a record if its current version matches `expect`. Returns false if the version
-    /// doesn't match.
-    async fn swap(&self, key: &Bytes, expect: Expect, value: Option<Bytes>) -> Result<bool> {
+    /// Executes a compare-and-swap. Returns false if the version doesn't match, and there is time for another attempt.
+    async fn swap(&self, swap: &Operation, what: &str) -> Result<bool> {
         let id = RequestId { seen_ts: self.now().await?, unique: rand::random() };
-        let operation = Operation::CompareAndSwap { key: key.clone(), expect, value };
-        match self.system.execute(id, &operation, self.deadline).await? {
+        match self.reads.replica.execute(id, swap, self.reads.deadline).await? {
             Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(true),
-            Outcome::NotMatched { .. } => Ok(false),
+            Outcome::NotMatched { .. } if Instant::now() < self.reads.deadline => Ok(false),
+            Outcome::NotMatched { .. } => Err(Error::new(
+                ErrorKind::Conflict,
+                format!("other requests kept changing {what} until the deadline. Nothing was done: retry"),
+            )),
             Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
             other => Err(Error::corrupt(format!("unexpected outcome of a compare-and-swap: {other:?}"))),
         }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use itertools::Itertools;
+
 use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_core::access::{AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
@@ -51,7 +53,7 @@ impl AccessService {
 
     pub async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
         let v1::LoginRequest { user: name, password, lifetime_s } = request;
-        let (Some(addr), true) = (caller.addr, self.core.security().uses_tls()) else {
+        let (Some(addr), true) = (caller.addr, self.core.security.uses_tls()) else {
             return Err(Error::invalid("this node doesn't use TLS, and needs no login"));
         };
         if lifetime_s > MAX_TOKEN_LIFETIME_S {
@@ -61,12 +63,12 @@ impl AccessService {
         }
         let lifetime_s = if lifetime_s == 0 { DEFAULT_TOKEN_LIFETIME_S } else { lifetime_s };
         let mut caller = Caller { principal: Principal::Anonymous, addr: Some(addr) };
-        let audit = &self.core.security().audit;
+        let audit = &self.core.security.audit;
         check_user_name(&name)
             .map_err(|error| audit.denied(&caller, "login", Error::denied(error.message)))?;
         caller.principal = Principal::User { name: name.as_str().into(), token: None };
         let denied = |error| audit.denied(&caller, "login", error);
-        let user = self.core.gate()?.rules().latest().await?.users.get(&name).cloned();
+        let user = self.core.gate()?.rules.latest().await?.users.get(&name).cloned();
         let hash = user.as_ref().and_then(|user| user.record.password_hash.clone());
         self.passwords.verify(addr.ip(), name, password, hash).await.map_err(denied)?;
         let user = user.ok_or_else(|| Error::corrupt("the password of an unknown user was accepted"))?;
@@ -78,7 +80,7 @@ impl AccessService {
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
-        let snapshot = self.core.gate()?.rules().latest().await?;
+        let snapshot = self.core.gate()?.rules.latest().await?;
         let users = snapshot.rules.users.iter().map(|(name, user)| v1::User {
             name: name.clone(),
             roles: user.roles.iter().cloned().collect(),
@@ -105,7 +107,7 @@ impl AccessService {
         let target = format!("{} {details}", request.name);
         let member = self.core.member()?;
         let change = access::change_rules(&member, &request.name, change);
-        self.core.security().audit.record(caller, (action, target.trim_end()), change).await
+        self.core.security.audit.record(caller, (action, target.trim_end()), change).await
     }
 
     async fn change_from_proto(&self, what: What) -> Result<AccessChange> {
@@ -147,12 +149,9 @@ impl AccessService {
 /// Returns the action and its details for the audit log, without secrets.
 fn describe(change: &AccessChange) -> (&'static str, String) {
     match change {
-        AccessChange::CreateUser(user) => {
-            ("user.create", Vec::from_iter(user.roles.iter().cloned()).join(","))
-        }
+        AccessChange::CreateUser(user) => ("user.create", user.roles.iter().join(",")),
         AccessChange::CreateUserWithRole(user, grants) => {
-            let details = user.roles.iter().cloned().chain(grants.iter().map(Grant::to_string));
-            ("user.create", Vec::from_iter(details).join(","))
+            ("user.create", user.roles.iter().cloned().chain(grants.iter().map(Grant::to_string)).join(","))
         }
         AccessChange::DropUser => ("user.drop", String::new()),
         AccessChange::SetPassword(..) => ("user.set_password", String::new()),

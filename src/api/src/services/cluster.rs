@@ -11,11 +11,12 @@ use kvorum_core::shard::{self, PageRequest, ResolvedTxns, TxnCounts};
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
 use kvorum_memory::Purpose;
 use kvorum_node::cluster_map;
+use kvorum_node::member::Member;
 use kvorum_raft::{AppliedRecord, Group, task};
 use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::{convert, v1};
 use kvorum_storage::engine::View;
-use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp, limits};
 
 /// A checksum reads a whole shard, and a scan needs a thread until its caller has read all rows.
 static CHECKSUMS: Semaphore = Semaphore::const_new(1);
@@ -68,8 +69,13 @@ async fn init(call: ClusterCall, request: v1::InitRequest) -> Result<v1::InitRep
 }
 
 async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1::ChecksumReply> {
+    let member = call.state.member()?;
+    let groups = match request.shard {
+        Some(shard) => vec![group(&member, ShardId(shard))?],
+        None => member.host().groups(),
+    };
     let mut replicas = Vec::new();
-    for group in groups(&call.state, request.shard.map(ShardId))? {
+    for group in groups {
         // Can't fail: the semaphore is never closed.
         let turn = CHECKSUMS.acquire().await;
         let summed = task::run_blocking("the checksum", move || {
@@ -111,8 +117,7 @@ async fn replica_scan(
     request: v1::ReplicaScanRequest,
 ) -> Result<ReceiverStream<Result<v1::ReplicaScanReply>>> {
     let shard = ShardId(request.shard);
-    let found =
-        async { groups(&call.state, Some(shard))?.pop().ok_or_else(|| Error::invalid("no such replica")) };
+    let found = async { group(&*call.state.member()?, shard) };
     let group = call.audited(("cluster.scan_replica", &format!("shard {shard}")), found).await?;
     // Can't fail: the semaphore is never closed.
     let turn = REPLICA_SCANS.acquire().await;
@@ -122,31 +127,25 @@ async fn replica_scan(
     let (rows, stream) = mpsc::channel(1);
     kvorum_platform::thread::spawn_blocking_future(move || async move {
         let _held = (turn, memory);
-        scan_replica(&group, &rows).await;
+        if let Err(error) = scan_replica(&group, &rows).await {
+            // This fails only if the caller has disconnected.
+            let _ = rows.send(Err(error)).await;
+        }
     });
     Ok(ReceiverStream::new(stream))
 }
 
-fn groups(core: &NodeLifecycle, wanted: Option<ShardId>) -> Result<Vec<Arc<Group>>> {
-    let member = core.member()?;
-    match wanted {
-        None => Ok(member.host().groups()),
-        Some(shard) => match member.host().group(shard) {
-            Some(group) => Ok(vec![group]),
-            None => Err(Error::invalid(format!(
-                "node {} has no replica of shard {shard}; `kvorum status` shows which nodes have one",
-                member.record().id
-            ))),
-        },
-    }
+fn group(member: &Member, shard: ShardId) -> Result<Arc<Group>> {
+    member.group(shard).map_err(|error| {
+        Error::invalid(format!("{}; `kvorum status` shows which nodes have one", error.message))
+    })
 }
 
 fn checksum(group: &Group) -> Result<v1::ReplicaChecksum> {
     let replica = group.replica();
     let view = replica.view()?;
     let applied = applied_record(&*view, group.id())?;
-    let state = &applied.state;
-    let sum = shard::checksum_rows(&*view, state)?;
+    let sum = shard::checksum_rows(&*view, &applied.state)?;
     Ok(v1::ReplicaChecksum {
         shard: group.id().0,
         applied_index: applied.index(),
@@ -165,39 +164,21 @@ fn applied_record(view: &dyn View, shard: ShardId) -> Result<AppliedRecord> {
     })
 }
 
-async fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>) {
-    let send = async |message| rows.send(message).await.is_ok();
+async fn scan_replica(group: &Group, replies: &mpsc::Sender<Result<v1::ReplicaScanReply>>) -> Result<()> {
     let replica = group.replica();
-    let scanned = async || -> Result<()> {
-        let view = replica.view()?;
-        let applied = applied_record(&*view, group.id())?;
-        let mut request = PageRequest {
-            range: user_part(applied.state.stored_range()),
-            direction: Direction::Forward,
-            keys_only: false,
-            at: Timestamp::MAX,
-            max_rows: limits::MAX_PAGE_ROWS,
-            max_bytes: limits::MAX_PAGE_BYTES,
-        };
-        loop {
-            // Ignore locks: the values that they contain may not be committed yet.
-            let page =
-                shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
-            let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(&key, record));
-            let reply =
-                v1::ReplicaScanReply { rows: rows.collect::<Result<_>>()?, applied_index: applied.index() };
-            // Stop if the caller has disconnected.
-            if !send(Ok(reply)).await {
-                return Ok(());
-            }
-            match page.next {
-                Some(next) => request = request.rest(next),
-                None => return Ok(()),
-            }
-        }
-    };
-    if let Err(error) = scanned().await {
-        send(Err(error)).await;
+    let view = replica.view()?;
+    let applied = applied_record(&*view, group.id())?;
+    let mut request = PageRequest::new(user_part(applied.state.stored_range()), Timestamp::MAX);
+    loop {
+        // Ignore locks: the values that they contain may not be committed yet.
+        let page =
+            shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
+        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(&key, record));
+        let reply =
+            v1::ReplicaScanReply { rows: rows.collect::<Result<_>>()?, applied_index: applied.index() };
+        // Stop after the last page, or if the caller has disconnected.
+        let (Ok(()), Some(next)) = (replies.send(Ok(reply)).await, page.next) else { return Ok(()) };
+        request = request.rest(next);
     }
 }
 

@@ -1,17 +1,17 @@
 //! The internal service between nodes: bootstrap, joining, and the connections that carry Raft messages.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::Stream;
+use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::session::status;
 use kvorum_cluster::lifecycle::NodeLifecycle;
-use kvorum_cluster::membership::{addresses, bootstrap};
+use kvorum_cluster::membership::{addresses, bootstrap, registration};
+use kvorum_cluster::peer_client::peer_from_proto;
 use kvorum_cluster::placement;
 use kvorum_gateway::Caller;
 use kvorum_raft::task;
-use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_server::Node;
 use kvorum_rpc::internal::v1::{
     AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
@@ -37,10 +37,8 @@ impl Node for PeerService {
         let adopting = task::spawn(async move {
             core.adopt(bootstrap::parse_assignment(core.record().store, request.into_inner())?).await
         });
-        let adopted = adopting
-            .await
-            .map_err(|error| Status::internal(format!("the assignment to a cluster was aborted: {error}")))?;
-        adopted.map(|()| Response::new(AdoptReply {})).map_err(|error| convert::error_to_status(&error))
+        let aborted = |error| Status::internal(format!("the assignment to a cluster was aborted: {error}"));
+        respond(adopting.await.map_err(aborted)?.map(|()| AdoptReply {}))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
@@ -48,38 +46,30 @@ impl Node for PeerService {
         let caller =
             caller.ok_or_else(|| Status::unauthenticated("the caller of this request is unknown"))?;
         let JoinRequest { node, forwarded } = request.into_inner();
-        let joining = node
-            .ok_or_else(|| Error::invalid("the join request has no node: set `node`"))
-            .and_then(bootstrap::peer_from_proto)
-            .map_err(|error| convert::error_to_status(&error))?;
-        let addr = joining.grpc_addr.clone();
-        let reply = self
-            .0
-            .security()
-            .audit
-            .record(&caller, ("cluster.join", &addr), self.0.register_node(joining, forwarded))
-            .await;
-        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
+        let node = node.ok_or_else(|| Error::invalid("the join request has no node: set `node`"));
+        let joining = node.and_then(peer_from_proto).map_err(status)?;
+        let (addr, security) = (joining.grpc_addr.clone(), &self.0.security);
+        let join = async {
+            registration::register(&security.connector, &self.0.member()?, joining, forwarded).await
+        };
+        respond(security.audit.record(&caller, ("cluster.join", &addr), join).await)
     }
 
     async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
-        let retire = async {
-            let node = request
-                .into_inner()
-                .node
-                .ok_or_else(|| Error::invalid("the request has no node: set `node`"))?;
-            self.0.member()?.call_system_leader(placement::RETIRE, &bootstrap::peer_from_proto(node)?).await
-        };
-        retire.await.map(|_| Response::new(RetireReply {})).map_err(|error| convert::error_to_status(&error))
+        let node =
+            request.into_inner().node.ok_or_else(|| Error::invalid("the request has no node: set `node`"));
+        let (node, member) =
+            (node.and_then(peer_from_proto).map_err(status)?, self.0.member().map_err(status)?);
+        respond(member.call_system_leader(placement::RETIRE, &node).await.map(|()| RetireReply {}))
     }
 
-    type ChannelStream = Pin<Box<dyn Stream<Item = Result<Frames, Status>> + Send>>;
+    type ChannelStream = BoxStream<'static, Result<Frames, Status>>;
 
     async fn channel(
         &self,
         request: Request<Streaming<Frames>>,
     ) -> Result<Response<Self::ChannelStream>, Status> {
-        let member = self.0.member().map_err(|error| convert::error_to_status(&error))?;
+        let member = self.0.member().map_err(status)?;
         let frames = member.host().accept_channel(request.into_inner()).await?;
         Ok(Response::new(Box::pin(frames)))
     }
@@ -88,10 +78,14 @@ impl Node for PeerService {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotReply>, Status> {
-        let member = self.0.member().map_err(|error| convert::error_to_status(&error))?;
-        if member.disk().own().if_full().is_some() {
+        let member = self.0.member().map_err(status)?;
+        if member.disk.own().if_full().is_some() {
             return Err(Status::unavailable("the disk of this node is too full for a snapshot"));
         }
         member.host().accept_snapshot(request.into_inner()).await.map(Response::new)
     }
+}
+
+fn respond<T>(reply: Result<T, Error>) -> Result<Response<T>, Status> {
+    reply.map(Response::new).map_err(status)
 }

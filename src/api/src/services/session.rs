@@ -91,7 +91,7 @@ pub fn serve(
     let (replies, mut ready) = mpsc::unbounded_channel();
     let call = CallMemory::current();
     let session = Arc::new(ServedSession {
-        account: call.account().unwrap_or(core.memory().node_account()).clone(),
+        account: call.account().unwrap_or(core.memory.node_account()).clone(),
         core,
         caller,
         call,
@@ -118,7 +118,7 @@ pub fn serve(
     }
 }
 
-fn status(error: Error) -> Status {
+pub fn status(error: Error) -> Status {
     convert::error_to_status(&error)
 }
 
@@ -128,7 +128,7 @@ impl ServedSession {
         // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client
         // would wait for the slowest earlier request before it retries the new ones on another node.
         let drained = async {
-            self.core.stopping().cancelled().await;
+            self.core.stopping.cancelled().await;
             self.tasks.close();
             self.tasks.wait().await;
         };
@@ -319,7 +319,7 @@ impl ServedSession {
     ) -> impl Future<Output = (SessionReply, ReplyResources)> {
         let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
         let delegated = request.as_ref().and_then(|request| gate::delegated_user(&self.caller, request));
-        let account = delegated.map(|user| self.core.memory().user_account(user));
+        let account = delegated.map(|user| self.core.memory.user_account(user));
         let mut reply_memory =
             ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_ref()));
         let admitted = quota.and_then(|()| {

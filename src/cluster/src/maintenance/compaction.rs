@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use super::gc;
+use crate::store;
 use kvorum_core::disk_space::DiskLevel;
 use kvorum_core::reclaim::{self, GarbageLedger, MIN_GARBAGE_BYTES, UnneededSpace};
 use kvorum_core::shard::ShardState;
 use kvorum_node::member::Member;
-use kvorum_raft::{AlignedTimer, keys, task};
-use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
+use kvorum_raft::{AlignedTimer, Host, keys, task};
+use kvorum_storage::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
@@ -52,7 +52,7 @@ impl Compactor {
             timer.tick().await;
             let Some(member) = member.upgrade() else { return };
             // On a full disk, `disk_reclaim` decides what the remaining space is used for.
-            if member.disk().own().level != DiskLevel::Full
+            if member.disk.own().level != DiskLevel::Full
                 && let Err(error) = self.round(&member, &mut ledgers, &mut spaces).await
             {
                 tracing::warn!(%error, "can't free the space of expired data; retrying");
@@ -148,7 +148,7 @@ impl Compactor {
     ///
     /// `Conflict` during another request. `Unavailable` if there is too little space, or if the disk fails.
     pub async fn compact_now(&self, member: &Member, shard: Option<ShardId>) -> Result<()> {
-        let node = member.record().id;
+        let node = member.record.id;
         let _request = self.request.try_lock().map_err(|_| {
             let message =
                 format!("node {node} is compacting for another request. Nothing was done: retry later");
@@ -174,9 +174,37 @@ impl Compactor {
         )))
     }
 
-    /// Lets the engine remove everything that has expired so far.
+    /// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
+    /// older than the replicas' safe points.
     pub async fn publish(&self, member: &Member) -> Result<()> {
-        gc::publish_all(member, &self.engine, &self.gc_watermarks).await
+        // Without this lock, a new replica could receive rows that are then deleted, because the ranges below
+        // were determined before the replica existed.
+        let _no_new_replicas = member.replica_changes.lock().await;
+        let applied: Vec<_> =
+            member.host().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
+        store::sync(&self.engine).await?;
+        for (shard, state) in applied {
+            self.gc_watermarks.publish(shard, state.retention());
+        }
+        // A shard that was just split off may need old data, but its watermark is not published yet. Until then,
+        // don't delete any files.
+        if member.host().has_new_shards() {
+            return Ok(());
+        }
+        let (engine, host, gc_watermarks) =
+            (self.engine.clone(), member.host().clone(), self.gc_watermarks.clone());
+        let delete_files = move || {
+            for (family, range) in gc_watermarks.deletable() {
+                engine.delete_files_in_range(family, &range)?;
+            }
+            delete_values(&host, &engine, &gc_watermarks)
+        };
+        match task::spawn_blocking(delete_files).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "can't delete old data; retrying"),
+            Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),
+        }
+        Ok(())
     }
 
     /// Compacts a range of keys, of which `deleted_bytes` are known to be garbage. Returns false if there is no space for
@@ -281,6 +309,26 @@ fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
 
 /// The engine compacts a few files at a time, so it never needs space for all of a large range.
 fn has_space(member: &Member, kept_bytes: u64) -> bool {
-    let usage = member.disk().own().usage;
+    let usage = member.disk.own().usage;
     usage.is_none_or(|usage| kept_bytes.min(16 * usage.table_file_bytes()) <= usage.available_bytes())
+}
+
+/// Deletes the large values of versions that no shard needs any more.
+fn delete_values(host: &Host, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
+    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
+    let mut ranges = gc_watermarks.garbage_ranges(&*engine.view())?;
+    while let Some(range) = ranges.pop() {
+        let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
+        ranges.extend(rest);
+        // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
+        // would then never be deleted. The next round continues instead.
+        if !batch.is_empty() {
+            let Some(written) = host.while_rows_are_unchanged(|| engine.write(batch, Durability::Buffered))
+            else {
+                return Ok(());
+            };
+            written?;
+        }
+    }
+    Ok(())
 }

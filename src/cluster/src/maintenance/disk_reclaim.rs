@@ -18,7 +18,7 @@ use kvorum_raft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, OldVersions};
-use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp};
+use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
 pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallKind::DiscardVersions);
@@ -34,13 +34,27 @@ const CONCURRENT_CALLS: usize = 32;
 /// Handles [`CALL`]. Returns a log index at which the history has been discarded.
 pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp)) -> Result<u64> {
     let replica = member.replica(shard)?;
-    let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let id = member.new_request_id().await?;
     let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
     replica.execute(id, &advance, Instant::now() + CALL_TIMEOUT).await?;
     Ok(replica.group().replica().applied().index())
 }
 
-pub struct DiskReclaimer {
+pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
+    let mut reclaimer = DiskReclaimer { compactor, sweep: None, follow_up_until: Instant::now() };
+    let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else { return };
+    while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
+        let Some(member) = member.upgrade() else { return };
+        match reclaimer.round(&member).await {
+            Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
+            Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
+        }
+        sleep(PAUSE).await;
+        reclaimer.sweep.take_if(|_| member.disk.own().level != DiskLevel::Full);
+    }
+}
+
+struct DiskReclaimer {
     compactor: Arc<Compactor>,
     /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
     sweep: Option<(usize, Option<Bytes>)>,
@@ -48,23 +62,6 @@ pub struct DiskReclaimer {
 }
 
 impl DiskReclaimer {
-    pub fn new(compactor: Arc<Compactor>) -> Self {
-        Self { compactor, sweep: None, follow_up_until: Instant::now() }
-    }
-
-    pub async fn run(mut self, member: Weak<Member>) {
-        let Some(mut disk) = member.upgrade().map(|member| member.disk().own.subscribe()) else { return };
-        while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
-            let Some(member) = member.upgrade() else { return };
-            match self.round(&member).await {
-                Ok(()) => member.disk().own.send_modify(|own| own.baseline_bytes = None),
-                Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
-            }
-            sleep(PAUSE).await;
-            self.sweep.take_if(|_| member.disk().own().level != DiskLevel::Full);
-        }
-    }
-
     async fn round(&mut self, member: &Member) -> Result<()> {
         shrink_log(member).await?;
         let Some(usage) = self.usage_if_short(member) else { return Ok(()) };
@@ -83,7 +80,7 @@ impl DiskReclaimer {
         }
         sleep(GRACE).await;
         shrink_log(member).await?;
-        if member.disk().own().level == DiskLevel::Full {
+        if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
         if self.usage_if_short(member).is_some() {
@@ -95,7 +92,7 @@ impl DiskReclaimer {
     /// Returns the usage of the disk if old versions may be discarded.
     fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
         let level = if Instant::now() < self.follow_up_until { DiskLevel::Low } else { DiskLevel::Full };
-        let own = member.disk().own();
+        let own = member.disk.own();
         own.usage.filter(|_| own.level >= level)
     }
 
@@ -116,7 +113,7 @@ impl DiskReclaimer {
 
     /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
     async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
-        if member.disk().own().level != DiskLevel::Full {
+        if member.disk.own().level != DiskLevel::Full {
             return Ok(());
         }
         let sweep = self.sweep.clone().filter(|(replicas, _)| *replicas == ranges.len());
@@ -129,18 +126,15 @@ impl DiskReclaimer {
 
 /// Shrinks the Raft log if it is large compared with the space that is left.
 async fn shrink_log(member: &Member) -> Result<()> {
-    match member.disk().own().usage {
-        Some(usage) if member.host().log_bytes() > usage.spare_bytes() / 8 => {
-            member.host().shrink_log(member.host().groups(), usage.available_bytes() / 4).await?;
-            // The next step depends on whether this was enough. The first measurement may have begun too early.
-            let mut measurements = member.disk().own.subscribe();
-            for _ in 0..2 {
-                measurements.changed().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
-            }
-            Ok(())
-        }
-        _ => Ok(()),
+    let is_short = |usage: &DiskUsage| member.host().log_bytes() > usage.spare_bytes() / 8;
+    let Some(usage) = member.disk.own().usage.filter(is_short) else { return Ok(()) };
+    member.host().shrink_log(member.host().groups(), usage.available_bytes() / 4).await?;
+    // The next step depends on whether this was enough. The first measurement may have begun too early.
+    let mut measurements = member.disk.own.subscribe();
+    for _ in 0..2 {
+        measurements.changed().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
     }
+    Ok(())
 }
 
 /// Has the leader discard the history of a shard, and waits until this node's replica has applied that.
@@ -148,7 +142,7 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
     if group.state().safe_point >= through {
         return Ok(());
     }
-    let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record().id));
+    let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record.id));
     let index = CALL.send(member.host(), leader, &(shard, through), CALL_TIMEOUT).await?;
     let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
     applied

@@ -22,15 +22,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::compaction::Compactor;
 use kvorum_core::{reclaim, shard};
 use kvorum_node::config::ChangelogRetention;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
+use kvorum_raft::AlignedTimer;
 use kvorum_raft::task::run_blocking;
-use kvorum_raft::{AlignedTimer, Host, task};
 use kvorum_replica::replica::Replica;
-use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
-use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_types::{Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
@@ -43,8 +42,7 @@ const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs garbage collection until the node stops.
 pub async fn run(
     member: Weak<Member>,
-    engine: SharedEngine,
-    gc_watermarks: Arc<GcWatermarks>,
+    compactor: Arc<Compactor>,
     changelog: ChangelogRetention,
     stopping: CancellationToken,
 ) {
@@ -54,7 +52,7 @@ pub async fn run(
         if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
             tracing::debug!(%error, "can't advance the safe points; retrying");
         }
-        if let Err(error) = publish_all(&member, &engine, &gc_watermarks).await {
+        if let Err(error) = compactor.publish(&member).await {
             tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
         }
     }
@@ -69,8 +67,8 @@ async fn advance_safe_points(
 ) -> Result<()> {
     let checked_before = std::mem::take(checked);
     // Unlike a new timestamp, this estimate doesn't wake the system shard.
-    let clock = Timestamp::from_ms(member.clocks().survey().cautious_time().0);
-    let seen_ms = member.timestamps().newest_seen().ms() + member.timestamps().newest_age().map_or(0, as_ms);
+    let clock = Timestamp::from_ms(member.clocks.survey().cautious_time().0);
+    let seen_ms = member.timestamps.newest_seen().ms() + member.timestamps.newest_age().map_or(0, as_ms);
     let estimate = clock.max(Timestamp::from_ms(seen_ms));
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
@@ -92,7 +90,7 @@ async fn advance_safe_points(
                 continue;
             }
         };
-        let now = member.timestamps().take(1).await?;
+        let now = member.timestamps.take(1).await?;
         let idle = reclaim::idle_safe_point(&state, now, retention_ms).map(|point| (point, point));
         let Some((safe_point, truncated)) = limits.or(idle) else { continue };
         let id = RequestId { seen_ts: now, unique: rand::random() };
@@ -115,12 +113,9 @@ async fn next_limits(
     let state = rows.state();
     let before = |ms: u64| Timestamp::from_ms(state.garbage.last_write.ms().saturating_sub(ms));
     let retention_ms = as_ms(changelog.time);
-    let by_size = {
-        let state = state.clone();
-        let max_bytes = changelog.size_bytes;
-        let find = move || shard::truncation_point(&*rows.view()?, &state, max_bytes);
-        run_blocking("reading the changelog", find).await?
-    };
+    let (measured, max_bytes) = (state.clone(), changelog.size_bytes);
+    let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);
+    let by_size = run_blocking("reading the changelog", find).await?;
     let truncated = before(retention_ms).max(by_size.unwrap_or_default());
     // Keep the versions that the remaining changelog refers to.
     let safe_point = before(limits::RETENTION_MS).min(truncated.max(state.truncated));
@@ -138,62 +133,4 @@ pub fn gc_interval(changelog: ChangelogRetention) -> Duration {
 
 fn as_ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
-/// older than the replicas' safe points.
-pub async fn publish_all(
-    member: &Member,
-    engine: &SharedEngine,
-    gc_watermarks: &Arc<GcWatermarks>,
-) -> Result<()> {
-    // Without this lock, a new replica could receive rows that are then deleted, because the ranges below
-    // were determined before the replica existed.
-    let _no_new_replicas = member.lock_replica_changes().await;
-    let applied: Vec<_> =
-        member.host().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
-    let synced = engine.clone();
-    // Syncing an empty batch also makes all earlier writes durable.
-    run_blocking("syncing the store", move || synced.write(WriteBatch::new(), Durability::Synced)).await?;
-    for (shard, state) in applied {
-        gc_watermarks.publish(shard, state.retention());
-    }
-    // A shard that was just split off may need old data, but its watermark is not published yet. Until then,
-    // don't delete any files.
-    if member.host().has_new_shards() {
-        return Ok(());
-    }
-    let (engine, host, gc_watermarks) = (engine.clone(), member.host().clone(), gc_watermarks.clone());
-    let delete_files = move || {
-        for (family, range) in gc_watermarks.deletable() {
-            engine.delete_files_in_range(family, &range)?;
-        }
-        delete_values(&host, &engine, &gc_watermarks)
-    };
-    match task::spawn_blocking(delete_files).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "can't delete old data; retrying"),
-        Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),
-    }
-    Ok(())
-}
-
-/// Deletes the large values of versions that no shard needs any more.
-fn delete_values(host: &Host, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
-    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
-    let mut ranges = gc_watermarks.garbage_ranges(&*engine.view())?;
-    while let Some(range) = ranges.pop() {
-        let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
-        ranges.extend(rest);
-        // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
-        // would then never be deleted. The next round continues instead.
-        if !batch.is_empty() {
-            let Some(written) = host.while_rows_are_unchanged(|| engine.write(batch, Durability::Buffered))
-            else {
-                return Ok(());
-            };
-            written?;
-        }
-    }
-    Ok(())
 }

@@ -2,7 +2,7 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-pub mod gc;
-
 pub mod compaction;
+
 pub mod disk_reclaim;
+pub mod gc;

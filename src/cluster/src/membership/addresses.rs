@@ -17,7 +17,6 @@ use std::sync::{Arc, Weak};
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
 
-use super::bootstrap;
 use crate::{identity, peer_client};
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_node::config::NodeConfig;
@@ -54,7 +53,12 @@ pub async fn claim(
         Some(old) if old == own.grpc_addr => return Ok(()),
         // A copy of a single node connects to no other node, so it is harmless.
         Some(old) if !peers.is_empty() => {
-            refuse_copy(connector, config, own, &old).await?;
+            let request = ProbeRequest { moved: Some(peer_client::peer_to_proto(own)) };
+            let reply = peer_client::probe_with(connector, &old, request).await;
+            if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
+                let copy = NodeCopy::new(&NodeRecord { grpc_addr: old, ..own.clone() }, &own.grpc_addr);
+                return Err(mark_as_copy(config, copy.refusal()));
+            }
             tracing::info!(old, new = own.grpc_addr, "the address of this node has changed");
             if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
                 tracing::warn!(
@@ -66,21 +70,6 @@ pub async fn claim(
         _ => {}
     }
     book.set_own_address(&own.grpc_addr)
-}
-
-async fn refuse_copy(
-    connector: &Connector,
-    config: &NodeConfig,
-    own: &NodeRecord,
-    old_addr: &str,
-) -> Result<()> {
-    let copy = NodeCopy::new(&NodeRecord { grpc_addr: old_addr.to_owned(), ..own.clone() }, &own.grpc_addr);
-    let request = ProbeRequest { moved: Some(bootstrap::peer_to_proto(own)) };
-    let reply = peer_client::probe_with(connector, old_addr, request).await;
-    if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
-        return Err(mark_as_copy(config, copy.refusal()));
-    }
-    Ok(())
 }
 
 /// Whether there is a sign that a moved node is meant to work with the nodes at the addresses that it knows.
@@ -135,11 +124,11 @@ fn check_unmarked(config: &NodeConfig) -> Result<()> {
 pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -> ProbeReply {
     let host = member.host();
     if let Some(copy) = request.moved.filter(|moved| moved.store_id == reply.store_id) {
-        host.peers().impostors().record_copy(NodeCopy::new(member.record(), &copy.grpc_addr));
+        host.peers().impostors().record_copy(NodeCopy::new(&member.record, &copy.grpc_addr));
     }
     let peers = host.peers().all();
     let connected =
-        peers.iter().filter(|peer| host.is_connected(peer.id)).map(bootstrap::peer_to_proto).collect();
+        peers.iter().filter(|peer| host.is_connected(peer.id)).map(peer_client::peer_to_proto).collect();
     ProbeReply { connected, ..reply }
 }
 
@@ -185,7 +174,7 @@ fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
     let mut addresses: BTreeSet<String> =
         missing.into_iter().map(|peer| peer.grpc_addr).chain(join.iter().cloned()).collect();
     addresses.retain(|addr| {
-        !addr.is_empty() && connected.iter().chain([member.record()]).all(|node| node.grpc_addr != *addr)
+        !addr.is_empty() && connected.iter().chain([&member.record]).all(|node| node.grpc_addr != *addr)
     });
     addresses.extend(connected.choose(&mut rand::rng()).map(|peer| peer.grpc_addr.clone()));
     addresses
@@ -195,12 +184,12 @@ fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
 async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<()> {
     let ProbeReply { cluster_id, node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } =
         peer_client::probe(connector, addr).await?;
-    if cluster_id != member.cluster().to_string() || node_id == member.record().id.0 {
+    if cluster_id != member.cluster.to_string() || node_id == member.record.id.0 {
         return Ok(());
     }
     let asked = Peer { node_id, store_id, grpc_addr, http_addr, zone, version };
     for peer in std::iter::once(asked).chain(connected) {
-        let (record, host) = (bootstrap::peer_from_proto(peer)?, member.host().clone());
+        let (record, host) = (peer_client::peer_from_proto(peer)?, member.host().clone());
         if !host.is_connected(record.id) && !host.peers().is_removed(record.id) {
             host.peers().suggest(record.id, record.grpc_addr.clone());
             task::run_blocking("storing a node", move || host.add_peer(&record)).await?;

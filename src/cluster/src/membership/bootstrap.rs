@@ -11,15 +11,13 @@
 //! repeated with the same result: the same cluster ID, node IDs and shards.
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::initial_shards::{self, SplitPolicy};
 use crate::identity;
-use crate::peer_client;
+use crate::peer_client::{self, peer_from_proto, peer_to_proto};
 use kvorum_core::placement::MAX_REPLICAS;
-use kvorum_platform::fs::file_system;
 use kvorum_rpc::internal::v1 as internal;
 use kvorum_rpc::{convert, v1};
 use kvorum_tls::Connector;
@@ -27,7 +25,6 @@ use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, ShardDescriptor
 
 const PLAN_FILE: &str = "init.json";
 const DEFAULT_REPLICAS: usize = 3;
-const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The nodes and shards of a new cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,35 +44,31 @@ impl BootstrapPlan {
 
     fn load(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(PLAN_FILE);
-        match file_system().read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-                Error::corrupt(format!(
-                    "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \
-                     cluster init`",
-                    path.display()
-                ))
-            }),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::corrupt(format!("can't read {}: {error}", path.display()))),
-        }
+        let Some(bytes) = identity::read_if_exists(&path)? else { return Ok(None) };
+        serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+            Error::corrupt(format!(
+                "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \
+                 cluster init`",
+                path.display()
+            ))
+        })
     }
 
-    fn store(&self, data_dir: &Path) -> Result<()> {
-        identity::write_atomically(data_dir, PLAN_FILE, self)
+    /// Returns the assignment of this node, whose data directory has the ID `own`.
+    pub fn own_assignment(&self, own: StoreId) -> Result<NodeAssignment> {
+        let node = self.nodes.iter().find(|node| node.store == own);
+        let missing = || Error::corrupt("the stored bootstrap plan does not contain this node");
+        parse_assignment(own, self.assignment_for(node.ok_or_else(missing)?))
     }
 
-    pub fn assignment_for(&self, node: &NodeRecord) -> internal::AdoptRequest {
+    fn assignment_for(&self, node: &NodeRecord) -> internal::AdoptRequest {
+        let shards = self.shards.iter().filter(|shard| shard.replicas.contains(&node.id));
         internal::AdoptRequest {
             cluster_id: self.cluster.to_string(),
             node_id: node.id.0,
             store_id: node.store.to_string(),
             peers: self.nodes.iter().map(peer_to_proto).collect(),
-            shards: self
-                .shards
-                .iter()
-                .filter(|shard| shard.replicas.contains(&node.id))
-                .map(convert::descriptor_to_proto)
-                .collect(),
+            shards: shards.map(convert::descriptor_to_proto).collect(),
         }
     }
 }
@@ -95,29 +88,23 @@ pub async fn plan(
 ) -> Result<BootstrapPlan> {
     let split_keys = initial_shards::split_keys(split_policy(request)?)?;
     let stored = BootstrapPlan::load(data_dir)?;
-    let mut nodes =
-        probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
+    let nodes = probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
     if let Some(mut plan) = stored {
-        let same = |a: &NodeRecord, b: &NodeRecord| a.store == b.store;
-        let complete = plan.nodes.len() == nodes.len()
-            && plan.nodes.iter().all(|planned| nodes.iter().any(|probed| same(planned, probed)));
-        if !complete {
+        let probed = |planned: &NodeRecord| {
+            let node = nodes.iter().find(|node| node.store == planned.store)?;
+            Some(NodeRecord { id: planned.id, ..node.clone() })
+        };
+        let current: Vec<NodeRecord> = plan.nodes.iter().filter_map(probed).collect();
+        if current.len() != plan.nodes.len() || current.len() != nodes.len() {
             return Err(Error::denied(format!(
                 "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
                  exactly these nodes, or delete the data directories of all nodes",
                 plan.nodes.iter().map(|node| node.grpc_addr.as_str()).collect::<Vec<_>>().join(", ")
             )));
         }
-        for planned in &mut plan.nodes {
-            if let Some(probed) = nodes.iter().find(|probed| same(planned, probed)) {
-                *planned = NodeRecord { id: planned.id, ..probed.clone() };
-            }
-        }
-        plan.store(data_dir)?;
+        plan.nodes = current;
+        identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
         return Ok(plan);
-    }
-    for (position, node) in nodes.iter_mut().enumerate() {
-        node.id = NodeId(position as u64 + 1);
     }
     if request.replicas > MAX_REPLICAS {
         return Err(Error::invalid(format!(
@@ -138,7 +125,7 @@ pub async fn plan(
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let shards = initial_shards::initial_shards(&split_keys, &ids, replicas);
     let plan = BootstrapPlan { cluster: ClusterId(rand::random()), nodes, shards };
-    plan.store(data_dir)?;
+    identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
     Ok(plan)
 }
 
@@ -171,8 +158,7 @@ async fn probe_all(
     let mut nodes: Vec<NodeRecord> = Vec::new();
     for addr in addrs {
         let reply = peer_client::probe(connector, addr).await?;
-        let cluster = parse_optional::<ClusterId>(&reply.cluster_id)?;
-        if cluster.is_some() && cluster != current {
+        if !reply.cluster_id.is_empty() && Some(reply.cluster_id.parse()?) != current {
             return Err(Error::denied(format!(
                 "the node at {addr} already belongs to cluster {} (as node {}): remove it from the request, \
                  repeat an unfinished `kvorum cluster init` on the node where it was started, or delete the \
@@ -181,7 +167,7 @@ async fn probe_all(
             )));
         }
         let record = NodeRecord {
-            id: NodeId(0),
+            id: NodeId(nodes.len() as u64 + 1),
             store: reply.store_id.parse()?,
             // Use the address from the `init` request, because the call to this address has just succeeded.
             grpc_addr: addr.clone(),
@@ -216,19 +202,14 @@ async fn probe_all(
 /// `Unavailable` if a node is unreachable. The `init` can then be repeated.
 pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: StoreId) -> Result<()> {
     let requests = plan.nodes.iter().filter(|node| node.store != own).map(|node| async {
-        peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node), ADOPT_TIMEOUT)
-            .await
-            .map_err(|error| {
-                Error::unavailable(format!(
-                    "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
-                    node.grpc_addr
-                ))
-            })
+        peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node)).await.map_err(|error| {
+            Error::unavailable(format!(
+                "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
+                node.grpc_addr
+            ))
+        })
     });
-    for result in futures::future::join_all(requests).await {
-        result?;
-    }
-    Ok(())
+    futures::future::join_all(requests).await.into_iter().collect()
 }
 
 /// The information that a node needs to become a member of a cluster.
@@ -263,33 +244,6 @@ pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result
         peers: request.peers.into_iter().map(peer_from_proto).collect::<Result<_>>()?,
         shards: request.shards.into_iter().map(convert::descriptor_from_proto).collect::<Result<_>>()?,
     })
-}
-
-pub fn peer_to_proto(record: &NodeRecord) -> internal::Peer {
-    internal::Peer {
-        node_id: record.id.0,
-        store_id: record.store.to_string(),
-        grpc_addr: record.grpc_addr.clone(),
-        http_addr: record.http_addr.clone(),
-        zone: record.zone.clone(),
-        version: record.version.clone(),
-    }
-}
-
-pub fn peer_from_proto(peer: internal::Peer) -> Result<NodeRecord> {
-    Ok(NodeRecord {
-        id: NodeId(peer.node_id),
-        store: peer.store_id.parse()?,
-        grpc_addr: peer.grpc_addr,
-        http_addr: peer.http_addr,
-        zone: peer.zone,
-        version: peer.version,
-    })
-}
-
-/// Parses an ID, or returns `None` for an empty string.
-pub fn parse_optional<T: std::str::FromStr<Err = Error>>(text: &str) -> Result<Option<T>> {
-    if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
 }
 
 #[cfg(test)]

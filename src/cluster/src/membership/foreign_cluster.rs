@@ -21,8 +21,7 @@ pub fn problem(member: &Member) -> Option<Problem> {
         format!(
             "this node belongs to cluster {}, but nodes of cluster {} ({addresses}) expect one of their members at \
              its address. The node refuses requests",
-            member.cluster(),
-            rival.cluster
+            member.cluster, rival.cluster
         ),
         format!(
             "stop this node, move its data directory away, and start it with `kvorum serve --join {addresses}`. If \
@@ -37,7 +36,7 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// If another member is running, or `join` contains the address of a member, the error is only logged. That node may
 /// have lost its data, and may then have created a cluster of its own. This must not stop the remaining members.
 pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
-    let cluster = member.cluster().to_string();
+    let cluster = member.cluster.to_string();
     let mut backoff = Backoff::BACKGROUND;
     let foreign = loop {
         let clusters = clusters_at(connector, &config.join, member).await;
@@ -66,7 +65,7 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
 /// Returns the cluster ID of the node at each address, except for this node. The ID is empty if the node is
 /// unreachable, or doesn't belong to a cluster.
 async fn clusters_at(connector: &Connector, addresses: &[String], member: &Member) -> Vec<String> {
-    let own = member.record().store.to_string();
+    let own = member.record.store.to_string();
     let replies = join_all(addresses.iter().map(|addr| peer_client::probe(connector, addr))).await;
     let nodes = replies.into_iter().map(Result::unwrap_or_default);
     nodes.filter(|node| node.store_id != own).map(|node| node.cluster_id).collect()

@@ -42,14 +42,12 @@ pub fn split_keys(policy: SplitPolicy) -> Result<Vec<Bytes>> {
             limits::MAX_SHARDS
         )));
     }
-    for key in &keys {
-        if key.is_empty() || key.len() > limits::MAX_KEY_BYTES {
-            return Err(Error::invalid(format!(
-                "a split key has {} bytes, but must have 1 to {}",
-                key.len(),
-                limits::MAX_KEY_BYTES
-            )));
-        }
+    if let Some(key) = keys.iter().find(|key| key.is_empty() || key.len() > limits::MAX_KEY_BYTES) {
+        return Err(Error::invalid(format!(
+            "a split key has {} bytes, but must have 1 to {}",
+            key.len(),
+            limits::MAX_KEY_BYTES
+        )));
     }
     if let Some(pair) = keys.windows(2).find(|pair| pair[0] >= pair[1]) {
         return Err(Error::invalid(format!(
@@ -91,32 +89,24 @@ fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
 /// Replicas are assigned to the nodes in turn. This also distributes the leaders, because the first replica
 /// of a new shard starts the shard's first election.
 pub fn initial_shards(split_keys: &[Bytes], nodes: &[NodeId], replicas: usize) -> Vec<ShardDescriptor> {
-    let replicas_of = |index: usize| -> Vec<NodeId> {
-        (0..replicas.min(nodes.len())).map(|offset| nodes[(index + offset) % nodes.len()]).collect()
-    };
-    if split_keys.is_empty() {
-        let (id, range, replicas) = (ShardId::SYSTEM, KeyRange::all(), replicas_of(0));
-        return vec![ShardDescriptor { id, range, epoch: Epoch(1), replicas }];
+    let mut starts = vec![Bytes::new()];
+    if !split_keys.is_empty() {
+        starts.push(Bytes::from_static(&[keyspace::USER]));
+        starts.extend(split_keys.iter().map(|key| keyspace::user_key(key)));
+        starts.push(keyspace::index_range().start);
+        starts.extend(keyspace::saga_shard_starts(nodes.len().min(split_keys.len() + 1)));
     }
-    let mut starts = vec![Bytes::from_static(&[keyspace::USER])];
-    starts.extend(split_keys.iter().map(|key| keyspace::user_key(key)));
-    starts.push(keyspace::index_range().start);
-    starts.extend(keyspace::saga_shard_starts(nodes.len().min(split_keys.len() + 1)));
-    let mut shards = vec![ShardDescriptor {
-        id: ShardId::SYSTEM,
-        range: keyspace::system_range(),
-        epoch: Epoch(1),
-        replicas: replicas_of(0),
-    }];
-    for (index, start) in starts.iter().enumerate() {
-        shards.push(ShardDescriptor {
-            id: ShardId(index as u64 + 1),
-            range: KeyRange { start: start.clone(), end: starts.get(index + 1).cloned() },
+    let shard = |index: usize| {
+        // The system shard and the first shard of user keys have the same replicas.
+        let in_turn = nodes.iter().copied().cycle().skip(index.saturating_sub(1));
+        ShardDescriptor {
+            id: ShardId(index as u64),
+            range: KeyRange::new(starts[index].clone(), starts.get(index + 1).cloned()),
             epoch: Epoch(1),
-            replicas: replicas_of(index),
-        });
-    }
-    shards
+            replicas: in_turn.take(replicas.min(nodes.len())).collect(),
+        }
+    };
+    (0..starts.len()).map(shard).collect()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_raft::{AlignedTimer, Group, ReplicaScan};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Expect, Operation, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{Expect, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut tick = AlignedTimer::new(INTERVAL);
     while let Some(member) = next_tick(&mut tick, &member, &stopping).await {
         if !registered {
-            match register(&member).await {
+            match put_node(&member, &member.record).await {
                 Ok(()) => registered = true,
                 Err(error) => tracing::debug!(%error, "can't register this node yet; retrying"),
             }
@@ -50,10 +50,16 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     }
 }
 
-async fn register(member: &Arc<Member>) -> Result<()> {
-    let record = member.record();
+/// Writes the record of a node to the registry.
+pub async fn put_node(member: &Member, record: &NodeRecord) -> Result<()> {
     let value = codec::encode(record).into();
     member.write_system(Operation::Put { key: keyspace::node_record(record.id), value }).await.map(drop)
+}
+
+/// Writes the entry of a shard to the catalogue.
+pub async fn put_shard(member: &Member, shard: &ShardDescriptor) -> Result<()> {
+    let key = keyspace::shard_record(&shard.range.start);
+    member.write_system(Operation::Put { key, value: codec::encode(shard).into() }).await.map(drop)
 }
 
 /// Updates the catalogue entries of those `groups` that this node leads. Writes only entries that have changed.
@@ -77,11 +83,8 @@ async fn publish_shards(
         // A frozen shard has an empty range. It keeps its entry until it is merged.
         let leads = group.leadership().token().is_some() && state.frozen.is_none();
         if leads && published.get(&state.descriptor.id) != Some(&state.descriptor) {
-            let descriptor = state.descriptor.clone();
-            let key = keyspace::shard_record(&descriptor.range.start);
-            let value = codec::encode(&descriptor).into();
-            member.write_system(Operation::Put { key, value }).await?;
-            published.insert(descriptor.id, descriptor);
+            put_shard(member, &state.descriptor).await?;
+            published.insert(state.descriptor.id, state.descriptor.clone());
         }
     }
     Ok(())

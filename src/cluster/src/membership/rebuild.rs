@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::bootstrap;
 use crate::{identity, leadership_transfer, peer_client, replica_problems};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
@@ -111,13 +110,13 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
         metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
             .set(kvorum_platform::unix_time());
-        member.rebuild().unfinished = Some(problem);
+        member.rebuild.lock().unfinished = Some(problem);
     }
     let member = Arc::downgrade(member);
     engine.on_corruption(Box::new(move |error| {
         let Some(member) = member.upgrade() else { return error };
         member.host().report_corruption(&error);
-        let NodeRecord { id, grpc_addr, .. } = member.record();
+        let NodeRecord { id, grpc_addr, .. } = &member.record;
         // After `Unavailable`, clients try the other replicas.
         let kind =
             if member.host().peers().all().is_empty() { ErrorKind::Corrupt } else { ErrorKind::Unavailable };
@@ -133,7 +132,7 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
 pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member>) -> Error {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if member.rebuild().unfinished.is_some() {
+        if member.rebuild.lock().unfinished.is_some() {
             let (data_dir, member) = (config.data_dir.clone(), member.clone());
             let finished = task::spawn_blocking(move || finish(&data_dir, &member)).await;
             if let Err(error) = finished.map_err(io::Error::other).flatten() {
@@ -147,18 +146,12 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
                 Err(error) => error,
             };
         }
-        leadership_transfer::transfer_all(member.host(), member.record().id).await;
-        let peers = member
-            .host()
-            .peers()
-            .all()
-            .into_iter()
-            .map(|peer| peer.grpc_addr)
-            .filter(|address| !address.is_empty())
-            .collect();
-        match begin(connector, &config.data_dir, member.record(), damage, peers).await {
+        leadership_transfer::transfer_all(member.host()).await;
+        let peers = member.host().peers().all().into_iter().map(|peer| peer.grpc_addr);
+        let peers = peers.filter(|address| !address.is_empty()).collect();
+        match begin(connector, &config.data_dir, &member.record, damage, peers).await {
             Ok(restart) => return restart,
-            Err(refusal) => member.rebuild().obstacle = Some(refusal.message),
+            Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
         }
     }
 }
@@ -219,7 +212,7 @@ async fn begin(
 async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) -> Result<()> {
     let mut errors = Vec::new();
     for address in addresses {
-        match peer_client::retire(connector, address, bootstrap::peer_to_proto(node)).await {
+        match peer_client::retire(connector, address, node).await {
             Ok(()) => return Ok(()),
             Err(error) => errors.push(error),
         }
@@ -243,7 +236,7 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
         file_system().remove_file(&data_dir.join(FILE_NAME))?;
         tracing::info!(node = %record.old_id, "all replicas of the damaged node have been replaced");
     }
-    member.rebuild().unfinished = None;
+    member.rebuild.lock().unfinished = None;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::bootstrap;
+use super::own_record::put_node;
 use crate::peer_client;
 use kvorum_node::cluster_map;
 use kvorum_node::member::Member;
@@ -35,17 +35,17 @@ pub async fn register(
 ) -> Result<JoinReply> {
     member.check_no_rival()?;
     let mut peers = member.host().peers().all();
-    peers.push(member.record().clone());
-    if member.host().group(ShardId::SYSTEM).is_none() {
+    peers.push(member.record.clone());
+    let Some(system) = member.host().group(ShardId::SYSTEM) else {
         return if forwarded {
             Err(Error::unavailable("this node has no replica of the node registry"))
         } else {
             pass_on(connector, member, &joining).await
         };
-    }
+    };
     check_address(member, &peers, &joining)?;
     let known = peers.iter().find(|peer| peer.store == joining.store).map(|peer| peer.id);
-    let id = match registry(member)?.into_iter().find(|record| record.store == joining.store) {
+    let id = match cluster_map::registry(&system)?.into_iter().find(|record| record.store == joining.store) {
         Some(registered) => registered.id,
         None => match known {
             Some(id) => return Err(unfinished(id)),
@@ -53,17 +53,16 @@ pub async fn register(
         },
     };
     let record = NodeRecord { id, ..joining };
-    let put = Operation::Put { key: keyspace::node_record(id), value: codec::encode(&record).into() };
-    member.write_system(put).await?;
+    put_node(member, &record).await?;
     // Add the peer only after its registration. If the node were added first, and its registration then
     // failed, all its further attempts would be rejected, because it would be a known peer without a
     // registration.
     let registering = Arc::clone(member);
     run_blocking("storing the new node", move || registering.host().add_peer(&record)).await?;
     Ok(JoinReply {
-        cluster_id: member.cluster().to_string(),
+        cluster_id: member.cluster.to_string(),
         node_id: id.0,
-        peers: peers.iter().map(bootstrap::peer_to_proto).collect(),
+        peers: peers.iter().map(peer_client::peer_to_proto).collect(),
     })
 }
 
@@ -74,7 +73,7 @@ async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -
     let (connected, others): (Vec<_>, Vec<_>) =
         member.host().peers().all().into_iter().partition(|peer| member.host().is_connected(peer.id));
     for peer in connected.into_iter().chain(others).filter(|peer| !peer.grpc_addr.is_empty()) {
-        let request = peer_client::join(connector, &peer.grpc_addr, bootstrap::peer_to_proto(joining), true);
+        let request = peer_client::join(connector, &peer.grpc_addr, joining, true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
             Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
                 last = error;
@@ -91,7 +90,7 @@ async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -
 /// Checks that no other running node has the address of the new node. The address of a node that is down is
 /// allowed: the new node may be the same node, started again after its data was deleted.
 fn check_address(member: &Member, peers: &[NodeRecord], joining: &NodeRecord) -> Result<()> {
-    let is_running = |peer: &NodeRecord| peer.id == member.record().id || member.host().is_connected(peer.id);
+    let is_running = |peer: &NodeRecord| peer.id == member.record.id || member.host().is_connected(peer.id);
     let is_used = |peer: &&NodeRecord| peer.grpc_addr == joining.grpc_addr && peer.store != joining.store;
     match peers.iter().filter(is_used).find(|peer| is_running(peer)) {
         None => Ok(()),
@@ -101,14 +100,6 @@ fn check_address(member: &Member, peers: &[NodeRecord], joining: &NodeRecord) ->
             joining.grpc_addr, other.id, other.store, joining.store
         ))),
     }
-}
-
-fn registry(member: &Member) -> Result<Vec<NodeRecord>> {
-    let system = member
-        .host()
-        .group(ShardId::SYSTEM)
-        .ok_or_else(|| Error::unavailable("this node has no replica of the node registry"))?;
-    cluster_map::registry(&system)
 }
 
 /// The error for a node that has an ID but is not registered. Such a node belongs to a cluster whose `init`
@@ -123,7 +114,12 @@ fn unfinished(id: NodeId) -> Error {
 /// Allocates a node ID for a data directory. If a node sends join requests to several members of the cluster,
 /// all of them return the same ID.
 async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: StoreId) -> Result<NodeId> {
-    let id = next_node_id(member, known).await?;
+    let highest = known.iter().map(|node| node.id).max().unwrap_or_default();
+    let mut id = highest;
+    // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
+    while id <= highest || member.host().peers().is_removed(id) {
+        id = NodeId(member.increment(keyspace::LAST_NODE_ID, "the last node ID").await?);
+    }
     let bind = Operation::CompareAndSwap {
         key: keyspace::store_record(store),
         expect: Expect::Absent,
@@ -135,26 +131,5 @@ async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: Sto
             codec::decode(&bound.value, "the node ID of a data directory")
         }
         other => Err(Error::corrupt(format!("unexpected outcome of allocating a node ID: {other:?}"))),
-    }
-}
-
-async fn next_node_id(member: &Arc<Member>, known: &[NodeRecord]) -> Result<NodeId> {
-    let highest = known.iter().map(|node| node.id.0).max().unwrap_or(0);
-    loop {
-        // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
-        let increment = Operation::Add { key: bytes::Bytes::from_static(keyspace::LAST_NODE_ID), delta: 1 };
-        match member.write_system(increment).await? {
-            Outcome::Added { value, .. } => {
-                let id = NodeId(value as u64);
-                if id.0 > highest && !member.host().peers().is_removed(id) {
-                    return Ok(id);
-                }
-            }
-            other => {
-                return Err(Error::corrupt(format!(
-                    "unexpected outcome of incrementing the last node ID: {other:?}"
-                )));
-            }
-        }
     }
 }

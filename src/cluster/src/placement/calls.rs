@@ -1,7 +1,6 @@
 //! The calls between nodes about the placement of replicas.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -161,14 +160,6 @@ pub struct ComparedRecords {
     pub index: u64,
 }
 
-pub async fn answer_removal_vote(
-    member: Arc<Member>,
-    (shard, node): (ShardId, NodeId),
-) -> Result<Option<Vote>> {
-    let group = member.group(shard)?;
-    group.removal_vote(node).await
-}
-
 /// Asks the leader of a shard whether this node was removed from the shard's group. If so, returns the
 /// leader's Raft vote; see [`Group::removal_vote`](kvorum_raft::Group::removal_vote). Otherwise, returns
 /// `None`.
@@ -177,7 +168,7 @@ pub async fn answer_removal_vote(
 ///
 /// `Unavailable` or `Moved` if the leader can't be found.
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<Vote>> {
-    let own = member.record().id;
+    let own = member.record.id;
     let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).collect();
     Candidates { nodes, limit: TimeLimit::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }
         .try_each("this node knows no other node", |node, timeout| {

@@ -11,8 +11,9 @@ use tokio::time::{Duration, Instant};
 use super::calls::{self, PlacementOrder};
 use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
+use crate::leadership_transfer::transfer_to_any;
 use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
-use kvorum_node::member::Member;
+use kvorum_node::member::{Member, upgrade};
 use kvorum_platform::reached;
 use kvorum_raft::{Group, task};
 use kvorum_replica::replica::Replica;
@@ -142,12 +143,8 @@ impl ReplicaChanges {
                 }
                 Err(error) => {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
-                    let add = match action {
-                        PlacementAction::ChangeReplicas { add, .. } => add,
-                        PlacementAction::TransferLeader { .. }
-                        | PlacementAction::Split
-                        | PlacementAction::Merge { .. } => None,
-                    };
+                    let add =
+                        if let PlacementAction::ChangeReplicas { add, .. } = action { add } else { None };
                     let failed = FailedOrder { at: Instant::now(), add, message: Some(error.message) };
                     running.changes.failed.lock().insert(shard, failed);
                 }
@@ -244,7 +241,10 @@ async fn change_replicas(
         reached("joint_voters_resumed");
     }
     if members.is_joint && !members.next_voters.contains(&group.node()) {
-        return hand_over(group, members.next_voters).await;
+        // The interrupted change removes this node's replica, so one of the remaining voters must complete it.
+        let mut voters = members.next_voters;
+        voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
+        return transfer_to_any(group, voters, TRANSFER_TIMEOUT).await;
     }
     let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
     if let Some(node) = add {
@@ -329,28 +329,9 @@ fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId
     )))
 }
 
-/// Transfers the leadership to one of the voters that remain after an interrupted change, so that the new
-/// leader can complete the change. This node can't complete it, because the change removes this node's
-/// replica.
-async fn hand_over(group: &Arc<Group>, mut voters: Vec<NodeId>) -> Result<()> {
-    voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
-    let mut result = Err(Error::unavailable("the group has no voter that could take over the leadership"));
-    for node in voters {
-        result = group.transfer_leader(node, TRANSFER_TIMEOUT).await;
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
-}
-
 async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
     let range = group.state().descriptor.range.clone();
     calls::CREATE_REPLICA.send(upgrade(member)?.host(), node, &(group.id(), range), CALL_TIMEOUT).await
-}
-
-fn upgrade(member: &Weak<Member>) -> Result<Arc<Member>> {
-    member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
 }
 
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {

@@ -3,41 +3,30 @@
 //! When the leader of a shard has removed a replica from the group, it informs the node that stores the
 //! replica. If this node is down, the placement driver informs it after its restart.
 
-use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 
-use super::{calls, merge};
-use crate::replica_manager::ReplicaManager;
-use kvorum_node::member::Member;
+use super::{Placement, calls, merge};
+use kvorum_node::member::upgrade;
 use kvorum_raft::{Vote, task};
 use kvorum_types::{Error, Result, ShardId};
 
-/// The shards whose replicas are being checked.
-#[derive(Default)]
-pub struct Cleanup(Mutex<HashSet<ShardId>>);
-
-impl Cleanup {
+impl Placement {
     /// Checks that this node has no replica of a shard from an earlier membership. Such a replica must not rejoin the
     /// group: it would apply the merges that it has missed, without having the rows of the absorbed shards.
     ///
     /// # Errors
     ///
     /// `Unavailable` if there is such a replica. It is then removed in the background.
-    pub async fn check_no_leftover(
-        self: &Arc<Self>,
-        member: &Arc<Member>,
-        manager: &Arc<ReplicaManager>,
-        shard: ShardId,
-    ) -> Result<()> {
+    pub async fn check_no_leftover(&self, shard: ShardId) -> Result<()> {
+        let member = &self.member;
         // Wait for a removal in progress.
-        drop(member.lock_replica_changes().await);
+        drop(member.replica_changes.lock().await);
         if member.host().group(shard).is_none() || calls::ask_removal_vote(member, shard).await?.is_none() {
             return Ok(());
         }
-        self.start(Arc::downgrade(member), manager.clone(), shard);
+        self.start_cleanup(shard);
         Err(Error::unavailable(format!(
             "this node is removing its earlier replica of shard {shard}. No replica was created: retry"
         )))
@@ -45,21 +34,18 @@ impl Cleanup {
 
     /// Removes this node's replica of a shard in the background if it no longer belongs to the group. Does
     /// nothing if the replica is already being checked.
-    pub fn start(self: &Arc<Self>, member: Weak<Member>, manager: Arc<ReplicaManager>, shard: ShardId) {
-        if !self.0.lock().insert(shard) {
+    pub fn start_cleanup(&self, shard: ShardId) {
+        if !self.cleanups.lock().insert(shard) {
             return;
         }
-        let cleanup = self.clone();
+        let (member, manager, cleanups) =
+            (Arc::downgrade(&self.member), self.manager.clone(), self.cleanups.clone());
         task::spawn(async move {
             let is_removed = || -> BoxFuture<'static, Result<Option<Vote>>> {
-                let member = member.clone();
-                Box::pin(async move {
-                    let member =
-                        member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
-                    calls::ask_removal_vote(&member, shard).await
-                })
+                let member = upgrade(&member);
+                Box::pin(async move { calls::ask_removal_vote(&*member?, shard).await })
             };
-            let mut removed = manager.remove(shard, is_removed).await.map(drop);
+            let mut removed = manager.remove(shard, is_removed).await;
             if removed.is_err()
                 && let Some(member) = member.upgrade()
             {
@@ -69,7 +55,7 @@ impl Cleanup {
             if let Err(error) = removed {
                 tracing::debug!(%shard, %error, "can't find out whether a replica still belongs to its group");
             }
-            cleanup.0.lock().remove(&shard);
+            cleanups.lock().remove(&shard);
         });
     }
 }

@@ -18,7 +18,6 @@ use std::sync::{Arc, Weak};
 
 use futures::future::try_join_all;
 use tokio::time::{Duration, Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
 
 use super::calls::{self, ComparedRecords};
 use kvorum_core::shard::{self, RowsChecksum};
@@ -40,16 +39,13 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: u32 = 9;
 static CHECKSUMS: BlockingReads = BlockingReads::new(4);
 
-/// Once per `interval`, compares the replicas of each shard that this node leads. Runs until the node stops.
-pub async fn run(member: Weak<Member>, interval: Duration, stopping: CancellationToken) {
+/// Once per `interval`, compares the replicas of each shard that this node leads.
+pub async fn run(member: Weak<Member>, interval: Duration) {
     let mut due: HashMap<ShardId, Instant> = HashMap::new();
     let mut tick = tokio::time::interval(MAX_TICK.min(interval));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            _ = tick.tick() => {}
-        }
+        tick.tick().await;
         let Some(member) = member.upgrade() else { return };
         let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
         let led: Vec<_> = led.collect();
@@ -63,11 +59,7 @@ pub async fn run(member: Weak<Member>, interval: Duration, stopping: Cancellatio
                 continue;
             }
             *next = Instant::now() + interval;
-            let compared = tokio::select! {
-                () = stopping.cancelled() => return,
-                compared = find_diverged(&member, &replica) => compared,
-            };
-            if let Err(error) = compared {
+            if let Err(error) = find_diverged(&member, &replica).await {
                 tracing::info!(%shard, %error, "the comparison of the replicas failed; the next attempt is in {interval:?}");
             }
         }
@@ -124,7 +116,7 @@ async fn checksums(member: &Member, replica: &Replica) -> Result<Vec<(NodeId, Ro
 pub async fn answer_checksum(member: Arc<Member>, records: ComparedRecords) -> Result<RowsChecksum> {
     let replica = member.replica(records.shard)?;
     replica.group().wait_applied(records.index, CATCH_UP_TIMEOUT).await?;
-    let protected = replica.gc_watermarks.protect(records.shard, records.at)?;
+    let protected = replica.context.gc_watermarks.protect(records.shard, records.at)?;
     let data = replica.group().replica();
     let compute = move || {
         let _protected = protected;

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::calls::{self, NodeReport, PlacementOrder, ReportRequest};
+use super::calls::{self, NodeReport, PlacementOrder};
 use super::record::{PlacementEvent, PlacementRecord};
 use super::survey::{Survey, shards};
 use super::version;
@@ -18,7 +17,7 @@ use kvorum_core::placement::{
 };
 use kvorum_node::cluster_map;
 use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::Member;
+use kvorum_node::member::{Member, upgrade};
 use kvorum_node::reads::ReplicaReader;
 use kvorum_node::system_records::SystemRecords;
 use kvorum_node::txn::TxnRouter;
@@ -27,7 +26,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardId,
+    ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardId, Timestamp,
 };
 
 /// How often the driver collects the state of the cluster, and decides what to change.
@@ -53,6 +52,7 @@ const MAX_SURVEY_PAUSE: Duration = Duration::from_secs(15);
 /// considered lost. If the node had only moved to a new address, it would have replied from there much
 /// earlier.
 const REPLACED_AFTER_MS: u64 = 20_000;
+const RECORD: &str = "the record of the placement driver";
 
 pub struct PlacementDriver {
     member: Weak<Member>,
@@ -63,7 +63,7 @@ pub struct PlacementDriver {
     version: SystemCache<ClusterVersion>,
     last_survey: Mutex<Option<Arc<KeptSurvey>>>,
     /// Held from a survey until the resulting orders are sent, so that no move is planned twice.
-    planning: tokio::sync::Mutex<()>,
+    pub(super) planning: tokio::sync::Mutex<()>,
     /// Notified when an operator has changed something.
     pub(super) changed: tokio::sync::Notify,
 }
@@ -83,28 +83,45 @@ struct LastReplies {
     term: Option<LeaderToken>,
     /// The time of the last survey.
     surveyed: Instant,
-    /// The nodes that replied to the last survey.
-    running: BTreeSet<NodeId>,
     /// When the leader term began.
     began: Instant,
     at: HashMap<NodeId, Instant>,
 }
 
+impl LastReplies {
+    fn new(term: Option<LeaderToken>) -> Self {
+        Self { term, surveyed: Instant::now(), began: Instant::now(), at: HashMap::new() }
+    }
+
+    fn note_survey(&mut self, term: Option<LeaderToken>) {
+        // After a change of the leader or an outage, this node doesn't know how long the others were down. So
+        // the grace period starts again.
+        if self.term != term {
+            *self = Self::new(term);
+        } else if self.surveyed.elapsed() > MAX_SURVEY_PAUSE {
+            self.at.clear();
+        }
+        self.surveyed = Instant::now();
+    }
+
+    /// Records the reply of a node. Returns how long the node has been down, or `None` if it is running.
+    fn record(&mut self, node: NodeId, reply: &Result<NodeReport>) -> Option<Duration> {
+        // A node that replies with an error is running. For example, it may run another version.
+        if reply.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
+            return Some(self.at.entry(node).or_insert(self.surveyed).elapsed());
+        }
+        self.at.insert(node, self.surveyed);
+        None
+    }
+}
+
 impl PlacementDriver {
     pub fn new(member: Weak<Member>, router: TxnRouter) -> Self {
-        let created = Instant::now();
-        let replies = LastReplies {
-            term: None,
-            surveyed: created,
-            running: BTreeSet::new(),
-            began: created,
-            at: HashMap::new(),
-        };
         Self {
             member,
             router,
-            created,
-            replies: Mutex::new(replies),
+            created: Instant::now(),
+            replies: Mutex::new(LastReplies::new(None)),
             record: SystemCache::default(),
             version: SystemCache::default(),
             last_survey: Mutex::default(),
@@ -127,81 +144,99 @@ impl PlacementDriver {
                     continue;
                 }
             }
-            let Some(member) = self.member.upgrade() else { return };
-            every.set_period(INTERVAL);
-            if !member.leads_system() {
-                continue;
+            if self.member.strong_count() == 0 {
+                return;
             }
-            match self.round(&member).await {
+            every.set_period(INTERVAL);
+            let Ok(round) = self.begin_round(ROUND_TIMEOUT) else { continue };
+            match round.run().await {
                 Ok(interval) => every.set_period(interval),
                 Err(error) => tracing::debug!(%error, "can't check the placement of replicas now; retrying"),
             }
         }
     }
 
+    /// Begins a round whose reads and writes must end within `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` or `Unavailable` if this node doesn't lead the system shard.
+    pub fn begin_round(&self, timeout: Duration) -> Result<DriverRound<'_>> {
+        let member = upgrade(&self.member)?;
+        let system = member.replicas().of(ShardId::SYSTEM);
+        let system =
+            system.ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+        system.check_leads()?;
+        Ok(DriverRound { driver: self, member, system, deadline: Instant::now() + timeout })
+    }
+}
+
+/// One round of the driver's work: a regular one, or one for a request.
+pub struct DriverRound<'a> {
+    driver: &'a PlacementDriver,
+    member: Arc<Member>,
+    system: Arc<Replica>,
+    deadline: Instant,
+}
+
+impl DriverRound<'_> {
     /// Collects the state of the cluster, decides what to change, and sends the orders to the leaders. Returns
     /// the interval until the next round.
-    async fn round(&self, member: &Arc<Member>) -> Result<Duration> {
-        let system = system(member)?;
-        let records = self.records(member, &system, Instant::now() + ROUND_TIMEOUT);
-        let record = match self.record.get(member.replicas(), find_record(&records)).await? {
+    async fn run(&self) -> Result<Duration> {
+        let member = &self.member;
+        let record = match self.driver.record.get(member.replicas(), self.find_record()).await? {
             Some(record) => record,
             // Give `kvorum cluster init` time to write the record.
-            None if self.created.elapsed() < INIT_TIME => {
+            None if self.driver.created.elapsed() < INIT_TIME => {
                 // A single node has no such record, and needs the current version for leases.
                 let record = PlacementRecord::default();
-                if member.host().peers().all().iter().all(|peer| peer.id == member.record().id) {
-                    version::raise(member, &records, &record, &mut self.survey(member, &record).await?).await;
+                if member.host().peers().all().iter().all(|peer| peer.id == member.record.id) {
+                    self.raise_version(&record, &mut self.survey(&record).await?).await;
                 }
                 return Ok(INTERVAL);
             }
             None => PlacementRecord::default(),
         };
-        let _planning = self.lock_planning().await;
-        let mut survey = self.survey(member, &record).await?;
-        version::raise(member, &records, &record, &mut survey).await;
+        let _planning = self.driver.planning.lock().await;
+        let mut survey = self.survey(&record).await?;
+        self.raise_version(&record, &mut survey).await;
         let decisions = placement::plan(&survey.picture, &record.policy);
         let corrections = corrections(&survey);
         let has_work = !decisions.is_empty() || !corrections.is_empty();
         if has_work {
             // The record may be from the cache, so another node may lead the system shard by now.
-            system.group().ensure_leader().await?;
+            self.system.group().ensure_leader().await?;
         }
         send_corrections(member, corrections);
-        self.carry_out(member, &records, &survey, decisions).await?;
+        self.carry_out(&survey, decisions).await?;
         let interval =
             if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) };
-        self.keep_survey(&system, survey, record);
+        self.keep_survey(survey, record);
         Ok(interval)
     }
 
     /// Replaces the last survey.
-    pub fn keep_survey(&self, system: &Replica, survey: Survey, record: PlacementRecord) -> Arc<KeptSurvey> {
-        let term = system.group().leadership().token();
+    fn keep_survey(&self, survey: Survey, record: PlacementRecord) -> Arc<KeptSurvey> {
+        let term = self.system.group().leadership().token();
         let kept = KeptSurvey { unix_ms: now_unix_ms(), survey, record, term, made: Instant::now() };
-        self.last_survey.lock().insert(Arc::new(kept)).clone()
+        self.driver.last_survey.lock().insert(Arc::new(kept)).clone()
     }
 
-    /// Returns the last survey, unless it is from another leader term, or the next one is overdue.
-    pub fn last_survey(&self, system: &Replica) -> Option<Arc<KeptSurvey>> {
-        let term = system.group().leadership().token();
-        let last = self.last_survey.lock().clone();
-        last.filter(|last| last.term == term && last.made.elapsed() < MAX_INTERVAL + INTERVAL)
-    }
-
-    /// Prevents other tasks from planning moves until the guard is dropped.
-    pub async fn lock_planning(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.planning.lock().await
+    /// Returns the last survey. Makes a new one if it is from another leader term, or the next one is overdue.
+    pub async fn last_survey(&self) -> Result<Arc<KeptSurvey>> {
+        let term = self.system.group().leadership().token();
+        let last = self.driver.last_survey.lock().clone();
+        if let Some(last) =
+            last.filter(|last| last.term == term && last.made.elapsed() < MAX_INTERVAL + INTERVAL)
+        {
+            return Ok(last);
+        }
+        let record = self.read_record().await?;
+        Ok(self.keep_survey(self.survey(&record).await?, record))
     }
 
     /// Sends decisions to the leaders of their shards, and records them as events.
-    pub async fn carry_out(
-        &self,
-        member: &Arc<Member>,
-        records: &SystemRecords<'_>,
-        survey: &Survey,
-        decisions: Vec<PlacementDecision>,
-    ) -> Result<()> {
+    pub async fn carry_out(&self, survey: &Survey, decisions: Vec<PlacementDecision>) -> Result<()> {
         // Transfer the leadership of the system shard last: after that, this node can't record the other
         // decisions any more.
         let hands_over = |decision: &PlacementDecision| {
@@ -209,17 +244,16 @@ impl PlacementDriver {
                 && matches!(decision.action, PlacementAction::TransferLeader { .. })
         };
         let (last, first): (Vec<_>, Vec<_>) = decisions.into_iter().partition(hands_over);
-        let mut ordered = self.send_orders(member, survey, first).await;
+        let mut ordered = self.send_orders(survey, first).await;
         ordered.extend(&last);
-        self.update_record(member, records, survey, &ordered).await?;
-        self.send_orders(member, survey, last).await;
+        self.update_record(survey, &ordered).await?;
+        self.send_orders(survey, last).await;
         Ok(())
     }
 
     /// Sends decisions to the leaders of their shards. Returns the decisions that were accepted.
     async fn send_orders(
         &self,
-        member: &Member,
         survey: &Survey,
         decisions: Vec<PlacementDecision>,
     ) -> Vec<PlacementDecision> {
@@ -227,25 +261,26 @@ impl PlacementDriver {
         for decision in decisions {
             let PlacementDecision { shard, action, .. } = decision;
             let order = PlacementOrder { shard, action, split_at: None, by_operator: false };
-            match send_order(member, survey, order).await {
+            match self.send_order(survey, order).await {
                 Ok(()) => accepted.push(decision),
-                Err(error) => {
-                    tracing::debug!(shard = %decision.shard, %error, "a leader has not accepted an order")
-                }
+                Err(error) => tracing::debug!(%shard, %error, "a leader has not accepted an order"),
             }
         }
         accepted
     }
 
+    /// Sends an order to the leader of its shard.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the shard has no known leader; otherwise the errors of the leader.
+    pub async fn send_order(&self, survey: &Survey, order: PlacementOrder) -> Result<()> {
+        calls::ORDER.send(self.member.host(), survey.leader(order.shard)?, &order, ORDER_TIMEOUT).await
+    }
+
     /// Records the decisions. Also marks replaced nodes as lost, and removes decommissioned and lost nodes
     /// that have no replicas left.
-    async fn update_record(
-        &self,
-        member: &Arc<Member>,
-        records: &SystemRecords<'_>,
-        survey: &Survey,
-        decisions: &[PlacementDecision],
-    ) -> Result<()> {
+    async fn update_record(&self, survey: &Survey, decisions: &[PlacementDecision]) -> Result<()> {
         let empty = nodes_without_replicas(&survey.picture);
         let replaced = replaced_nodes(survey);
         if decisions.is_empty() && empty.is_empty() && replaced.is_empty() {
@@ -267,13 +302,14 @@ impl PlacementDriver {
             }
             Ok(record)
         };
-        let record = change_record(records, update).await?;
+        let record = self.change_record(&update).await?;
         for node in empty.into_iter().filter(|node| record.removed.contains(node)) {
-            member.write_system(Operation::Delete { key: keyspace::node_record(node) }).await?;
+            self.member.write_system(Operation::Delete { key: keyspace::node_record(node) }).await?;
             // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
             // removal is complete without this call.
-            let _ =
-                calls::REPORT.send(member.host(), node, &survey_request(&[], &record), REPORT_TIMEOUT).await;
+            let _ = calls::REPORT
+                .send(self.member.host(), node, &record.report_request(&[]), REPORT_TIMEOUT)
+                .await;
         }
         Ok(())
     }
@@ -283,106 +319,75 @@ impl PlacementDriver {
     /// # Errors
     ///
     /// `Moved` if this node doesn't lead the system shard.
-    pub async fn survey(&self, member: &Arc<Member>, record: &PlacementRecord) -> Result<Survey> {
-        let system = system(member)?;
-        let term = system.group().leadership().token();
-        let records = self.records(member, &system, Instant::now() + VERSION_TIMEOUT);
-        let version = self.version.get(member.replicas(), version::read(&records)).await?;
+    pub async fn survey(&self, record: &PlacementRecord) -> Result<Survey> {
+        let (member, system) = (&self.member, &self.system);
+        system.check_leads()?;
+        let term = self.system.group().leadership().token();
+        let records = self.records(Instant::now() + VERSION_TIMEOUT);
+        let version = self.driver.version.get(member.replicas(), records.cluster_version()).await?;
         let mut nodes: BTreeMap<NodeId, NodeRecord> =
             cluster_map::registry(system.group())?.into_iter().map(|node| (node.id, node)).collect();
         // The nodes' own records are newer than those in the registry, so they replace them.
-        let connected = member.host().peers().all().into_iter().chain([member.record().clone()]);
+        let connected = member.host().peers().all().into_iter().chain([member.record.clone()]);
         nodes.extend(connected.map(|node| (node.id, node)));
         nodes.retain(|id, _| !record.removed.contains(id));
         let nodes: Vec<NodeRecord> = nodes.into_values().collect();
-        let request = survey_request(&nodes, record);
-        let ask = async |node: &NodeRecord| {
-            (node.id, calls::REPORT.send(member.host(), node.id, &request, REPORT_TIMEOUT).await)
-        };
+        let request = record.report_request(&nodes);
+        let ask = |node: &NodeRecord| calls::REPORT.send(member.host(), node.id, &request, REPORT_TIMEOUT);
         let replies = join_all(nodes.iter().map(ask)).await;
-        // A node that replies with an error is running. For example, it may run another version.
-        let is_reply = |reply: &Result<NodeReport>| {
-            reply.as_ref().err().is_none_or(|error| error.kind != ErrorKind::Unavailable)
-        };
-        let running = replies.iter().filter(|(_, reply)| is_reply(reply)).map(|(node, _)| *node).collect();
-        self.record_replies(term, &nodes, running);
-        let reports: BTreeMap<_, _> =
-            replies.into_iter().filter_map(|(node, reply)| Some((node, reply.ok()?))).collect();
+        let mut last = self.driver.replies.lock();
+        last.note_survey(term);
+        let (mut placed, mut reports) = (Vec::new(), BTreeMap::new());
+        for (node, reply) in nodes.iter().zip(replies) {
+            placed.push(PlacementNode {
+                id: node.id,
+                zone: node.zone.clone(),
+                state: record.state(node.id),
+                down_ms: last.record(node.id, &reply).map(|down| down.as_millis() as u64),
+                store_bytes: reply.as_ref().map_or(0, |report| report.store_bytes),
+                capacity_bytes: reply.as_ref().ok().and_then(|report| report.capacity_bytes),
+                oracle_round_trip_ms: if node.id == member.record.id {
+                    Some(0)
+                } else {
+                    member.clocks.round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64)
+                },
+            });
+            reports.extend(reply.map(|report| (node.id, report)));
+        }
+        let is_settled = last.began.elapsed() >= BALANCE_AFTER;
+        drop(last);
         let (shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
-        let is_settled = self.replies.lock().began.elapsed() >= BALANCE_AFTER;
-        let picture = ClusterPicture {
-            nodes: self.picture_of(member, &nodes, record, &reports),
-            shards,
-            is_settled,
-            version,
-        };
+        let picture = ClusterPicture { nodes: placed, shards, is_settled, version };
         Ok(Survey { picture, nodes, reports, ranges })
     }
 
-    fn record_replies(&self, term: Option<LeaderToken>, nodes: &[NodeRecord], running: BTreeSet<NodeId>) {
-        let mut replies = self.replies.lock();
-        let now = Instant::now();
-        // After a change of the leader or an outage, this node doesn't know how long the others were down. So
-        // the grace period starts again.
-        if replies.term != term || now - replies.surveyed > MAX_SURVEY_PAUSE {
-            replies.at.clear();
-        }
-        if replies.term != term {
-            replies.began = now;
-        }
-        replies.term = term;
-        replies.surveyed = now;
-        for node in nodes {
-            let last = replies.at.entry(node.id).or_insert(now);
-            if running.contains(&node.id) {
-                *last = now;
-            }
-        }
-        replies.running = running;
+    /// See [`version::raise`].
+    pub async fn raise_version(&self, record: &PlacementRecord, survey: &mut Survey) {
+        version::raise(&self.member, &self.records(self.deadline), record, survey).await;
     }
 
-    fn picture_of(
+    fn records(&self, deadline: Instant) -> SystemRecords<'_> {
+        let (router, node_wide) = (&self.driver.router, self.member.closed_timestamps.node_wide());
+        SystemRecords { reads: ReplicaReader { replica: &self.system, router, node_wide, deadline } }
+    }
+
+    async fn find_record(&self) -> Result<Option<PlacementRecord>> {
+        self.records(self.deadline).find(&keyspace::PLACEMENT.into(), RECORD).await
+    }
+
+    pub async fn read_record(&self) -> Result<PlacementRecord> {
+        Ok(self.find_record().await?.unwrap_or_default())
+    }
+
+    /// Changes the record of the placement driver, and returns the new record.
+    pub async fn change_record(
         &self,
-        member: &Member,
-        nodes: &[NodeRecord],
-        record: &PlacementRecord,
-        reports: &BTreeMap<NodeId, NodeReport>,
-    ) -> Vec<PlacementNode> {
-        let replies = self.replies.lock();
-        let down_ms = |id: NodeId| {
-            let last = replies.at.get(&id).filter(|_| !replies.running.contains(&id))?;
-            Some(last.elapsed().as_millis() as u64)
-        };
-        let of = |node: &NodeRecord| PlacementNode {
-            id: node.id,
-            zone: node.zone.clone(),
-            state: record.state(node.id),
-            down_ms: down_ms(node.id),
-            store_bytes: reports.get(&node.id).map_or(0, |report| report.store_bytes),
-            capacity_bytes: reports.get(&node.id).and_then(|report| report.capacity_bytes),
-            oracle_round_trip_ms: if node.id == member.record().id {
-                Some(0)
-            } else {
-                member.clocks().round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64)
-            },
-        };
-        nodes.iter().map(of).collect()
-    }
-
-    /// Returns access to the system records. `system` must be this node's replica of the system shard.
-    pub fn records<'a>(
-        &'a self,
-        member: &Member,
-        system: &'a Arc<Replica>,
-        deadline: Instant,
-    ) -> SystemRecords<'a> {
-        let node_wide = member.closed_timestamps().node_wide();
-        let reads = ReplicaReader { replica: system, router: &self.router, node_wide, deadline };
-        SystemRecords { system, reads, deadline }
-    }
-
-    pub fn member(&self) -> Result<Arc<Member>> {
-        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+        change: &(dyn Fn(PlacementRecord, Timestamp) -> Result<PlacementRecord> + Sync),
+    ) -> Result<PlacementRecord> {
+        let change = |old: Option<PlacementRecord>, now| change(old.unwrap_or_default(), now).map(Some);
+        let (_, new) =
+            self.records(self.deadline).change(&keyspace::PLACEMENT.into(), RECORD, change).await?;
+        Ok(new.unwrap_or_default())
     }
 }
 
@@ -396,52 +401,6 @@ fn idle_interval(picture: &ClusterPicture, grace_ms: u64) -> Duration {
     // The grace period of a node begins with its last reply, so the interval must be much shorter.
     let by_grace = Duration::from_millis(grace_ms / 10);
     IDLE_INTERVAL_PER_SHARD.mul_f64(picture.shards.len() as f64).min(by_grace).clamp(INTERVAL, MAX_INTERVAL)
-}
-
-/// Returns this node's replica of the system shard.
-///
-/// # Errors
-///
-/// `Moved` or `Unavailable` if this node doesn't lead the system shard.
-pub fn system(member: &Member) -> Result<Arc<Replica>> {
-    let system = member
-        .replicas()
-        .of(ShardId::SYSTEM)
-        .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
-    system.check_leads()?;
-    Ok(system)
-}
-
-async fn find_record(records: &SystemRecords<'_>) -> Result<Option<PlacementRecord>> {
-    records.find(&Bytes::from_static(keyspace::PLACEMENT), "the record of the placement driver").await
-}
-
-pub async fn read_record(records: &SystemRecords<'_>) -> Result<PlacementRecord> {
-    Ok(find_record(records).await?.unwrap_or_default())
-}
-
-/// Changes the record of the placement driver, and returns the new record.
-pub async fn change_record(
-    records: &SystemRecords<'_>,
-    change: impl Fn(PlacementRecord, kvorum_types::Timestamp) -> Result<PlacementRecord>,
-) -> Result<PlacementRecord> {
-    let key = Bytes::from_static(keyspace::PLACEMENT);
-    let change = |old: Option<PlacementRecord>, now| change(old.unwrap_or_default(), now).map(Some);
-    let (_, new) = records.change(&key, "the record of the placement driver", change).await?;
-    Ok(new.unwrap_or_default())
-}
-
-/// Sends an order to the leader of its shard.
-///
-/// # Errors
-///
-/// `Unavailable` if the shard has no known leader; otherwise the errors of the leader.
-pub async fn send_order(member: &Member, survey: &Survey, order: PlacementOrder) -> Result<()> {
-    let leader = survey.picture.shards.iter().find(|shard| shard.id == order.shard);
-    let leader = leader.and_then(|shard| shard.leader).ok_or_else(|| {
-        Error::unavailable(format!("shard {} has no known leader: retry later", order.shard))
-    })?;
-    calls::ORDER.send(member.host(), leader, &order, ORDER_TIMEOUT).await
 }
 
 /// Tells a node that it lacks a replica, or has a replica that is not a member of the shard's Raft group.
@@ -531,9 +490,4 @@ fn replaced_nodes(survey: &Survey) -> Vec<NodeId> {
         node.state != OperatorState::Lost && node.down_ms.is_some_and(|down_ms| down_ms >= REPLACED_AFTER_MS)
     };
     nodes().filter(|(record, node)| is_down(node) && is_taken(record)).map(|(record, _)| record.id).collect()
-}
-
-fn survey_request(nodes: &[NodeRecord], record: &PlacementRecord) -> ReportRequest {
-    let removed = record.removed.iter().copied().collect();
-    ReportRequest { nodes: nodes.to_vec(), removed }
 }

@@ -49,7 +49,7 @@ impl ShardLoads {
         let totals = WorkTotals {
             reads: replica.recent_reads.requests(),
             writes: replica.recent_writes.requests(),
-            write_time: replica.group().replica().write_time(),
+            write_time: replica.group().replica().write_timer.total(),
         };
         self.update(replica.group().id(), Instant::now(), totals)
     }

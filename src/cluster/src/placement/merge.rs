@@ -18,21 +18,20 @@ use futures::future::try_join_all;
 use tokio::time::{Duration, Instant};
 
 use super::calls::{self, MergeOutcome, MergeQuestion};
+use crate::membership::own_record::put_shard;
 use crate::replica_manager::ReplicaManager;
+use crate::store;
 use kvorum_core::shard::ShardState;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
 use kvorum_platform::reached;
 use kvorum_raft::Group;
-use kvorum_raft::task::run_blocking;
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
-use kvorum_storage::engine::{Durability, WriteBatch};
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec;
 use kvorum_types::{
-    Error, ErrorKind, MergeObstacle, NodeId, Operation, Outcome, Refusal, RequestId, Result, ShardDescriptor,
-    ShardId, Timestamp,
+    Error, ErrorKind, MergeObstacle, NodeId, Operation, Outcome, Refusal, Result, ShardId, Timestamp,
 };
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,7 +108,7 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
 }
 
 async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
-    let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let id = member.new_request_id().await?;
     match replica.execute(id, &operation, Instant::now() + COMMAND_TIMEOUT).await? {
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         outcome => Ok(outcome),
@@ -136,12 +135,10 @@ pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, T
     if !is_applied || group.state().frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
         return Err(Error::unavailable(format!(
             "the replica of shard {shard} on node {} is not frozen",
-            member.record().id
+            member.record.id
         )));
     }
-    let engine = group.engine().clone();
-    // Syncing an empty batch also makes all earlier writes durable.
-    run_blocking("syncing the store", move || engine.write(WriteBatch::new(), Durability::Synced)).await?;
+    store::sync(group.engine()).await?;
     reached("freeze_synced");
     Ok(())
 }
@@ -156,25 +153,19 @@ pub async fn answer_absorb(member: Arc<Member>, (shard, state): (ShardId, Bytes)
         Some(replica) => execute(&member, &replica, Operation::Absorb { state }).await,
         None => Err(Error::unavailable(format!("this node has no replica of shard {shard}"))),
     };
-    let refused = match absorbed {
+    match absorbed {
         Ok(Outcome::Absorbed { shard }) => {
             reached("shard_absorbed");
             // If this fails, the leader of the shard does it within a second.
-            if let Err(error) = add_to_catalogue(&member, &shard).await {
+            if let Err(error) = put_shard(&member, &shard).await {
                 tracing::debug!(shard = %shard.id, %error, "can't update the shard catalogue after a merge; retrying");
             }
-            None
+            Ok(None)
         }
-        Ok(other) => return Err(unexpected(&other)),
-        Err(error) if error.kind == ErrorKind::Undetermined => return Err(error),
-        Err(error) => Some(error.message),
-    };
-    Ok(refused)
-}
-
-async fn add_to_catalogue(member: &Member, shard: &ShardDescriptor) -> Result<()> {
-    let key = keyspace::shard_record(&shard.range.start);
-    member.write_system(Operation::Put { key, value: codec::encode(shard).into() }).await.map(drop)
+        Ok(other) => Err(unexpected(&other)),
+        Err(error) if error.kind == ErrorKind::Undetermined => Err(error),
+        Err(error) => Ok(Some(error.message)),
+    }
 }
 
 /// Finds out what happened to a frozen shard. If it was not absorbed, unfreezes it. If it was absorbed, but
@@ -188,7 +179,7 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
     let group = replica.group();
     let Some(frozen) = group.state().frozen.clone() else { return Ok(()) };
     let leads = group.leadership().token().is_some();
-    if member.timestamps().take(1).await? <= frozen.deadline() {
+    if member.timestamps.take(1).await? <= frozen.deadline() {
         return Ok(());
     }
     let (deadline, start) = (frozen.deadline(), frozen.range.start.clone());
@@ -216,7 +207,7 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
 }
 
 async fn find_outcome(member: &Member, question: &MergeQuestion) -> Result<MergeOutcome> {
-    let own = member.record().id;
+    let own = member.record.id;
     let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([own]).collect();
     Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", |node, timeout| {
@@ -269,7 +260,7 @@ pub async fn answer_find_merge(
             continue;
         }
         // Wait for all commands that may have been sequenced before the deadline of the merge.
-        let now = member.timestamps().take(1).await?;
+        let now = member.timestamps.take(1).await?;
         if now <= deadline {
             break;
         }
@@ -278,16 +269,9 @@ pub async fn answer_find_merge(
         let state = group.state();
         if touches(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
-            let outcome = if is_boundary && state.end_since <= existed_at {
-                MergeOutcome::Separate
-            } else {
-                MergeOutcome::Absorbed
-            };
-            return Ok(outcome);
+            let is_separate = is_boundary && state.end_since <= existed_at;
+            return Ok(if is_separate { MergeOutcome::Separate } else { MergeOutcome::Absorbed });
         }
     }
-    Err(Error::unavailable(format!(
-        "node {} doesn't know what happened to shard {shard}",
-        member.record().id
-    )))
+    Err(Error::unavailable(format!("node {} doesn't know what happened to shard {shard}", member.record.id)))
 }

@@ -14,7 +14,6 @@
 //! ```
 
 mod calls;
-mod capacity;
 mod changes;
 mod cleanup;
 mod comparison;
@@ -30,29 +29,29 @@ mod split;
 mod survey;
 mod version;
 
+use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, RETIRE};
-pub use driver::PlacementDriver;
 #[cfg(feature = "rocksdb")]
 pub use record::PlacementRecord;
-pub use record::set_replicas;
 
 use crate::replica_manager::ReplicaManager;
-use capacity::DiskCapacity;
 use changes::ReplicaChanges;
-use cleanup::Cleanup;
+use driver::PlacementDriver;
 use kvorum_core::placement::PlacementAction;
+use kvorum_node::FeatureContext;
 use kvorum_node::config::NodeConfig;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
-use kvorum_node::txn::TxnRouter;
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
+use kvorum_types::ShardId;
 
 /// How often each node checks whether it has frozen replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,40 +60,25 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Placement {
     member: Arc<Member>,
     changes: Arc<ReplicaChanges>,
-    cleanup: Arc<Cleanup>,
+    /// The shards whose replicas [`cleanup`] is checking.
+    cleanups: Arc<Mutex<HashSet<ShardId>>>,
     manager: Arc<ReplicaManager>,
     driver: Arc<PlacementDriver>,
-    disk: DiskCapacity,
+    config: NodeConfig,
 }
 
 impl Placement {
-    pub fn new(
-        member: &Arc<Member>,
-        manager: Arc<ReplicaManager>,
-        router: TxnRouter,
-        config: &NodeConfig,
-    ) -> Self {
-        let driver = Arc::new(PlacementDriver::new(Arc::downgrade(member), router));
-        let disk = DiskCapacity::new(config);
-        Self {
-            member: member.clone(),
-            changes: Arc::default(),
-            cleanup: Arc::default(),
-            manager,
-            driver,
-            disk,
-        }
+    pub fn new(node: &FeatureContext, manager: Arc<ReplicaManager>) -> Arc<Self> {
+        let (member, config) = (node.member.clone(), node.config.clone());
+        let driver = Arc::new(PlacementDriver::new(Arc::downgrade(&member), node.rows.router.clone()));
+        Arc::new(Self { member, changes: Arc::default(), cleanups: Arc::default(), manager, driver, config })
     }
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
-    async fn settle_merges(
-        changes: Arc<ReplicaChanges>,
-        manager: Arc<ReplicaManager>,
-        member: Weak<Member>,
-        stopping: CancellationToken,
-    ) {
+    async fn settle_merges(placement: Weak<Self>, stopping: CancellationToken) {
         let mut every = AlignedTimer::new(SETTLE_INTERVAL);
-        while let Some(member) = next_tick(&mut every, &member, &stopping).await {
+        while let Some(placement) = next_tick(&mut every, &placement, &stopping).await {
+            let Self { member, changes, manager, .. } = &*placement;
             let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
             for replica in member.replicas().matching(&member.host().active_groups(), is_frozen) {
                 let group = replica.group();
@@ -102,43 +86,37 @@ impl Placement {
                 // Do nothing while the merge is running.
                 let action = PlacementAction::Merge { into: frozen.into };
                 let Ok(_running) = changes.begin(group.id(), action) else { continue };
-                if let Err(error) = merge::settle(&member, &manager, &replica).await {
+                if let Err(error) = merge::settle(member, manager, &replica).await {
                     tracing::debug!(shard = %group.id(), %error, "can't settle an interrupted merge yet; retrying");
                 }
             }
         }
     }
 
-    /// Starts the background tasks, which run until `stopping` is cancelled. The replicas of each shard are
-    /// compared once per `compare_interval`.
-    pub fn start_tasks(
-        &self,
-        member: Weak<Member>,
-        compare_interval: Duration,
-        stopping: &CancellationToken,
-    ) {
+    /// Starts the background tasks, which run until `stopping` is cancelled.
+    pub fn start_tasks(self: &Arc<Self>, stopping: &CancellationToken) {
         task::spawn(self.driver.clone().run(stopping.clone()));
-        task::spawn(comparison::run(member.clone(), compare_interval, stopping.clone()));
-        let (changes, manager) = (self.changes.clone(), self.manager.clone());
-        task::spawn(Self::settle_merges(changes, manager, member, stopping.clone()));
+        let comparisons = comparison::run(Arc::downgrade(&self.member), self.config.compare_interval);
+        task::spawn(stopping.clone().run_until_cancelled_owned(comparisons));
+        task::spawn(Self::settle_merges(Arc::downgrade(self), stopping.clone()));
     }
 
     pub fn add_peer_calls(self: &Arc<Self>, handlers: &mut CallHandlers) {
-        handlers.add(calls::REPORT, self, |own, request| async move {
-            report::report(&own.member, &own.changes, &own.disk, request).await
-        });
+        handlers.add(calls::REPORT, self, report::report);
         handlers.add(calls::CREATE_REPLICA, self, |own, (shard, range)| async move {
-            own.cleanup.check_no_leftover(&own.member, &own.manager, shard).await?;
+            own.check_no_leftover(shard).await?;
             own.manager.create(shard, range).await
         });
         handlers.add(calls::ORDER, self, |own, order| async move { own.changes.start(&own.member, order) });
         handlers.add(calls::REMOVED, self, |own, shard| async move {
             if !kvorum_replica::failpoint::ignores_removals() {
-                own.cleanup.start(Arc::downgrade(&own.member), own.manager.clone(), shard);
+                own.start_cleanup(shard);
             }
             Ok(())
         });
-        handlers.add(calls::REMOVAL_VOTE, &self.member, calls::answer_removal_vote);
+        handlers.add(calls::REMOVAL_VOTE, &self.member, |member, (shard, node)| async move {
+            member.group(shard)?.removal_vote(node).await
+        });
         handlers.add(calls::CONFIRM_FREEZE, &self.member, merge::answer_confirm_freeze);
         handlers.add(calls::ABSORB, &self.member, merge::answer_absorb);
         handlers.add(calls::FIND_MERGE, &self.member, merge::answer_find_merge);

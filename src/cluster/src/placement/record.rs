@@ -6,11 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::calls;
 use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy};
-use kvorum_node::member::Member;
-use kvorum_replica::peer_call::Protobuf;
-use kvorum_rpc::v1;
-use kvorum_rpc::v1::change_placement_request::What;
-use kvorum_types::{NodeId, Result, ShardId, Timestamp};
+use kvorum_types::{NodeId, NodeRecord, ShardId, Timestamp};
 
 /// The number of events that are kept.
 const MAX_EVENTS: usize = 200;
@@ -57,6 +53,10 @@ impl PlacementRecord {
         };
     }
 
+    pub(super) fn report_request(&self, nodes: &[NodeRecord]) -> calls::ReportRequest {
+        calls::ReportRequest { nodes: nodes.to_vec(), removed: self.removed.iter().copied().collect() }
+    }
+
     /// Removes a node that has no replicas left.
     pub fn remove(&mut self, node: NodeId) {
         self.states.remove(&node);
@@ -76,16 +76,4 @@ impl PlacementRecord {
             self.events.pop_front();
         }
     }
-}
-
-/// Stores the settings of a new cluster. `replicas` is the number of replicas of each shard, or `None` for
-/// the default.
-///
-/// # Errors
-///
-/// `Invalid` if the number is out of range. `Unavailable` if the leader of the system shard can't be reached.
-pub async fn set_replicas(member: &Member, replicas: Option<u32>) -> Result<()> {
-    let settings = v1::PlacementSettings { replicas, ..Default::default() };
-    let request = v1::ChangePlacementRequest { what: Some(What::Settings(settings)), dry_run: false };
-    member.call_system_leader(calls::CHANGE_PLACEMENT, &Protobuf(request)).await.map(drop)
 }

@@ -4,16 +4,11 @@ use std::collections::HashMap;
 
 use super::record::{PlacementEvent, PlacementRecord};
 use super::survey::Survey;
-use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy, PlacementShard, plan};
+use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy, PlacementShard};
 use kvorum_rpc::{convert, v1};
 use kvorum_types::NodeId;
 
-pub fn placement_to_proto(survey: &Survey, record: &PlacementRecord) -> v1::GetPlacementReply {
-    let next = plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect();
-    v1::GetPlacementReply { next, ..survey_to_proto(survey, record) }
-}
-
-/// Like [`placement_to_proto`], but doesn't plan the next steps.
+/// Describes the placement, without the next steps.
 pub fn survey_to_proto(survey: &Survey, record: &PlacementRecord) -> v1::GetPlacementReply {
     let changing = survey.picture.shards.iter().filter(|shard| shard.is_changing);
     v1::GetPlacementReply {
@@ -91,10 +86,6 @@ pub fn step_to_proto(decision: &PlacementDecision) -> v1::PlacementStep {
 }
 
 fn event_to_proto(event: &PlacementEvent) -> v1::PlacementEvent {
-    let step = v1::PlacementStep {
-        shard: event.shard.0,
-        action: event.action.clone(),
-        reason: event.reason.clone(),
-    };
-    v1::PlacementEvent { ts: event.ts.0, step: Some(step) }
+    let PlacementEvent { ts, shard, action, reason } = event.clone();
+    v1::PlacementEvent { ts: ts.0, step: Some(v1::PlacementStep { shard: shard.0, action, reason }) }
 }

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
+use super::Placement;
 use super::calls::{LedShard, NodeReport, ReportRequest};
-use super::capacity::DiskCapacity;
-use super::changes::ReplicaChanges;
 use kvorum_core::placement::PlacementAction;
 use kvorum_node::member::Member;
 use kvorum_raft::task::run_blocking;
 use kvorum_storage::mvcc;
-use kvorum_types::{NodeId, NodeRecord, Result, ShardDescriptor};
+use kvorum_types::{Result, ShardDescriptor};
 
 /// Blocks while the changes are synced.
-fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Result<()> {
+fn update_peers(member: &Member, ReportRequest { nodes, removed }: &ReportRequest) -> Result<()> {
     for node in member.host().peers().forget(removed)? {
         tracing::info!(%node, "a node was removed from the cluster");
     }
@@ -21,36 +20,37 @@ fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Re
             tracing::debug!(node = %node.id, %error, "can't update the record of a node");
         }
     }
-    if removed.contains(&member.record().id) {
+    if removed.contains(&member.record.id) {
         member.set_removed();
     }
     Ok(())
 }
 
 /// Answers a request for a report. Also updates this node's list of the other nodes.
-pub async fn report(
-    member: &Arc<Member>,
-    changes: &ReplicaChanges,
-    disk: &DiskCapacity,
-    ReportRequest { nodes, removed }: ReportRequest,
-) -> Result<NodeReport> {
+pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result<NodeReport> {
+    let Placement { member, changes, config, .. } = &*placement;
     let updated = Arc::clone(member);
-    run_blocking("storing the other nodes", move || update_peers(&updated, &nodes, &removed)).await?;
+    run_blocking("storing the other nodes", move || update_peers(&updated, &request)).await?;
     let table_bytes = member.host().store_bytes();
     // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
     let store_bytes = table_bytes + (member.host().log_bytes() >> 20 << 20);
-    let capacity_bytes = disk.bytes(member.disk().own().usage, store_bytes);
+    // The data can grow by the space that writes may use, but at most to the configured limit.
+    let usable = member.disk.own().usage.map(|usage| usage.spare_bytes().saturating_sub(usage.limit_bytes()));
+    let by_disk = usable.map(|usable| usable.saturating_add(store_bytes).max(1));
+    let capacity_bytes = by_disk.into_iter().chain(config.max_disk_bytes).min();
     let groups = member.host().groups().into_iter();
     let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
         let (members, state) = (group.members(), group.state());
         let descriptor = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
-        let now = member.timestamps().newest_seen();
+        let now = member.timestamps.newest_seen();
         let replica = member.replicas().of(group.id());
         let load = replica.map(|replica| changes.load(&replica)).unwrap_or_default();
         let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
         LedShard {
             size_bytes,
-            old_bytes: disk.old_bytes(&state, table_bytes),
+            // Journals share files, and can contain rows of other shards, so the exact size is unknown. This is
+            // the lowest of three upper limits.
+            old_bytes: state.changes.size_bytes.min(config.changelog.size_bytes).min(table_bytes),
             can_split: changes.can_split(group.id(), size_bytes),
             descriptor,
             term: group.status().term,

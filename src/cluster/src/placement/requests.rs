@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use itertools::Itertools;
+use tokio::time::Duration;
 
 use super::calls::PlacementOrder;
-use super::driver::{PlacementDriver, change_record, read_record, send_order, system};
+use super::driver::{DriverRound, PlacementDriver};
 use super::record::{PlacementEvent, PlacementRecord};
-use super::replies::{placement_to_proto, step_to_proto, survey_to_proto};
+use super::replies::{step_to_proto, survey_to_proto};
 use super::survey::Survey;
-use super::version;
 use kvorum_core::placement::{
-    OperatorState, PlacementAction, PlacementPolicy, PlacementShard, check_decommission, check_space, plan,
-    plan_rebalance,
+    OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard, check_decommission,
+    check_space, plan, plan_rebalance,
 };
-use kvorum_node::member::Member;
-use kvorum_node::system_records::SystemRecords;
 use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::{convert, v1};
@@ -31,12 +29,11 @@ const MIN_SHARD_BYTES: u64 = 1 << 20;
 
 impl PlacementDriver {
     pub async fn answer_get(self: Arc<Self>, (): ()) -> Result<Protobuf<v1::GetPlacementReply>> {
-        let member = self.member()?;
-        let system = system(&member)?;
-        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
-        let record = read_record(&records).await?;
-        let survey = self.survey(&member, &record).await?;
-        Ok(Protobuf(placement_to_proto(&survey, &record)))
+        let round = self.begin_round(TIMEOUT)?;
+        let record = round.read_record().await?;
+        let survey = round.survey(&record).await?;
+        let next = plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect();
+        Ok(Protobuf(v1::GetPlacementReply { next, ..survey_to_proto(&survey, &record) }))
     }
 
     /// Returns the last survey and its time, or `None` if the caller already has it.
@@ -44,15 +41,7 @@ impl PlacementDriver {
         self: Arc<Self>,
         known_unix_ms: u64,
     ) -> Result<Option<(u64, Protobuf<v1::GetPlacementReply>)>> {
-        let member = self.member()?;
-        let system = system(&member)?;
-        let last = match self.last_survey(&system) {
-            Some(last) => last,
-            None => {
-                let record = read_record(&self.records(&member, &system, Instant::now() + TIMEOUT)).await?;
-                self.keep_survey(&system, self.survey(&member, &record).await?, record)
-            }
-        };
+        let last = self.begin_round(TIMEOUT)?.last_survey().await?;
         let reply = || (last.unix_ms, Protobuf(survey_to_proto(&last.survey, &last.record)));
         Ok((last.unix_ms != known_unix_ms).then(reply))
     }
@@ -61,39 +50,29 @@ impl PlacementDriver {
         self: Arc<Self>,
         Protobuf(request): Protobuf<v1::ChangePlacementRequest>,
     ) -> Result<Protobuf<v1::ChangePlacementReply>> {
-        let member = self.member()?;
-        let system = system(&member)?;
-        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
-        let record = read_record(&records).await?;
+        let round = self.begin_round(TIMEOUT)?;
+        let record = round.read_record().await?;
         let _planning = match request.what {
-            Some(What::Rebalance(_)) => Some(self.lock_planning().await),
+            Some(What::Rebalance(_)) => Some(self.planning.lock().await),
             _ => None,
         };
-        let mut survey = self.survey(&member, &record).await?;
+        let mut survey = round.survey(&record).await?;
         // Don't wait for the next round, so that a new cluster can use all features immediately.
         if !request.dry_run {
-            version::raise(&member, &records, &record, &mut survey).await;
+            round.raise_version(&record, &mut survey).await;
             self.changed.notify_one();
         }
+        let send = |order| send_and_record(&round, &survey, order, request.dry_run);
         let next = match request.what {
             None => return Err(Error::invalid("the request has no change: set one of its fields")),
-            Some(What::MoveReplica(wanted)) => {
-                let order = check_move(&survey, &wanted)?;
-                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
-            }
-            Some(What::SplitShard(wanted)) => {
-                let order = check_split(&survey, wanted)?;
-                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
-            }
-            Some(What::MergeShard(wanted)) => {
-                let order = check_merge(&survey, wanted.shard)?;
-                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
-            }
+            Some(What::MoveReplica(wanted)) => vec![send(check_move(&survey, &wanted)?).await?],
+            Some(What::SplitShard(wanted)) => vec![send(check_split(&survey, wanted)?).await?],
+            Some(What::MergeShard(wanted)) => vec![send(check_merge(&survey, wanted.shard)?).await?],
             Some(What::Rebalance(v1::Rebalance {})) => {
                 let decisions = plan_rebalance(&survey.picture, &record.policy);
                 let next = decisions.iter().map(step_to_proto).collect();
                 if !request.dry_run {
-                    self.carry_out(&member, &records, &survey, decisions).await?;
+                    round.carry_out(&survey, decisions).await?;
                 }
                 next
             }
@@ -103,7 +82,7 @@ impl PlacementDriver {
                     let update = |old: PlacementRecord, _| {
                         Ok(PlacementRecord { policy: change_policy(old.policy, &settings)?, ..old })
                     };
-                    change_record(&records, update).await?;
+                    round.change_record(&update).await?;
                 }
                 plan(&survey.picture, &policy).iter().map(step_to_proto).collect()
             }
@@ -117,7 +96,7 @@ impl PlacementDriver {
                         record.set_state(node, state);
                         Ok(record)
                     };
-                    change_record(&records, update).await?;
+                    round.change_record(&update).await?;
                 }
                 if let Some(known) = survey.picture.nodes.iter_mut().find(|known| known.id == node) {
                     known.state = state;
@@ -132,21 +111,20 @@ impl PlacementDriver {
 /// Sends an operator's order to the leader of the shard, and records it as an event. If `dry_run` is true,
 /// only returns the step that would be carried out.
 async fn send_and_record(
-    member: &Member,
-    records: &SystemRecords<'_>,
+    round: &DriverRound<'_>,
     survey: &Survey,
     order: PlacementOrder,
     dry_run: bool,
 ) -> Result<v1::PlacementStep> {
     let (shard, action, reason) = (order.shard, order.action.to_string(), "an operator has requested it");
     if !dry_run {
-        send_order(member, survey, order).await?;
+        round.send_order(survey, order).await?;
         let update = |mut record: PlacementRecord, ts| {
             record.add_event(PlacementEvent { ts, shard, action: action.clone(), reason: reason.to_owned() });
             Ok(record)
         };
         // The change has begun, so don't report an error if only its event can't be stored.
-        if let Err(error) = change_record(records, update).await {
+        if let Err(error) = round.change_record(&update).await {
             tracing::warn!(%error, "can't store the event of a change");
         }
     }
@@ -178,9 +156,8 @@ fn check_unchanging(shard: &PlacementShard) -> Result<()> {
 fn check_split(survey: &Survey, wanted: v1::SplitShard) -> Result<PlacementOrder> {
     let shard = find_shard(survey, wanted.shard)?;
     let split_at = wanted.at.map(|key| keyspace::user_key(&key));
-    let Some(range) = survey.ranges.get(&shard.id).filter(|_| shard.leader.is_some()) else {
-        return Err(Error::unavailable(format!("shard {} has no known leader: retry later", shard.id)));
-    };
+    survey.leader(shard.id)?;
+    let range = &survey.ranges[&shard.id];
     if survey.picture.shards.len() >= MAX_SHARDS {
         return refuse(format!("the cluster already has {MAX_SHARDS} shards, which is the limit"));
     }
@@ -206,53 +183,49 @@ fn check_split(survey: &Survey, wanted: v1::SplitShard) -> Result<PlacementOrder
 
 /// Checks a request to merge a shard with its right neighbour. The leader of the neighbour carries it out.
 fn check_merge(survey: &Survey, id: u64) -> Result<PlacementOrder> {
-    version::require(survey, ClusterVersion::MERGES, "merging shards")?;
+    let (version, needed) = (survey.picture.version, ClusterVersion::MERGES);
+    if version < needed {
+        return Err(Error::invalid(format!(
+            "merging shards requires cluster version {needed}, but the cluster has version {version}. Nothing was \
+             changed: upgrade all nodes, and make sure that they are running. `kvorum --output json cluster nodes` \
+             shows the newest version that each node supports"
+        )));
+    }
     let left = find_shard(survey, id)?;
-    let end = match survey.ranges.get(&left.id).map(|range| &range.end) {
-        Some(Some(end)) => end,
-        Some(None) => {
-            return refuse(format!(
-                "shard {id} contains the last keys, so there is no next shard to merge it with; `kvorum status` shows \
-                 the ranges of all shards"
-            ));
-        }
-        None => return Err(Error::unavailable(format!("the range of shard {id} is unknown: retry later"))),
+    let Some(end) = &survey.ranges[&left.id].end else {
+        return refuse(format!(
+            "shard {id} contains the last keys, so there is no next shard to merge it with; `kvorum status` shows \
+             the ranges of all shards"
+        ));
     };
-    let follows =
-        |shard: &&PlacementShard| survey.ranges.get(&shard.id).is_some_and(|range| range.start == *end);
+    let follows = |shard: &&PlacementShard| survey.ranges[&shard.id].start == *end;
     let Some(right) = survey.picture.shards.iter().find(follows) else {
         return Err(Error::unavailable(format!("the shard after shard {id} is unknown: retry later")));
     };
     for shard in [left, right] {
-        if shard.leader.is_none() {
-            return Err(Error::unavailable(format!("shard {} has no known leader: retry later", shard.id)));
-        }
+        survey.leader(shard.id)?;
         check_unchanging(shard)?;
     }
     let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
         a.voters.iter().copied().find(|node| !b.voters.contains(node))
     };
-    match (only_in(right, left), only_in(left, right)) {
-        (None, None) => {}
-        (from, to) => {
-            let how = match (from, to) {
-                (Some(from), Some(to)) => {
-                    format!("move a replica (`kvorum cluster move {} --from {from} --to {to}`)", right.id)
-                }
-                _ => "wait until both have the same number of replicas".to_owned(),
-            };
-            return refuse(format!(
-                "shard {id} has replicas on nodes {}, but the next shard ({}) has replicas on nodes {}. Shards \
-                 can be merged only if their replicas are on the same nodes: {how}, and repeat the command",
-                list(&left.voters),
-                right.id,
-                list(&right.voters)
-            ));
-        }
+    let (from, to) = (only_in(right, left), only_in(left, right));
+    if from.is_some() || to.is_some() {
+        let how = match (from, to) {
+            (Some(from), Some(to)) => {
+                format!("move a replica (`kvorum cluster move {} --from {from} --to {to}`)", right.id)
+            }
+            _ => "wait until both have the same number of replicas".to_owned(),
+        };
+        return refuse(format!(
+            "shard {id} has replicas on nodes {}, but the next shard ({}) has replicas on nodes {}. Shards \
+             can be merged only if their replicas are on the same nodes: {how}, and repeat the command",
+            left.voters.iter().join(", "),
+            right.id,
+            right.voters.iter().join(", ")
+        ));
     }
-    let is_down = |node: &&NodeId| {
-        survey.picture.nodes.iter().any(|known| known.id == **node && known.down_ms.is_some())
-    };
+    let is_down = |node: &&NodeId| survey.node(**node).is_some_and(|node| node.down_ms.is_some());
     if let Some(node) = right.voters.iter().find(is_down) {
         return refuse(format!(
             "node {node} is down. All nodes with replicas of the two shards must be running for a merge"
@@ -270,15 +243,13 @@ fn check_move(survey: &Survey, wanted: &v1::MoveReplica) -> Result<PlacementOrde
         return refuse(format!(
             "shard {} has no replica on node {from}: its replicas are on nodes {}",
             shard.id,
-            list(&shard.voters)
+            shard.voters.iter().join(", ")
         ));
     }
     if shard.voters.contains(&to) {
         return refuse(format!("shard {} already has a replica on node {to}", shard.id));
     }
-    let Some(target) = survey.picture.nodes.iter().find(|node| node.id == to) else {
-        return refuse(unknown_node(survey, to));
-    };
+    let target = find_node(survey, to)?;
     if target.state != OperatorState::Active {
         return refuse(format!("node {to} is {} and receives no replicas", target.state));
     }
@@ -314,9 +285,7 @@ fn check_node_state(
             return Err(Error::invalid(format!("{} is not a state of a node", wanted.state)));
         }
     };
-    let Some(known) = survey.picture.nodes.iter().find(|known| known.id == node) else {
-        return Err(Error::invalid(format!("{}. Nothing was changed", unknown_node(survey, node))));
-    };
+    let known = find_node(survey, node)?;
     // A node that is marked as lost can get another state only while it is running. A running node still has
     // its data: when a node connects, the other nodes check that it has the same data directory as before.
     if known.state == OperatorState::Lost && state != OperatorState::Lost && known.down_ms.is_some() {
@@ -341,10 +310,8 @@ fn check_node_state(
         )));
     }
     if let Some(down_ms) = known.down_ms.filter(|_| state == OperatorState::Draining) {
-        return Err(Error::invalid(format!(
-            "node {node} has not replied for {} s, so it can't hand over shards. Nothing was changed",
-            down_ms.div_ceil(1000)
-        )));
+        let down_s = down_ms.div_ceil(1000);
+        return refuse(format!("node {node} has not replied for {down_s} s, so it can't hand over shards"));
     }
     if state == OperatorState::Decommissioning {
         check_decommission(&survey.picture, &record.policy, node)?;
@@ -352,13 +319,12 @@ fn check_node_state(
     Ok((node, state))
 }
 
-fn unknown_node(survey: &Survey, node: NodeId) -> String {
-    let known: Vec<NodeId> = survey.nodes.iter().map(|node| node.id).collect();
-    format!("node {node} does not exist: the cluster has nodes {}", list(&known))
-}
-
-fn list(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+fn find_node(survey: &Survey, id: NodeId) -> Result<&PlacementNode> {
+    let Some(node) = survey.node(id) else {
+        let known = survey.nodes.iter().map(|node| node.id).join(", ");
+        return refuse(format!("node {id} does not exist: the cluster has nodes {known}"));
+    };
+    Ok(node)
 }
 
 /// Returns a copy of the policy with the changes from a request.

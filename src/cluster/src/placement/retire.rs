@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Duration;
 
-use super::driver::{PlacementDriver, change_record, read_record, system};
+use super::driver::PlacementDriver;
 use super::record::PlacementRecord;
 use super::survey::Survey;
 use kvorum_core::placement::OperatorState;
@@ -19,17 +19,15 @@ impl PlacementDriver {
     ///
     /// `Conflict` while a shard needs the node. `Denied` if the request needs an operator, or is not from the node.
     pub async fn answer_retire(self: Arc<Self>, node: NodeRecord) -> Result<()> {
-        let member = self.member()?;
-        let system = system(&member)?;
-        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
-        let survey = self.survey(&member, &read_record(&records).await?).await?;
+        let round = self.begin_round(TIMEOUT)?;
+        let survey = round.survey(&round.read_record().await?).await?;
         let update = |mut record: PlacementRecord, _| {
             // Use the stored states, so that two damaged nodes never count on each other.
             check(&survey.with_states(&record), &record, &node)?;
             record.set_state(node.id, OperatorState::Lost);
             Ok(record)
         };
-        change_record(&records, update).await?;
+        round.change_record(&update).await?;
         tracing::warn!(node = %node.id, "a node has damaged data, and will be rebuilt");
         self.changed.notify_one();
         Ok(())

@@ -22,7 +22,7 @@ use kvorum_raft::task::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, Expect, Operation, Outcome, RequestId, Result, ShardDescriptor, ShardId};
+use kvorum_types::{Error, Expect, Operation, Outcome, Result, ShardId};
 
 /// The ID of a new shard is this number plus the value of the counter [`keyspace::SPLIT_COUNTER`]. The
 /// initial shards of a cluster have lower IDs.
@@ -48,9 +48,10 @@ pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
 /// `Invalid` if the shard can't be split at this key. `Conflict` if its replicas are being changed. `Moved`
 /// if this node doesn't lead the shard. `Undetermined` if the shard may have been split.
 pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operator: bool) -> Result<ShardId> {
-    let id = allocate_id(member).await?;
+    let id =
+        ShardId(ID_OFFSET + member.increment(keyspace::SPLIT_COUNTER, "the counter for shard IDs").await?);
     reached("shard_id_allocated");
-    let request = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let request = member.new_request_id().await?;
     let operation = Operation::Split { at, child: id, by_operator };
     let new = match replica.execute(request, &operation, Instant::now() + SPLIT_TIMEOUT).await? {
         Outcome::Split { child } => child,
@@ -58,26 +59,13 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
         other => return Err(Error::corrupt(format!("unexpected outcome of a split: {other:?}"))),
     };
     reached("shard_split");
-    // If this fails, the leader of the new shard does it within a second.
-    if let Err(error) = add_to_catalogue(member, &new).await {
+    // Add the new shard to the catalogue, unless its leader has already done so. If this fails, that leader does it
+    // within a second.
+    let (key, value) = (keyspace::shard_record(&new.range.start), Some(codec::encode(&new).into()));
+    if let Err(error) =
+        member.write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value }).await
+    {
         tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");
     }
     Ok(id)
-}
-
-async fn allocate_id(member: &Member) -> Result<ShardId> {
-    let increment = Operation::Add { key: Bytes::from_static(keyspace::SPLIT_COUNTER), delta: 1 };
-    match member.write_system(increment).await? {
-        Outcome::Added { value, .. } => Ok(ShardId(ID_OFFSET + value as u64)),
-        other => Err(Error::corrupt(format!(
-            "unexpected outcome of incrementing the counter for shard IDs: {other:?}"
-        ))),
-    }
-}
-
-/// Adds a new shard to the catalogue, unless its leader has already done so.
-async fn add_to_catalogue(member: &Member, shard: &ShardDescriptor) -> Result<()> {
-    let key = keyspace::shard_record(&shard.range.start);
-    let value = Some(codec::encode(shard).into());
-    member.write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value }).await.map(drop)
 }

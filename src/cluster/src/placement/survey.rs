@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::calls::{LedShard, NodeReport};
 use super::record::PlacementRecord;
-use kvorum_core::placement::{ClusterPicture, PlacementShard, stop_obstacle};
+use kvorum_core::placement::{ClusterPicture, PlacementNode, PlacementShard, stop_obstacle};
 use kvorum_node::cluster_map;
-use kvorum_types::{ClusterVersion, KeyRange, NodeId, NodeRecord, ShardDescriptor, ShardId};
+use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// The minimum age of the boundary between two shards before they are merged automatically.
 const MERGE_AFTER_MS: u64 = 60_000;
@@ -31,6 +31,16 @@ impl Survey {
         let mut survey = self.clone();
         survey.picture.nodes.iter_mut().for_each(|node| node.state = record.state(node.id));
         survey
+    }
+
+    pub fn node(&self, id: NodeId) -> Option<&PlacementNode> {
+        self.picture.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the leader of a shard, or `Unavailable` if it is unknown.
+    pub fn leader(&self, id: ShardId) -> Result<NodeId> {
+        let leader = self.picture.shards.iter().find(|shard| shard.id == id).and_then(|shard| shard.leader);
+        leader.ok_or_else(|| Error::unavailable(format!("shard {id} has no known leader: retry later")))
     }
 
     /// Returns why a shard would become unavailable if `node` stopped now.

@@ -11,7 +11,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::try_join_all;
 use tokio::time::Duration;
 
@@ -26,11 +25,6 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
-const WHAT: &str = "the cluster version";
-
-pub async fn read(records: &SystemRecords<'_>) -> Result<ClusterVersion> {
-    Ok(records.find(&Bytes::from_static(keyspace::CLUSTER_VERSION), WHAT).await?.unwrap_or_default())
-}
 
 /// Raises the cluster version to the newest one that all nodes support, and updates `survey`. Does nothing if a
 /// node has not replied. If a step fails, some nodes may already have stored the new version, and the next
@@ -44,7 +38,19 @@ pub async fn raise(
     // `None` is less than any version.
     let common = survey.nodes.iter().map(|node| survey.max_version(node.id)).min().flatten();
     let Some(version) = common.filter(|common| *common > survey.picture.version) else { return };
-    match raise_to(version, member, records, record, survey).await {
+    let raised = async {
+        let store = |node| calls::STORE_VERSION.send(member.host(), node, &version, STORE_TIMEOUT);
+        try_join_all(survey.nodes.iter().map(|node| store(node.id))).await?;
+        let system = records.reads.replica.group();
+        system.ensure_leader().await?;
+        let is_known = |id| record.removed.contains(&id) || survey.nodes.iter().any(|node| node.id == id);
+        if let Some(new) = cluster_map::registry(system)?.iter().find(|node| !is_known(node.id)) {
+            return Err(Error::unavailable(format!("node {} has just joined", new.id)));
+        }
+        let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
+        records.change(&keyspace::CLUSTER_VERSION.into(), "the cluster version", raise).await.map(drop)
+    };
+    match raised.await {
         Ok(()) => {
             tracing::info!(%version, "raised the cluster version");
             survey.picture.version = version;
@@ -53,45 +59,8 @@ pub async fn raise(
     }
 }
 
-async fn raise_to(
-    version: ClusterVersion,
-    member: &Member,
-    records: &SystemRecords<'_>,
-    record: &PlacementRecord,
-    survey: &Survey,
-) -> Result<()> {
-    let store = |node| calls::STORE_VERSION.send(member.host(), node, &version, STORE_TIMEOUT);
-    try_join_all(survey.nodes.iter().map(|node| store(node.id))).await?;
-    let system = records.system.group();
-    system.ensure_leader().await?;
-    let is_known = |id| record.removed.contains(&id) || survey.nodes.iter().any(|node| node.id == id);
-    if let Some(new) = cluster_map::registry(system)?.iter().find(|node| !is_known(node.id)) {
-        return Err(Error::unavailable(format!("node {} has just joined", new.id)));
-    }
-    let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
-    records.change(&Bytes::from_static(keyspace::CLUSTER_VERSION), WHAT, raise).await.map(drop)
-}
-
 /// Answers [`calls::STORE_VERSION`].
 pub async fn answer_store(member: Arc<Member>, version: ClusterVersion) -> Result<()> {
     let stored = member.host().version().clone();
-    run_blocking("storing the cluster version", move || stored.raise(version)).await?;
-    Ok(())
-}
-
-/// Checks that the cluster may use a feature. `feature` is its name in the error message.
-///
-/// # Errors
-///
-/// `Invalid` if the cluster version is older than `needed`.
-pub fn require(survey: &Survey, needed: ClusterVersion, feature: &str) -> Result<()> {
-    let version = survey.picture.version;
-    if version >= needed {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "{feature} requires cluster version {needed}, but the cluster has version {version}. Nothing was changed: \
-         upgrade all nodes, and make sure that they are running. `kvorum --output json cluster nodes` shows the \
-         newest version that each node supports"
-    )))
+    run_blocking("storing the cluster version", move || stored.raise(version)).await.map(drop)
 }

@@ -87,10 +87,13 @@ impl RequestCheck<'_> {
     }
 
     fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
-        self.range(
-            Read,
-            &range.map_or_else(KeyRange::all, |range| KeyRange::new(range.start.clone(), range.end.clone())),
-        )
+        self.range(Read, &range.map_or_else(KeyRange::all, unvalidated_range))
+    }
+
+    /// Checks the ranges of a consumer. An empty list stands for all keys.
+    pub(super) fn read_subscribed(self, ranges: &[v1::KeyRange]) -> Result<()> {
+        self.read_range(ranges.first())?;
+        ranges.iter().try_for_each(|range| self.read_range(Some(range)))
     }
 
     pub fn read_prefix(self, prefix: &Bytes) -> Result<()> {
@@ -129,7 +132,7 @@ impl RequestCheck<'_> {
         commit.read_keys.iter().try_for_each(|key| self.read_key(key))?;
         commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
         for range in &commit.delete_ranges {
-            self.range(AccessLevel::Write, &KeyRange::new(range.start.clone(), range.end.clone()))?;
+            self.range(AccessLevel::Write, &unvalidated_range(range))?;
         }
         commit.writes.iter().try_for_each(|write| match &write.write {
             Some(
@@ -147,9 +150,7 @@ impl RequestCheck<'_> {
         match what {
             Some(What::Open(open)) => {
                 self.named(Write, GrantScope::Consumer, &open.name)?;
-                // An empty list stands for all keys.
-                self.read_range(open.ranges.first())?;
-                open.ranges.iter().try_for_each(|range| self.read_range(Some(range)))
+                self.read_subscribed(&open.ranges)
             }
             Some(What::Acknowledge(acknowledge)) => {
                 self.named(Write, GrantScope::Consumer, &acknowledge.name)
@@ -166,4 +167,8 @@ impl RequestCheck<'_> {
             _ => self.unrestricted(),
         }
     }
+}
+
+fn unvalidated_range(range: &v1::KeyRange) -> KeyRange {
+    KeyRange::new(range.start.clone(), range.end.clone())
 }

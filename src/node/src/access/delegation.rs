@@ -5,7 +5,7 @@
 //! against this user's permissions. So the handlers of these gRPC calls need no checks of their own.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,20 +22,20 @@ use kvorum_types::{NodeRecord, Result};
 /// When there are this many clients, all are discarded. Requests in progress keep their clients.
 const MAX_CLIENTS: usize = 1024;
 
+/// The clients of all users share one connection to each node.
+type SharedLinks = Arc<Mutex<HashMap<String, Weak<dyn Link>>>>;
+
 /// The node's internal clients, by user.
 pub struct DelegatedClients {
-    dialer: Arc<SharedLinks>,
+    dialer: Arc<dyn Dialer>,
+    links: SharedLinks,
     own: NodeRecord,
     clients: Mutex<HashMap<String, Arc<InternalClient>>>,
 }
 
 impl DelegatedClients {
     pub fn new(dialer: Arc<dyn Dialer>, own: NodeRecord) -> Self {
-        Self {
-            dialer: Arc::new(SharedLinks { dialer, links: Mutex::default() }),
-            own,
-            clients: Mutex::default(),
-        }
+        Self { dialer, links: Arc::default(), own, clients: Mutex::default() }
     }
 
     /// Returns the client of a user.
@@ -50,7 +50,11 @@ impl DelegatedClients {
                 clients.clear();
             }
             let create = || {
-                let dialer = DelegatingDialer { shared: self.dialer.clone(), user: user.into() };
+                let dialer = DelegatingDialer {
+                    dialer: self.dialer.clone(),
+                    links: self.links.clone(),
+                    user: user.into(),
+                };
                 Arc::new(InternalClient::new(Arc::new(dialer), self.own.clone()))
             };
             clients.entry(user.to_owned()).or_insert_with(create).clone()
@@ -59,34 +63,26 @@ impl DelegatedClients {
     }
 }
 
-/// The clients of all users share one connection to each node.
-struct SharedLinks {
-    dialer: Arc<dyn Dialer>,
-    links: Mutex<HashMap<String, std::sync::Weak<dyn Link>>>,
-}
-
 struct DelegatingDialer {
-    shared: Arc<SharedLinks>,
+    dialer: Arc<dyn Dialer>,
+    links: SharedLinks,
     user: Arc<str>,
 }
 
 impl Dialer for DelegatingDialer {
     fn link(&self, addr: &str) -> Arc<dyn Link> {
-        let mut links = self.shared.links.lock();
-        let link = links
-            .get(addr)
-            .and_then(std::sync::Weak::upgrade)
-            .unwrap_or_else(|| self.shared.dialer.link(addr));
+        let mut links = self.links.lock();
+        let link = links.get(addr).and_then(Weak::upgrade).unwrap_or_else(|| self.dialer.link(addr));
         links.insert(addr.to_owned(), Arc::downgrade(&link));
         Arc::new(DelegatingLink { link, user: self.user.clone() })
     }
 
     fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {
-        self.shared.dialer.map(addr)
+        self.dialer.map(addr)
     }
 
     fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
-        self.shared.dialer.status(addr)
+        self.dialer.status(addr)
     }
 }
 

@@ -1,38 +1,23 @@
 //! Removes from replies what the user may not see.
 
+use super::check::RequestCheck;
 use kvorum_core::access::AccessLevel::Read;
 use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
-use kvorum_types::{Error, KeyRange};
+use kvorum_types::Error;
 
 /// Removes the entries of lists that the user may not read. `is_list` is true if the request asked for all consumers.
-pub fn filter_reply(permissions: &Permissions, is_list: bool, reply: &mut Reply) {
-    let may_read = |scope, name: &str| permissions.allows(Read, scope, name);
-    match reply {
-        Reply::Consumer(reply) if is_list => reply.consumers.retain(|consumer| {
-            may_read(GrantScope::Consumer, &consumer.name) && may_read_keys(permissions, consumer)
-        }),
-        Reply::Consumer(reply) => {
-            for consumer in
-                reply.consumers.iter_mut().filter(|consumer| !may_read_keys(permissions, consumer))
-            {
-                // During a scan, the cursor contains a key.
-                (consumer.cursor, consumer.ranges) = Default::default();
-            }
-        }
-        _ => {}
+pub fn filter_reply(check: RequestCheck<'_>, is_list: bool, reply: &mut Reply) {
+    let Reply::Consumer(reply) = reply else { return };
+    let may_read_keys = |consumer: &v1::ConsumerRecord| check.read_subscribed(&consumer.ranges).is_ok();
+    if is_list {
+        let may_read = |name: &str| check.user.permissions.allows(Read, GrantScope::Consumer, name);
+        reply.consumers.retain(|consumer| may_read(&consumer.name) && may_read_keys(consumer));
     }
-}
-
-fn may_read_keys(permissions: &Permissions, consumer: &v1::ConsumerRecord) -> bool {
-    let allows = |range: &v1::KeyRange| {
-        permissions.allows_range(Read, &KeyRange::new(range.start.clone(), range.end.clone()))
-    };
-    if consumer.ranges.is_empty() {
-        permissions.allows_range(Read, &KeyRange::all())
-    } else {
-        consumer.ranges.iter().all(allows)
+    for consumer in reply.consumers.iter_mut().filter(|consumer| !may_read_keys(consumer)) {
+        // During a scan, the cursor contains a key.
+        (consumer.cursor, consumer.ranges) = Default::default();
     }
 }
 

@@ -10,8 +10,7 @@ use parking_lot::Mutex;
 
 use kvorum_gateway::{QuotaPermit, UserRights};
 use kvorum_pacing::RateLimiter;
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 const CONNECTION_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -34,27 +33,19 @@ impl Quotas {
     /// Counts a connection. Connections are counted even without a limit, so that a new limit includes them.
     pub fn open_connection(&self, user: &UserRights) -> Result<QuotaPermit> {
         let limit = user.record.quota.connections;
-        let permit = QuotaPermit::take(
-            &self.usage(user).connections,
-            1,
-            if limit == 0 { u64::MAX } else { limit.into() },
-        );
+        let max = if limit == 0 { u64::MAX } else { limit.into() };
+        let permit = QuotaPermit::take(&self.usage(user).connections, 1, max);
         permit.ok_or_else(|| exceeded(user, &format!("{limit} connections"), CONNECTION_RETRY_PAUSE))
     }
 
     /// Counts a request towards the user's rate.
     pub fn count_request(&self, user: &UserRights) -> Result<()> {
-        match user.record.quota.requests_per_s {
-            0 => Ok(()),
-            limit => {
-                let usage = self.usage(user);
-                let (mut rate, now) = (usage.rate.lock(), Instant::now());
-                let rate = rate.get_or_insert_with(|| RateLimiter::per_second(limit.into()));
-                rate.set_rate(limit.into(), now);
-                rate.take(1, now)
-                    .map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
-            }
-        }
+        let limit @ 1.. = user.record.quota.requests_per_s else { return Ok(()) };
+        let usage = self.usage(user);
+        let (mut rate, now) = (usage.rate.lock(), Instant::now());
+        let rate = rate.get_or_insert_with(|| RateLimiter::per_second(limit.into()));
+        rate.set_rate(limit.into(), now);
+        rate.take(1, now).map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
     }
 }
 

@@ -38,18 +38,13 @@ pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Tim
 pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> Result<()> {
     let request = (rand::random::<u128>(), name.to_owned(), change);
     let deadline = Instant::now() + CHANGE_TIMEOUT;
-    let mut backoff = Backoff::REQUEST;
-    loop {
-        match member.call_system_leader(CHANGE_RULES, &request).await {
-            Ok(_) => return Ok(()),
-            Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt) => return Err(error),
-            Err(error) if Instant::now() >= deadline => {
-                return Err(Error::undetermined(format!(
-                    "the change may or may not have been stored ({error}): see `kvorum user list` and `kvorum role list`"
-                )));
-            }
-            Err(_) => backoff.wait().await,
-        }
+    let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
+    let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
+    match Backoff::REQUEST.retry(|| member.call_system_leader(CHANGE_RULES, &request), may_retry).await {
+        Err(error) if !is_final(&error) => Err(Error::undetermined(format!(
+            "the change may or may not have been stored ({error}): see `kvorum user list` and `kvorum role list`"
+        ))),
+        result => result,
     }
 }
 
@@ -69,8 +64,8 @@ pub async fn answer_change(
     let records = rows.records(&system, Instant::now() + ANSWER_TIMEOUT);
     records.check_leads()?;
     if matches!(&change, AccessChange::Grant(grant) if grant.scope == GrantScope::Namespace) {
-        let stored = records.find(&keyspace::CLUSTER_VERSION.into(), "the cluster version").await?;
-        ClusterVersion::NAMESPACES.check_reached(stored.unwrap_or_default(), "grants for namespaces")?;
+        ClusterVersion::NAMESPACES
+            .check_reached(records.cluster_version().await?, "grants for namespaces")?;
     }
     let apply =
         |old: Option<AccessRules>, _| old.unwrap_or_default().apply(id, &name, change.clone()).map(Some);

@@ -23,10 +23,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster_map::leader_of;
 use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use crate::stall_detector::StallReports;
-use kvorum_raft::{AlignedTimer, Leadership, task};
+use kvorum_raft::{AlignedTimer, task};
 use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_replica::read_index::ReadRequirement;
@@ -83,14 +84,20 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         every.set_period(if replicas.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL });
         let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
         match resolved_ts {
-            Ok(resolved_ts) => member.closed_timestamps().update_node_wide(resolved_ts.into_iter()),
+            Ok(resolved_ts) => member.closed_timestamps.update_node_wide(resolved_ts.into_iter()),
             Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
         }
-        member.health().refresh();
+        member.health.refresh();
+        let mut shards_by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        for group in replicas.iter().map(|replica| replica.group()) {
+            if let Some(leader) = leader_of(group) {
+                shards_by_leader.entry(leader).or_default().push(group.id());
+            }
+        }
         // Send the requests in parallel, so that a slow leader doesn't delay the others. Each leader has at
         // most one pending request.
-        for (leader, shards) in shards_by_leader(member.record().id, &replicas) {
-            let Some(guard) = member.closed_timestamps().start_request(leader) else { continue };
+        for (leader, shards) in shards_by_leader {
+            let Some(guard) = member.closed_timestamps.requests.try_lock(leader) else { continue };
             let member = Arc::clone(&member);
             task::spawn(async move {
                 if let Err(error) = request_update(&member, leader, shards).await {
@@ -107,41 +114,25 @@ fn is_active(replica: &Replica) -> bool {
     !replica.group().is_hibernating() || replica.group().is_in_use()
 }
 
-/// Returns the shards of the given replicas, grouped by leader. Shards whose leader is unknown are omitted.
-fn shards_by_leader(own: NodeId, replicas: &[Arc<Replica>]) -> BTreeMap<NodeId, Vec<ShardId>> {
-    let mut shards: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
-    for replica in replicas {
-        let leader = match replica.group().leadership() {
-            Leadership::Leading(_) => Some(own),
-            Leadership::Following { leader } => leader,
-            Leadership::Stopped { .. } => None,
-        };
-        if let Some(leader) = leader {
-            shards.entry(leader).or_default().push(replica.group().id());
-        }
-    }
-    shards
-}
-
 async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardId>) -> Result<()> {
     let requested_at = Instant::now();
-    let reply = if leader == member.record().id {
+    let reply = if leader == member.record.id {
         create_reply(member, shards).await?
     } else {
         let is_used =
             |shard: &ShardId| member.replicas().of(*shard).is_some_and(|replica| replica.group().is_in_use());
         let used = shards.iter().copied().filter(is_used).collect();
-        let (from, health) = (member.record().id, member.health().reports());
+        let (from, health) = (member.record.id, member.health.reports());
         let request = ClosedTimestampRequest { from, shards, used, health };
         let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + NETWORK_TIMEOUT;
         let reply = CALL.send(member.host(), leader, &request, timeout).await?;
-        member.health().receive(leader, &reply.health);
+        member.health.receive(leader, &reply.health);
         reply
     };
     if reply.closed == Timestamp::ZERO {
         return Ok(());
     }
-    member.closed_timestamps().record(reply.closed, requested_at);
+    member.closed_timestamps.ages.lock().record(reply.closed, requested_at);
     for (shard, index) in reply.indexes {
         if let Some(replica) = member.replicas().of(shard) {
             replica.apply_closed_timestamp_update(ClosedTimestampUpdate { closed: reply.closed, index });
@@ -159,7 +150,7 @@ pub async fn answer(
     member: Arc<Member>,
     ClosedTimestampRequest { from, shards, used, health }: ClosedTimestampRequest,
 ) -> Result<ClosedTimestampReply> {
-    member.health().receive(from, &health);
+    member.health.receive(from, &health);
     for replica in used.into_iter().filter_map(|shard| member.replicas().of(shard)) {
         replica.group().mark_used();
     }
@@ -176,15 +167,12 @@ async fn create_reply(member: &Arc<Member>, shards: Vec<ShardId>) -> Result<Clos
     let used: Vec<_> = replicas.into_iter().filter(|replica| replica.group().is_in_use()).collect();
     if used.is_empty() {
         let (closed, indexes) = (Timestamp::ZERO, Vec::new());
-        return Ok(ClosedTimestampReply { closed, indexes, health: member.health().reports() });
+        return Ok(ClosedTimestampReply { closed, indexes, health: member.health.reports() });
     }
-    let closed =
-        tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps().take(1)).await.map_err(|_| {
-            Error::unavailable(format!(
-                "the timestamp oracle didn't answer within {} ms",
-                ORACLE_TIMEOUT.as_millis()
-            ))
-        })??;
+    let closed = tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps.take(1)).await.map_err(|_| {
+        let timeout_ms = ORACLE_TIMEOUT.as_millis();
+        Error::unavailable(format!("the timestamp oracle didn't answer within {timeout_ms} ms"))
+    })??;
     let deadline = Instant::now() + BARRIER_TIMEOUT;
     let need = ReadRequirement::Snapshot(closed);
     let index_of = async |replica: Arc<Replica>| {
@@ -193,5 +181,5 @@ async fn create_reply(member: &Arc<Member>, shards: Vec<ShardId>) -> Result<Clos
         Some((replica.group().id(), index))
     };
     let indexes = join_all(used.into_iter().map(index_of)).await.into_iter().flatten().collect();
-    Ok(ClosedTimestampReply { closed, indexes, health: member.health().reports() })
+    Ok(ClosedTimestampReply { closed, indexes, health: member.health.reports() })
 }

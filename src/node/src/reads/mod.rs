@@ -20,28 +20,24 @@
 //! closed timestamps from the leaders, and [`kvorum_replica::changes`] reads the changelog.
 
 mod batch;
-mod closed_timestamp_updates;
+pub mod closed_timestamp_updates;
 
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use itertools::Itertools;
 use tokio::time::{Duration, Instant};
 
 use crate::txn::{TxnRouter, resolve};
-use kvorum_core::shard::{CountPage, PageRequest, ResolvedTxns, ScanPage};
+use kvorum_core::shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::read_index::{self, ReadIndexReply, ReadIndexRequest};
-use kvorum_replica::reads::{ReadAttempt, ReadSource, ReadTimestamp};
+use kvorum_replica::reads::{ReadSource, ReadTimestamp};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{
     Error, ErrorKind, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result,
     Timestamp,
-};
-
-pub use closed_timestamp_updates::{
-    CALL as CLOSED_TIMESTAMP_CALL, answer as answer_closed_timestamp_request,
-    run as run_closed_timestamp_updates,
 };
 
 /// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
@@ -101,19 +97,15 @@ impl<T> ReadResponse<T> {
 fn count_read(level: ReadLevel, role: ReplicaRole) {
     // Look up the counters only once, since there are many reads. The metrics recorder is installed before
     // the first read.
-    static COUNTERS: LazyLock<Vec<metrics::Counter>> = LazyLock::new(|| {
-        let kinds = ReadLevel::ALL.into_iter().flat_map(|level| ReplicaRole::ALL.map(|role| (level, role)));
-        kinds
-            .map(|(level, role)| {
-                metrics::counter!("kvorum_reads_total", "level" => level.name(), "role" => role.name())
-            })
-            .collect()
-    });
-    let position =
-        |level: ReadLevel, role: ReplicaRole| level as usize * ReplicaRole::ALL.len() + role as usize;
-    if let Some(counter) = COUNTERS.get(position(level, role)) {
-        counter.increment(1);
-    }
+    static COUNTERS: LazyLock<[[metrics::Counter; ReplicaRole::ALL.len()]; ReadLevel::ALL.len()]> =
+        LazyLock::new(|| {
+            let counter = |level: ReadLevel, role: ReplicaRole| {
+                let labels = [("level", level.name()), ("role", role.name())];
+                metrics::counter!("kvorum_reads_total", &labels)
+            };
+            ReadLevel::ALL.map(|level| ReplicaRole::ALL.map(|role| counter(level, role)))
+        });
+    COUNTERS[level as usize][role as usize].increment(1);
 }
 
 /// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
@@ -123,6 +115,8 @@ struct ReadPlan {
     /// The maximum and the actual staleness of a bounded-staleness read, in milliseconds. `None` for other
     /// reads.
     bound: Option<(u64, u64)>,
+    /// The outcomes of the transactions whose locks were found. They are valid only for the current timestamp.
+    resolved: ResolvedTxns,
 }
 
 /// Reads one replica, and resolves the locks that it finds.
@@ -144,23 +138,24 @@ impl ReplicaReader<'_> {
     /// The errors of [`Replica::get_latest`]; `Unavailable` if the outcome of a transaction that has locked
     /// the key can't be determined before the deadline.
     pub async fn get(&self, key: &Bytes, at: ReadAt) -> Result<ReadResponse<Option<Record>>> {
-        let keys = std::slice::from_ref(key);
-        if at != ReadAt::Latest {
-            return Ok(Box::pin(self.get_many(keys, at)).await?.map(|mut records| records.pop().flatten()));
-        }
-        // Determine the timestamp before the read, so that the result includes all writes up to it.
-        let at = self.replica.closed_ts();
-        let (seen, ready) = self.replica.get_latest(key, self.deadline).await?;
-        match seen {
-            ReadAttempt::Read(value) => {
-                Ok(ReadResponse { value, at, ready, level: ReadLevel::Linearizable, staleness_ms: 0 })
+        if at == ReadAt::Latest {
+            // Determine the timestamp before the read, so that the result includes all writes up to it.
+            let at = self.replica.closed_ts();
+            if let (ReadAttempt::Read(value), ready) = self.replica.get_latest(key, self.deadline).await? {
+                return Ok(ReadResponse {
+                    value,
+                    at,
+                    ready,
+                    level: ReadLevel::Linearizable,
+                    staleness_ms: 0,
+                });
             }
             // Read again at a new timestamp. If the transaction that holds the lock commits after this
             // timestamp, the read can ignore its writes (rule R3).
-            ReadAttempt::Locked(_) => Ok(Box::pin(self.get_many(keys, ReadAt::Latest))
-                .await?
-                .map(|mut records| records.pop().flatten())),
         }
+        let ReadResponse { value: mut records, at, ready, level, staleness_ms } =
+            Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
+        Ok(ReadResponse { value: records.pop().flatten(), at, ready, level, staleness_ms })
     }
 
     /// Reads several keys at the same timestamp. For [`ReadAt::Latest`], this is a new timestamp (rule R2).
@@ -171,16 +166,14 @@ impl ReplicaReader<'_> {
     /// The errors of [`get`](Self::get); `TooOld` for a timestamp below the safe point.
     pub async fn get_many(&self, keys: &[Bytes], at: ReadAt) -> Result<ReadResponse<Vec<Option<Record>>>> {
         let mut plan = self.plan(at).await?;
-        let mut resolved = ResolvedTxns::default();
         loop {
-            let (seen, ready) = self.replica.get_at(keys, plan.read_ts, &resolved, self.deadline).await?;
+            let (seen, ready) =
+                self.replica.get_at(keys, plan.read_ts, &plan.resolved, self.deadline).await?;
             match seen {
                 ReadAttempt::Read(records) => return Ok(plan.response(records, ready)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
                 // small.
-                ReadAttempt::Locked(locks) => {
-                    Box::pin(self.resolve_locks(&mut plan, &mut resolved, locks)).await?
-                }
+                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
             }
         }
     }
@@ -192,19 +185,16 @@ impl ReplicaReader<'_> {
     /// The errors of [`get_many`](Self::get_many).
     pub async fn page(&self, mut request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
         let mut plan = self.plan(at).await?;
-        let mut resolved = ResolvedTxns::default();
         loop {
             request.at = plan.read_ts.at;
             let confirm = plan.read_ts.confirm;
             let (seen, ready) =
-                self.replica.scan_page(request.clone(), confirm, &resolved, self.deadline).await?;
+                self.replica.scan_page(request.clone(), confirm, &plan.resolved, self.deadline).await?;
             match seen {
                 ReadAttempt::Read(page) => return Ok(plan.response(page, ready)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
                 // small.
-                ReadAttempt::Locked(locks) => {
-                    Box::pin(self.resolve_locks(&mut plan, &mut resolved, locks)).await?
-                }
+                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
             }
         }
     }
@@ -216,20 +206,18 @@ impl ReplicaReader<'_> {
     /// The errors of [`get_many`](Self::get_many).
     pub async fn count(&self, range: &KeyRange, at: ReadAt) -> Result<ReadResponse<CountPage>> {
         let mut plan = self.plan(at).await?;
-        let mut resolved = ResolvedTxns::default();
         loop {
             let ready = self.replica.wait_readable_at(plan.read_ts, self.deadline).await?;
-            let page = self.replica.count_page(range.clone(), plan.read_ts.at, resolved.clone()).await?;
+            let page = self.replica.count_page(range.clone(), plan.read_ts.at, plan.resolved.clone()).await?;
             if page.locks.is_empty() {
                 return Ok(plan.response(page, ready));
             }
-            Box::pin(self.resolve_locks(&mut plan, &mut resolved, page.locks)).await?;
+            Box::pin(self.resolve_locks(&mut plan, page.locks)).await?;
         }
     }
 
     async fn plan(&self, at: ReadAt) -> Result<ReadPlan> {
-        let plan =
-            |at, level, bound| ReadPlan { read_ts: ReadTimestamp { at, confirm: false }, level, bound };
+        let plan = ReadPlan::new;
         match at {
             ReadAt::Latest => {
                 let now = self.replica.read_timestamp(Timestamp::ZERO).await?;
@@ -238,8 +226,7 @@ impl ReplicaReader<'_> {
             // A closed timestamp is never in the future, so it needs no check with the oracle.
             ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => Ok(plan(at, ReadLevel::Snapshot, None)),
             ReadAt::Snapshot(at) => {
-                let at = self.replica.read_timestamp(at).await?;
-                Ok(plan(at, ReadLevel::Snapshot, None))
+                Ok(plan(self.replica.read_timestamp(at).await?, ReadLevel::Snapshot, None))
             }
             ReadAt::Bounded { max_staleness_ms } => {
                 if let Some((at, age_ms)) = self.replica.closed_within(self.node_wide, max_staleness_ms) {
@@ -271,14 +258,8 @@ impl ReplicaReader<'_> {
 
     /// Prepares the next attempt of a read that has found locks. A bounded-staleness read moves to a
     /// timestamp before the locks, if that timestamp is recent enough. In all other cases, this method
-    /// determines the outcomes of the transactions that hold the locks, and adds them to `resolved`. These
-    /// outcomes are valid only for the current read timestamp.
-    async fn resolve_locks(
-        &self,
-        plan: &mut ReadPlan,
-        resolved: &mut ResolvedTxns,
-        locks: Vec<Lock>,
-    ) -> Result<()> {
+    /// determines the outcomes of the transactions that hold the locks, and adds them to the plan.
+    async fn resolve_locks(&self, plan: &mut ReadPlan, locks: Vec<Lock>) -> Result<()> {
         let _timer = WaitTimer::start(WaitCause::Lock);
         if let Some((max_staleness_ms, _)) = plan.bound
             && let Some(first) = locks.iter().map(|lock| lock.prepare_ts).min()
@@ -286,42 +267,30 @@ impl ReplicaReader<'_> {
         {
             let before = first.prev();
             if let Some(age_ms) = self.replica.age_ms(before).filter(|age_ms| *age_ms <= max_staleness_ms) {
-                *plan = ReadPlan {
-                    read_ts: ReadTimestamp { at: before, confirm: false },
-                    bound: Some((max_staleness_ms, age_ms)),
-                    level: plan.level,
-                };
-                *resolved = ResolvedTxns::default();
+                *plan = ReadPlan::new(before, plan.level, Some((max_staleness_ms, age_ms)));
                 return Ok(());
             }
         }
-        let mut holders: Vec<Lock> = Vec::new();
-        for lock in locks {
-            if !holders.iter().any(|known| known.txn == lock.txn) {
-                holders.push(lock);
-            }
-        }
+        let holders: Vec<Lock> = locks.into_iter().unique_by(|lock| lock.txn).collect();
         let requests = holders.iter().map(|lock| resolve(self.router, lock, plan.read_ts.at, self.deadline));
         let resolutions = futures::future::try_join_all(requests).await?;
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
         plan.read_ts.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
         let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
-        resolved.extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
+        plan.resolved.extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
         Ok(())
     }
 }
 
 impl ReadPlan {
+    fn new(at: Timestamp, level: ReadLevel, bound: Option<(u64, u64)>) -> Self {
+        let read_ts = ReadTimestamp { at, confirm: false };
+        Self { read_ts, level, bound, resolved: ResolvedTxns::default() }
+    }
+
     fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {
         let staleness_ms = self.bound.map_or(0, |(_, age_ms)| age_ms);
         ReadResponse { value, at: self.read_ts.at, ready, level: self.level, staleness_ms }
-    }
-}
-
-impl<T> ReadResponse<T> {
-    fn map<U>(self, change: impl FnOnce(T) -> U) -> ReadResponse<U> {
-        let Self { value, at, ready, level, staleness_ms } = self;
-        ReadResponse { value: change(value), at, ready, level, staleness_ms }
     }
 }

@@ -137,7 +137,7 @@ pub async fn watch_restores(member: Weak<Member>) {
         };
         match records {
             Ok(records) => {
-                member.is_restoring().store(!records.is_empty(), Ordering::Relaxed);
+                member.is_restoring.store(!records.is_empty(), Ordering::Relaxed);
                 checked = version;
             }
             Err(error) => tracing::debug!(%error, "can't check whether a backup is being restored; retrying"),
@@ -147,7 +147,7 @@ pub async fn watch_restores(member: Weak<Member>) {
 
 /// Reports an unfinished restore. Only the nodes with a replica of the system shard know about it.
 pub fn unfinished_restore(member: &Member) -> Option<Problem> {
-    member.is_restoring().load(Ordering::Relaxed).then(|| {
+    member.is_restoring.load(Ordering::Relaxed).then(|| {
         Problem::new(
             ProblemKind::RestoreUnfinished,
             "a restore or an import is running or was interrupted, so the data is incomplete",

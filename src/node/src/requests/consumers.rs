@@ -17,7 +17,7 @@ use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::v1::consumer_request::What;
 use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{ClusterId, Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{ClusterId, Error, KeyRange, Result, Timestamp};
 
 const MAX_CONSUMERS: usize = 1000;
 /// The maximum total size of the start and end keys of a consumer's ranges. It is limited because a list of
@@ -67,20 +67,16 @@ impl ConsumerState {
         mut self,
         name: &str,
         epoch: u64,
-        cursor: (&Cursor, Bytes),
+        (cursor, bytes): (&Cursor, Bytes),
         now: Timestamp,
     ) -> Result<Self> {
         if epoch != self.epoch {
-            return Err(Error::new(
-                ErrorKind::Denied,
-                format!(
-                    "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
+            return Err(Error::denied(format!(
+                "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
                      with epoch {epoch} is rejected: stop this process, or open the consumer again",
-                    self.epoch
-                ),
-            ));
+                self.epoch
+            )));
         }
-        let (cursor, bytes) = cursor;
         if !self.cursor.is_empty() {
             let current = Cursor::decode(&self.cursor)?;
             if position(cursor.state()) < position(current.state()) {
@@ -171,8 +167,7 @@ impl Consumers<'_> {
         validate::name("a consumer", &name)?;
         let ranges =
             if ranges.is_empty() { Vec::new() } else { convert::subscribed_ranges(ranges, Vec::new())? };
-        let size_bytes = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
-        let range_bytes: usize = ranges.iter().map(size_bytes).sum();
+        let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
         if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
             return Err(Error::invalid(format!(
                 "the ranges of consumer {name} have {range_bytes} bytes (limit {MAX_RANGE_BYTES}), and the \
@@ -181,9 +176,10 @@ impl Consumers<'_> {
                 opening.len()
             )));
         }
+        let key_ranges = validate::subscribed_ranges(&ranges)?;
         if !start.is_empty() {
             let start = Cursor::decode(&start)?;
-            start.check(self.cluster, &validate::subscribed_ranges(&ranges)?)?;
+            start.check(self.cluster, &key_ranges)?;
             check_not_future(&start, self.records.now().await?)?;
         }
         let opening = ConsumerOpening { id: opening, ranges, reset, start };
@@ -194,7 +190,6 @@ impl Consumers<'_> {
                  `kvorum consumer drop`"
             )));
         }
-        let key_ranges = validate::subscribed_ranges(&opening.ranges)?;
         let change = |old: Option<ConsumerState>, now| {
             // The client library checks this too, but another process may have created the consumer since
             // then.
@@ -286,6 +281,7 @@ pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_types::ErrorKind;
 
     const CLUSTER: ClusterId = ClusterId(7);
 

@@ -8,14 +8,13 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::consumers::Consumers;
-use super::feature::{CommitDraft, FeatureContext, Features, missing};
+use super::feature::{CommitDraft, FeatureContext, FeatureEntry, Features, missing};
 use super::guarded_writes::GuardedWrites;
 use super::in_flight::InFlightGuard;
 use super::{backup, history, locks};
-use crate::internal_rows::rest;
-use crate::member::Member;
+use crate::internal_rows::{self, first_part, rest};
 use crate::reads::ReadResponse;
-use crate::txn::{self, TxnRouter};
+use crate::txn;
 use kvorum_core::disk_space::needs_of_command;
 use kvorum_core::shard::{ChangesPage, PageRequest, check_in_history};
 use kvorum_core::txn::TxnCommit;
@@ -34,28 +33,18 @@ const MAX_SEEN_AGE: Duration = Duration::from_secs(2);
 
 /// Handles client requests with the replicas of this node.
 pub struct Dispatcher {
-    member: Arc<Member>,
-    router: TxnRouter,
-    node: Arc<FeatureContext>,
-    features: Features,
+    pub node: Arc<FeatureContext>,
+    pub features: Features,
     guarded: GuardedWrites,
 }
 
 impl Dispatcher {
-    pub fn new(node: Arc<FeatureContext>, router: TxnRouter, features: Features) -> Self {
+    pub fn new(node: Arc<FeatureContext>, features: &[FeatureEntry]) -> Self {
+        let features = Features::new(features, &node);
         let checks =
             features.all().iter().filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
-        router.set_write_checks(checks.collect());
-        let guarded = GuardedWrites::new(node.rows.clone(), router.clone());
-        Self { member: node.member.clone(), router, node, features, guarded }
-    }
-
-    pub fn features(&self) -> &Features {
-        &self.features
-    }
-
-    pub fn feature_context(&self) -> &Arc<FeatureContext> {
-        &self.node
+        node.rows.router.set_write_checks(checks.collect());
+        Self { guarded: GuardedWrites::new(node.rows.clone()), node, features }
     }
 
     /// Handles a request, without checking permissions.
@@ -65,15 +54,15 @@ impl Dispatcher {
 
     fn validate(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
         let header = convert::header_of(&request)?;
-        header.check_cluster(self.member.cluster())?;
-        self.member.check_no_rival()?;
+        header.check_cluster(self.node.member.cluster)?;
+        self.node.member.check_no_rival()?;
         let deadline = Instant::now() + header.deadline;
         let request = convert::validate_request(*request)?;
         let Some(at) = history::chosen_timestamp(&request) else {
             return Ok(self.handle(request, header.id, deadline));
         };
         Ok(Box::pin(async move {
-            history::check(&self.member, at, deadline).await?;
+            history::check(&self.node.member, at, deadline).await?;
             self.handle(request, header.id, deadline).await
         }))
     }
@@ -108,12 +97,8 @@ impl Dispatcher {
                 if operations.is_empty() {
                     return Box::pin(self.commit(commit, TxnCommit::normalise, deadline));
                 }
-                Box::pin(
-                    self.commit_draft(
-                        CommitDraft { commit, operations, has_internal_limits: false },
-                        deadline,
-                    ),
-                )
+                let draft = CommitDraft { commit, operations, has_internal_limits: false };
+                Box::pin(self.commit_draft(draft, deadline))
             }
             ValidatedRequest::ChangesPage(query) => Box::pin(self.changes_page(query, deadline)),
             ValidatedRequest::Consumer(what) => Box::pin(self.consumer(what, deadline)),
@@ -124,14 +109,14 @@ impl Dispatcher {
             }),
             ValidatedRequest::Backup(What::Write(write)) => Box::pin(self.restore(id, write, deadline)),
             ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
-                Box::pin(history::advance(&self.member, ts, deadline))
+                Box::pin(history::advance(&self.node.member, ts, deadline))
             }
             ValidatedRequest::Backup(What::DiscardHistoryAt(key)) => {
                 Box::pin(history::discard(&self.node.rows, key, id, deadline))
             }
             ValidatedRequest::Timestamp => Box::pin(async {
                 let _timer = WaitTimer::start(WaitCause::Timestamp);
-                let ts = self.member.timestamps().take(1).await?;
+                let ts = self.node.member.timestamps.take(1).await?;
                 Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
             }),
             ValidatedRequest::Empty => Box::pin(async { Ok(Reply::Empty(v1::EmptyReply {})) }),
@@ -153,11 +138,11 @@ impl Dispatcher {
                 (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
             return convert::write_reply(kind, Box::pin(reads.batch(conditions, then, otherwise)).await?);
         }
-        self.router.check_space(|| needs_of_command(operation)).await?;
+        self.node.rows.router.check_space(|| needs_of_command(operation)).await?;
         let id = match id {
             Some(id) => id,
             None => {
-                let seen = self.member.timestamps().recent(MAX_SEEN_AGE).await?;
+                let seen = self.node.member.timestamps.recent(MAX_SEEN_AGE).await?;
                 RequestId { seen_ts: seen, unique: rand::random() }
             }
         };
@@ -215,18 +200,18 @@ impl Dispatcher {
                 check_in_history(commit.id.seen_ts, replica.group().state().history_start)?;
             }
         }
-        read_timestamp(self.member.timestamps(), commit.id.seen_ts).await.map(drop)
+        read_timestamp(&self.node.member.timestamps, commit.id.seen_ts).await.map(drop)
     }
 
     async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
-        let commit_ts = txn::commit(&self.router, commit, deadline).await?;
+        let commit_ts = txn::commit(&self.node.rows.router, commit, deadline).await?;
         Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
     }
 
     /// Commits a transaction with operations for features, which first translate them into reads and writes.
     async fn commit_draft(&self, mut draft: CommitDraft, deadline: Instant) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
-        read_timestamp(self.member.timestamps(), draft.commit.id.seen_ts).await?;
+        read_timestamp(&self.node.member.timestamps, draft.commit.id.seen_ts).await?;
         for feature in self.features.all() {
             feature.add_to_commit(&mut draft, deadline).await?;
         }
@@ -295,26 +280,22 @@ impl Dispatcher {
             return Ok(Reply::ScanPage(v1::ScanPageReply { at_ts, ..Default::default() }));
         }
         let replica = match scan.direction {
-            Direction::Forward => self.member.replicas().containing(&scan.range.start),
-            Direction::Reverse => self.member.replicas().containing_below(scan.range.end.as_ref()),
+            Direction::Forward => self.node.member.replicas().containing(&scan.range.start),
+            Direction::Reverse => self.node.member.replicas().containing_below(scan.range.end.as_ref()),
         };
         let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
-        let Some(here) = replica.group().state().descriptor.range.intersect(&scan.range) else {
-            return Err(not_here(&scan.range.start));
-        };
+        let here = first_part(&replica.group().state().descriptor.range, &scan.range, scan.direction);
+        let here = here.ok_or_else(|| not_here(&scan.range.start))?;
         let (guard, reads) = (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
+        let next_bound = |next: Option<Bytes>| {
+            Some(user_bound(&next.or_else(|| rest(&here, &scan.range, scan.direction))?))
+        };
         if scan.count_only {
             let response = reads.count(&here, scan.at).await?;
             let (at_ts, read_info) = (response.at.0, Some(self.read_info(&response, &guard)));
-            let next = response.value.next.or_else(|| rest(&here, &scan.range, scan.direction));
-            let (next, count) = (next.map(|key| user_bound(&key)), response.value.keys);
-            return Ok(Reply::ScanPage(v1::ScanPageReply {
-                at_ts,
-                next,
-                read_info,
-                count,
-                ..Default::default()
-            }));
+            let (next, count) = (next_bound(response.value.next), response.value.keys);
+            let reply = v1::ScanPageReply { at_ts, next, read_info, count, ..Default::default() };
+            return Ok(Reply::ScanPage(reply));
         }
         let limit = |limit: Option<u64>, max: usize| {
             limit.map_or(max, |limit| usize::try_from(limit).unwrap_or(max).min(max))
@@ -337,13 +318,8 @@ impl Dispatcher {
                 && scan.limit_bytes.is_some_and(|limit| {
                     limit <= limits::MAX_PAGE_BYTES as u64 || size_bytes as u64 >= limit
                 }));
-        let next = page.next.or_else(|| rest(&here, &scan.range, scan.direction));
-        let rows = page
-            .rows
-            .into_iter()
-            .map(|(key, record)| convert::row_to_proto(&key, record))
-            .collect::<Result<_>>()?;
-        let next = next.map(|key| user_bound(&key));
+        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(&key, record));
+        let (rows, next) = (rows.collect::<Result<_>>()?, next_bound(page.next));
         Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info, count: 0 }))
     }
 
@@ -352,9 +328,7 @@ impl Dispatcher {
     async fn changes_page(&self, query: ChangesQuery, deadline: Instant) -> Result<Reply> {
         let replica = self.containing(&query.range.start)?;
         let descriptor = replica.group().state().descriptor.clone();
-        let Some(range) = descriptor.range.intersect(&query.range) else {
-            return Err(not_here(&query.range.start));
-        };
+        let range = descriptor.range.intersect(&query.range).ok_or_else(|| not_here(&query.range.start))?;
         let mut reply = v1::ChangesPageReply {
             range: Some(convert::range_to_proto(convert::user_range_of(&range))),
             epoch: descriptor.epoch.0,
@@ -396,20 +370,19 @@ impl Dispatcher {
     /// Handles a request about named consumers. This node must lead the system shard.
     async fn consumer(&self, what: v1::consumer_request::What, deadline: Instant) -> Result<Reply> {
         let system = self.node.rows.system()?;
-        let consumers =
-            Consumers { cluster: self.member.cluster(), records: self.node.rows.records(&system, deadline) };
-        consumers.handle(what).await.map(Reply::Consumer)
+        let records = self.node.rows.records(&system, deadline);
+        Consumers { cluster: self.node.member.cluster, records }.handle(what).await.map(Reply::Consumer)
     }
 
     /// Returns information about how a read was served, including the load of this node and the slow nodes
     /// that clients should avoid.
     fn read_info<T>(&self, response: &ReadResponse<T>, guard: &InFlightGuard<'_>) -> v1::ReadInfo {
-        let info = convert::read_info_to_proto(response.read_info(self.member.record().id, guard.load()));
-        v1::ReadInfo { slow_nodes: self.member.health().slow_nodes().to_vec(), ..info }
+        let info = convert::read_info_to_proto(response.read_info(self.node.member.record.id, guard.load()));
+        v1::ReadInfo { slow_nodes: self.node.member.health.slow_nodes().to_vec(), ..info }
     }
 
     fn containing(&self, key: &Bytes) -> Result<Arc<Replica>> {
-        self.member.replicas().containing(key).ok_or_else(|| not_here(key))
+        self.node.member.replicas().containing(key).ok_or_else(|| not_here(key))
     }
 
     /// Returns the replica of the shard that contains `keys`, or an error if they are in different shards.
@@ -418,20 +391,18 @@ impl Dispatcher {
             keys.first().ok_or_else(|| Error::invalid("the request has no keys: give at least one"))?;
         let replica = self.containing(first)?;
         let state = replica.group().state();
-        match keys.iter().find(|key| !state.descriptor.range.contains(key)) {
-            None => Ok(replica),
-            Some(other) => {
-                let error = Error::invalid(format!(
-                    "keys {} and {} are in different shards, but all keys of this request must be in one shard: \
-                     use a transaction instead",
-                    convert::printable_internal(first),
-                    convert::printable_internal(other)
-                ));
-                // The client's map may be outdated, so return the current range of the shard with the error.
-                let shard = Some(state.descriptor.clone());
-                Err(Error { moved: Some(Box::new(Moved { shard, leader: None })), ..error })
-            }
-        }
+        let Some(other) = keys.iter().find(|key| !state.descriptor.range.contains(key)) else {
+            return Ok(replica);
+        };
+        let error = Error::invalid(format!(
+            "keys {} and {} are in different shards, but all keys of this request must be in one shard: \
+             use a transaction instead",
+            convert::printable_internal(first),
+            convert::printable_internal(other)
+        ));
+        // The client's map may be outdated, so return the current range of the shard with the error.
+        let shard = Some(state.descriptor.clone());
+        Err(Error { moved: Some(Box::new(Moved { shard, leader: None })), ..error })
     }
 }
 
@@ -445,11 +416,5 @@ fn user_bound(internal: &Bytes) -> Bytes {
 }
 
 fn not_here(key: &Bytes) -> Error {
-    Error::moved(
-        format!(
-            "this node has no replica of the shard that contains {}: refresh the cluster map",
-            convert::printable_internal(key)
-        ),
-        Moved::default(),
-    )
+    internal_rows::not_here(&format!("the shard that contains {}", convert::printable_internal(key)))
 }

@@ -14,11 +14,8 @@ use super::dispatch::Dispatcher;
 use super::reply_memory::{self, ReplyForecast, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use crate::access::{self, Quotas, RequestCheck, RulesCache, UserRights};
-use crate::config::NodeConfig;
-use crate::measurements::{TrafficClass, TrafficRecorder, now_unix_ms};
-use kvorum_gateway::ConcurrencyLimit;
-use kvorum_gateway::audit::AuditLog;
-use kvorum_gateway::{Caller, Principal};
+use crate::measurements::{TrafficClass, now_unix_ms};
+use kvorum_gateway::{Caller, ConcurrencyLimit, Principal};
 use kvorum_memory::CallMemory;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
@@ -31,48 +28,18 @@ use kvorum_types::{Error, ErrorKind, Result};
 const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct RequestGate {
-    dispatcher: Arc<Dispatcher>,
-    rules: Arc<RulesCache>,
-    quotas: Quotas,
-    audit: AuditLog,
-    traffic: Arc<TrafficRecorder>,
+    pub dispatcher: Dispatcher,
+    pub rules: Arc<RulesCache>,
+    pub quotas: Quotas,
     writes: ConcurrencyLimit,
-    slow_request: Duration,
-    trace_ratio: f64,
     slow_logged_at: Mutex<Option<Instant>>,
 }
 
 impl RequestGate {
-    pub fn new(
-        dispatcher: Arc<Dispatcher>,
-        rules: Arc<RulesCache>,
-        audit: AuditLog,
-        traffic: Arc<TrafficRecorder>,
-        config: &NodeConfig,
-    ) -> Self {
-        Self {
-            dispatcher,
-            rules,
-            quotas: Quotas::default(),
-            audit,
-            traffic,
-            writes: ConcurrencyLimit::new("writes", config.max_requests),
-            slow_request: config.slow_request,
-            trace_ratio: config.trace_ratio,
-            slow_logged_at: Mutex::default(),
-        }
-    }
-
-    pub fn rules(&self) -> &Arc<RulesCache> {
-        &self.rules
-    }
-
-    pub fn dispatcher(&self) -> &Dispatcher {
-        &self.dispatcher
-    }
-
-    pub fn quotas(&self) -> &Quotas {
-        &self.quotas
+    pub fn new(dispatcher: Dispatcher) -> Self {
+        let rules = RulesCache::new(dispatcher.node.member.clone());
+        let writes = ConcurrencyLimit::new("writes", dispatcher.node.config.max_requests);
+        Self { dispatcher, rules, quotas: Quotas::default(), writes, slow_logged_at: Mutex::default() }
     }
 
     /// Handles a request. Errors are returned as replies. Afterwards, `memory` covers the reply.
@@ -96,15 +63,14 @@ impl RequestGate {
         };
         let took = began.elapsed();
         kind.record(took, result.as_ref().err());
+        let traffic = &self.dispatcher.node.member.traffic;
         match &result {
-            Err(error) if error.overloaded => {
-                self.traffic.record(now_unix_ms(), TrafficClass::Rejected, took)
-            }
+            Err(error) if error.overloaded => traffic.record(now_unix_ms(), TrafficClass::Rejected, took),
             Err(error) if error.kind == ErrorKind::Moved => {}
             _ if is_wait => {}
-            _ => self.traffic.record(now_unix_ms(), class, took),
+            _ => traffic.record(now_unix_ms(), class, took),
         }
-        if took >= self.slow_request && !is_wait {
+        if took >= self.dispatcher.node.config.slow_request && !is_wait {
             self.log_slow(caller, kind, took, &waits, result.as_ref().err());
         }
         result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
@@ -118,11 +84,11 @@ impl RequestGate {
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
         let kind = RequestKind::of(&request).name;
-        let feature = self.dispatcher.features().of_request(&request);
+        let feature = self.dispatcher.features.of_request(&request);
         let action = request_kind::administrative_action(&request)
             .or_else(|| feature?.administrative_action(&request));
-        let denied =
-            |error| self.audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
+        let audit = &self.dispatcher.node.security.audit;
+        let denied = |error| audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
         let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
         // The node that has received a delegated request has already counted it.
         if !is_delegated {
@@ -143,7 +109,7 @@ impl RequestGate {
         let result = match &action {
             None => self.execute(request, memory).await,
             Some((action, target)) => {
-                Box::pin(self.audit.record(caller, (action, target), self.execute(request, memory))).await
+                Box::pin(audit.record(caller, (action, target), self.execute(request, memory))).await
             }
         };
         // The user may have lost the permission while the request was waiting.
@@ -152,7 +118,7 @@ impl RequestGate {
             self.authorize(&user, &mut request).await.map_err(denied)?;
         }
         let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
-        access::filter_reply(&user.permissions, is_list, &mut reply);
+        access::filter_reply(RequestCheck { user: &user }, is_list, &mut reply);
         if let Some(feature) = feature {
             feature.filter_reply(&user.permissions, &mut reply);
         }
@@ -163,7 +129,7 @@ impl RequestGate {
         if user.permissions.is_unrestricted() {
             return Ok(());
         }
-        let (check, features) = (RequestCheck { user }, self.dispatcher.features());
+        let (check, features) = (RequestCheck { user }, &self.dispatcher.features);
         if let Some(feature) = features.of_request(request) {
             return feature.authorize(check, request).await;
         }
@@ -210,7 +176,8 @@ impl RequestGate {
             return Span::none();
         }
         let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
-        if parent.is_empty() && (is_wait || rand::random::<f64>() >= self.trace_ratio) {
+        if parent.is_empty() && (is_wait || rand::random::<f64>() >= self.dispatcher.node.config.trace_ratio)
+        {
             return Span::none();
         }
         let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name, otel.kind = "server");

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::internal_rows::InternalRows;
-use crate::txn::{self, TxnClaims, TxnRouter};
+use crate::txn::{self, TxnClaims};
 use kvorum_core::batch::{BatchAsTxn, set_commit_ts};
 use kvorum_core::txn::TxnCommit;
 use kvorum_pacing::Backoff;
@@ -30,14 +30,13 @@ use kvorum_types::{
 
 pub struct GuardedWrites {
     rows: InternalRows,
-    router: TxnRouter,
     /// Commands with the same first key wait for each other, because their transactions would conflict.
     queues: parking_lot::Mutex<HashMap<Vec<u8>, Weak<Mutex<()>>>>,
 }
 
 impl GuardedWrites {
-    pub fn new(rows: InternalRows, router: TxnRouter) -> Self {
-        Self { rows, router, queues: parking_lot::Mutex::default() }
+    pub fn new(rows: InternalRows) -> Self {
+        Self { rows, queues: parking_lot::Mutex::default() }
     }
 
     fn queue(&self, key: &[u8]) -> Arc<Mutex<()>> {
@@ -101,7 +100,7 @@ impl GuardedWrites {
             return Ok(None);
         }
         let ranges = operation.keys().into_iter().cloned().map(KeyRange::single).collect();
-        let mut claims = TxnClaims::new(self.router.clone(), id.unique, ranges);
+        let mut claims = TxnClaims::new(self.rows.router.clone(), id.unique, ranges);
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         timeout_at(until, claims.acquire()).await.unwrap_or(Ok(()))?;
         Ok(Some(claims))
@@ -126,7 +125,7 @@ impl GuardedWrites {
             Some(value) => TxnWrite::Put { key, value },
             None => TxnWrite::Delete { key },
         }));
-        let commit_ts = txn::commit_command(&self.router, TxnCommit { id, part }, deadline).await?;
+        let commit_ts = txn::commit_command(&self.rows.router, TxnCommit { id, part }, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
         let single = results.first().filter(|_| !matches!(operation, Operation::Batch { .. }));
         Ok(match single {

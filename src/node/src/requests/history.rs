@@ -55,7 +55,7 @@ pub fn chosen_timestamp(request: &ValidatedRequest) -> Option<Timestamp> {
 ///
 /// `TooOld` if it is. `Unavailable` if this node can't find out.
 pub async fn check(member: &Member, at: Timestamp, deadline: Instant) -> Result<()> {
-    match member.history_start().get() {
+    match member.history_start.get() {
         Some(start) => check_in_history(at, *start),
         None => check_in_history(at, Box::pin(find_start(member, deadline)).await?),
     }
@@ -67,7 +67,7 @@ async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
         Some(state) => state.history_start,
         None => advance_past(member, Timestamp::ZERO, deadline).await?,
     };
-    Ok(*member.history_start().get_or_init(|| start))
+    Ok(*member.history_start.get_or_init(|| start))
 }
 
 /// Finds the start of the history in advance, so that the node can still serve snapshots if it is cut off later.

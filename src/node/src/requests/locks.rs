@@ -54,12 +54,9 @@ async fn acquire(
     let until = wake_at + MAX_WAIT.min(reader.deadline.saturating_duration_since(wake_at) / 2);
     let (mut reported, mut searches) = (None, 0);
     loop {
-        let holder = match reader
-            .replica
-            .claims
-            .lock(owner, request.key.clone(), request.allow_provisional, wake_at)
-            .await
-        {
+        let claim =
+            reader.replica.claims.lock(owner, request.key.clone(), request.allow_provisional, wake_at);
+        let holder = match claim.await {
             // Without room for its claim, the transaction continues optimistically.
             ClaimResult::Granted | ClaimResult::NoRoom => break,
             ClaimResult::Provisional(value) => {

@@ -137,12 +137,9 @@ impl ReplyMemory {
         self.release();
         match (forecast.awaited_after_ts, reply) {
             // The client sees that there are changes, and asks for them with a request that waits for the memory.
-            (Some(through_ts), Reply::ChangesPage(page)) => {
-                Ok(Reply::ChangesPage(Box::new(v1::ChangesPageReply {
-                    transactions: Vec::new(),
-                    through_ts,
-                    ..*page
-                })))
+            (Some(through_ts), Reply::ChangesPage(mut page)) => {
+                (page.transactions, page.through_ts) = (Vec::new(), through_ts);
+                Ok(Reply::ChangesPage(page))
             }
             _ => Err(error),
         }

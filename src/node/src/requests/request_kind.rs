@@ -121,14 +121,14 @@ pub fn traffic_class(request: &Request) -> TrafficClass {
 
 /// Returns the action and its target for the audit log, or `None` if the request is not an administrative action.
 pub fn administrative_action(request: &Request) -> Option<(&'static str, String)> {
-    Some(match request {
+    match request {
         Request::Consumer(request) => match request.what.as_ref()? {
-            consumer_request::What::Drop(name) => ("consumer.drop", name.clone()),
-            _ => return None,
+            consumer_request::What::Drop(name) => Some(("consumer.drop", name.clone())),
+            _ => None,
         },
-        Request::Backup(request) => backup_action(request.what.as_ref()?)?,
-        _ => return None,
-    })
+        Request::Backup(request) => backup_action(request.what.as_ref()?),
+        _ => None,
+    }
 }
 
 /// Backups and restores consist of many requests. Only those for the system keyspace are logged.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::router::{AttemptResult, TxnRouter};
+use super::router::TxnRouter;
 use super::wire::{TxnReply, TxnRequest};
 use kvorum_pacing::Backoff;
 use kvorum_raft::task;
@@ -17,7 +17,7 @@ pub async fn is_deadlock(router: &TxnRouter, waiter: u128, holder: u128) -> bool
     let (waiter, to) =
         (TxnId { seen_ts: Timestamp::ZERO, unique: waiter }, Bytes::from_static(&[keyspace::SYSTEM]));
     let result = router.attempt(waiter, &to, TxnRequest::WaitFor(holder)).await;
-    matches!(result, AttemptResult::Answered(TxnReply::Deadlock))
+    matches!(result, Ok(TxnReply::Deadlock))
 }
 
 /// The claims of one transaction. They are released when this value is dropped.
@@ -39,15 +39,14 @@ impl TxnClaims {
     /// Acquires or renews the claims, in the order of the keys, so that transactions don't wait for each other in a
     /// cycle. The caller must limit the time.
     pub async fn acquire(&mut self) -> Result<()> {
-        let mut shards = self.router.shard_ranges(&self.ranges).await?;
-        shards.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        let shards = self.router.shard_ranges(&self.ranges).await?;
         for shard in shards {
             let here: Vec<_> =
                 shard.overlapping(&self.ranges).iter().filter_map(|range| range.intersect(&shard)).collect();
             let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
             self.claimed.insert(to.clone());
             // After a failure, or if the shard has no room, continue without this claim.
-            while let AttemptResult::Answered(TxnReply::ClaimedByOther(Some(holder))) =
+            while let Ok(TxnReply::ClaimedByOther(Some(holder))) =
                 self.router.attempt(self.owner, &to, TxnRequest::Claim(here.clone())).await
             {
                 if is_deadlock(&self.router, self.owner.unique, holder).await {

@@ -112,14 +112,11 @@ async fn run_coordinator(
     let coordinate = async move {
         let _memory = memory;
         let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT };
-        let mut sender = Some(sender);
-        let acknowledge = |result| {
-            if let Some(sender) = sender.take() {
-                // The client may have disconnected. It can send the same commit again.
-                let _ = sender.send(result);
-            }
+        let mut step = |event, actions: &mut Vec<_>| {
+            coordinator.handle(event, actions);
+            coordinator.needs_resend()
         };
-        drive(&router, txn, &mut coordinator, first, &deadlines, acknowledge).await;
+        drive(&router, txn, &mut step, first, &deadlines, Some(sender)).await;
     };
     task::spawn(WaitTimes::current().scope(coordinate).instrument(span));
     match tokio::time::timeout_at(deadline, receiver).await {

@@ -3,46 +3,18 @@
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use super::router::{AttemptResult, TxnRouter};
+use super::router::TxnRouter;
 use super::wire::{TxnReply, TxnRequest};
-use kvorum_core::txn::{Coordinator, Recovery, TxnAction, TxnEvent, TxnResult};
+use kvorum_core::txn::{TxnAction, TxnEvent, TxnResult};
 use kvorum_pacing::Backoff;
 use kvorum_replica::failpoint;
-use kvorum_types::{Outcome, Refusal, TxnId};
+use kvorum_types::{Error, Outcome, Refusal, TxnId};
 
 /// The pauses before failed requests are sent again. They have no jitter, so that waiting commands keep their order.
 const RESEND_BACKOFF: Backoff = Backoff::from_millis(20, 500);
-
-/// A state machine that [`drive`] can run.
-pub trait TxnStateMachine {
-    /// Handles an event, and adds the resulting actions to `actions`.
-    fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>);
-
-    /// Whether requests have failed and must be sent again.
-    fn needs_resend(&self) -> bool;
-}
-
-impl TxnStateMachine for Coordinator {
-    fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {
-        Coordinator::handle(self, event, actions);
-    }
-
-    fn needs_resend(&self) -> bool {
-        Coordinator::needs_resend(self)
-    }
-}
-
-impl TxnStateMachine for Recovery {
-    fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {
-        Recovery::handle(self, event, actions);
-    }
-
-    fn needs_resend(&self) -> bool {
-        Recovery::needs_resend(self)
-    }
-}
 
 /// The time limits of a state machine's run.
 pub struct DriveDeadlines {
@@ -54,18 +26,19 @@ pub struct DriveDeadlines {
     pub end: Instant,
 }
 
-/// Runs a state machine until it is done, its time is over, or the node stops. `acknowledge` is called with
-/// the transaction's result, at most once.
-pub async fn drive<M: TxnStateMachine>(
+/// Runs a state machine until it is done, its time is over, or the node stops. Sends the transaction's result
+/// to `result`.
+///
+/// `step` handles an event, adds the resulting actions, and returns whether failed requests must be sent again.
+pub async fn drive(
     router: &TxnRouter,
     txn: TxnId,
-    state_machine: &mut M,
-    first: Vec<TxnAction>,
+    step: &mut (dyn FnMut(TxnEvent, &mut Vec<TxnAction>) -> bool + Send),
+    mut actions: Vec<TxnAction>,
     deadlines: &DriveDeadlines,
-    mut acknowledge: impl FnMut(TxnResult),
+    mut result: Option<oneshot::Sender<TxnResult>>,
 ) {
     let mut in_flight: FuturesUnordered<BoxFuture<'static, TxnEvent>> = FuturesUnordered::new();
-    let mut actions = first;
     let mut resends = 0;
     let mut resend_at = None;
     let mut given_up = false;
@@ -73,7 +46,8 @@ pub async fn drive<M: TxnStateMachine>(
         for action in std::mem::take(&mut actions) {
             failpoint::before(&action);
             match action {
-                TxnAction::Acknowledge(result) => acknowledge(result),
+                // The client may have disconnected. It can send the same commit again.
+                TxnAction::Acknowledge(outcome) => _ = result.take().map(|sender| sender.send(outcome)),
                 TxnAction::Done => return,
                 request => in_flight.extend(execute(router.clone(), txn, request)),
             }
@@ -83,7 +57,7 @@ pub async fn drive<M: TxnStateMachine>(
             () = sleep_until(resend_at.unwrap_or(deadlines.end)), if resend_at.is_some() => TxnEvent::Resend,
             () = sleep_until(deadlines.give_up), if !given_up => TxnEvent::GiveUp,
             () = sleep_until(deadlines.end) => return,
-            () = router.stopping().cancelled() => return,
+            () = router.stopping.cancelled() => return,
         };
         match &event {
             TxnEvent::Resend => {
@@ -99,8 +73,7 @@ pub async fn drive<M: TxnStateMachine>(
             | TxnEvent::Outcome { outcome: Outcome::Refused(_), .. } => {}
             _ => resends = 0,
         }
-        state_machine.handle(event, &mut actions);
-        if state_machine.needs_resend() {
+        if step(event, &mut actions) {
             resend_at.get_or_insert_with(|| Instant::now() + RESEND_BACKOFF.ceiling(resends));
         } else {
             resend_at = None;
@@ -128,27 +101,22 @@ pub(super) fn execute(
         if let Some(delay) = delay_before {
             tokio::time::sleep(delay).await;
         }
+        let failed = |error: Error| {
+            tracing::debug!(%txn, call, %error, "a request of a transaction failed; retrying");
+            TxnEvent::Failed { call }
+        };
         match router.attempt(txn, &to, request).await {
-            AttemptResult::Answered(TxnReply::Outcome(outcome)) => TxnEvent::Outcome { call, outcome },
-            AttemptResult::Answered(TxnReply::Status(status)) => TxnEvent::Status { call, status },
-            AttemptResult::Answered(TxnReply::LockStatus(locked)) => {
-                TxnEvent::LockStatus { call, prepare_ts: locked }
+            // The request was sent to the wrong shard, and had no effect.
+            Ok(TxnReply::Outcome(Outcome::Refused(Refusal::OutOfRange))) => {
+                router.newest_ranges().await.map_or_else(failed, |shards| TxnEvent::Moved { call, shards })
             }
+            Ok(TxnReply::Outcome(outcome)) => TxnEvent::Outcome { call, outcome },
+            Ok(TxnReply::Status(status)) => TxnEvent::Status { call, status },
+            Ok(TxnReply::LockStatus(locked)) => TxnEvent::LockStatus { call, prepare_ts: locked },
             // The owner of the claim may be waiting for the locks of this transaction in another shard.
-            AttemptResult::Answered(TxnReply::ClaimedByOther(_)) => TxnEvent::GiveUp,
-            AttemptResult::Answered(TxnReply::Done | TxnReply::Deadlock | TxnReply::Guards(_)) => {
-                TxnEvent::Failed { call }
-            }
-            AttemptResult::WrongShard => match router.newest_ranges().await {
-                Ok(shards) => TxnEvent::Moved { call, shards },
-                Err(error) => failed(txn, call, &error),
-            },
-            AttemptResult::Failed(error) => failed(txn, call, &error),
+            Ok(TxnReply::ClaimedByOther(_)) => TxnEvent::GiveUp,
+            Ok(TxnReply::Done | TxnReply::Deadlock | TxnReply::Guards(_)) => TxnEvent::Failed { call },
+            Err(error) => failed(error),
         }
     }))
-}
-
-fn failed(txn: TxnId, call: u32, error: &kvorum_types::Error) -> TxnEvent {
-    tracing::debug!(%txn, call, %error, "a request of a transaction failed; retrying");
-    TxnEvent::Failed { call }
 }

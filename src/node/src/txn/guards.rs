@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use super::router::{AttemptResult, TxnRouter};
+use super::router::TxnRouter;
 use super::wire::{TxnReply, TxnRequest};
 use kvorum_core::shard::WriteGuards;
 use kvorum_core::txn::TxnCommit;
@@ -37,9 +37,7 @@ pub(super) async fn rules_for(
 async fn ask_leader(router: &TxnRouter, id: TxnId, key: &Bytes) -> WriteGuards {
     let mut backoff = Backoff::REQUEST;
     loop {
-        if let AttemptResult::Answered(TxnReply::Guards(guards)) =
-            router.attempt(id, key, TxnRequest::Guards).await
-        {
+        if let Ok(TxnReply::Guards(guards)) = router.attempt(id, key, TxnRequest::Guards).await {
             return guards;
         }
         backoff.wait().await;
@@ -75,7 +73,7 @@ pub(super) async fn check_and_confirm(
 ) -> Result<TxnCommit> {
     match check(router, commit.clone(), rules, deadline).await {
         Err(error) if error.conflict.is_some() => {
-            commit.id.seen_ts = router.member()?.timestamps().take(1).await?;
+            commit.id.seen_ts = router.member()?.timestamps.take(1).await?;
             check(router, commit, rules, deadline).await?;
             Err(convert::abort_to_error(&AbortReason::GuardChanged))
         }
@@ -91,10 +89,9 @@ pub async fn set_guard(router: &TxnRouter, guard: &WriteGuard) {
         // The command is idempotent, so its id is irrelevant.
         let id = TxnId { seen_ts: Timestamp::ZERO, unique: rand::random() };
         match router.attempt(id, &key, TxnRequest::SetGuard(Box::new(guard.clone()))).await {
-            AttemptResult::Answered(TxnReply::Outcome(Outcome::GuardSet {
-                range,
-                has_earlier_locks: false,
-            })) if range.contains(&key) => {
+            Ok(TxnReply::Outcome(Outcome::GuardSet { range, has_earlier_locks: false }))
+                if range.contains(&key) =>
+            {
                 next = range.end;
                 backoff.reset();
             }

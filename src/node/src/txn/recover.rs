@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::drive::{DriveDeadlines, drive};
@@ -17,7 +17,7 @@ use super::router::TxnRouter;
 use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use kvorum_core::shard;
-use kvorum_core::txn::{Recovery, TxnAction};
+use kvorum_core::txn::Recovery;
 use kvorum_raft::task::run_blocking;
 use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken, ReplicaScan, task};
 use kvorum_replica::replica::Replica;
@@ -38,10 +38,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recovers transactions in the shards that this node leads, until the node stops.
 pub async fn run(member: Weak<Member>, router: TxnRouter) {
-    let stopping = router.stopping().clone();
+    let stopping = router.stopping.clone();
     let mut recoveries = Recoveries {
         router,
-        running: Arc::default(),
+        running: HashMap::new(),
         permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
         last_record_scans: HashMap::new(),
         replicas: ReplicaScan::default(),
@@ -56,7 +56,7 @@ pub async fn run(member: Weak<Member>, router: TxnRouter) {
 
 struct Recoveries {
     router: TxnRouter,
-    running: Arc<Mutex<HashSet<TxnId>>>,
+    running: HashMap<TxnId, JoinHandle<()>>,
     permits: Arc<Semaphore>,
     /// The last scan of the COMMITTED records of each shard.
     last_record_scans: HashMap<ShardId, RecordScan>,
@@ -74,25 +74,24 @@ struct RecordScan {
 
 /// The next scan of a shard.
 struct PlannedScan {
-    leadership: Option<LeaderToken>,
     /// Whether the next scan of the COMMITTED records is due.
     due: bool,
     /// Whether to scan the COMMITTED records: the scan is due, and there may be such records.
     records: bool,
-    epoch: Epoch,
-    /// See [`RecordScan::overcount`].
-    overcount: u64,
+    /// Replaces the last scan of the COMMITTED records if the scan is due.
+    next: RecordScan,
 }
 
 impl Recoveries {
     async fn scan(&mut self, member: &Member) -> Result<()> {
+        self.running.retain(|_, task| !task.is_finished());
         let groups = self.replicas.next(member.host());
         let is_due = |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
         let led = member.replicas().matching(&groups, is_due);
         if led.is_empty() {
             return Ok(());
         }
-        let now = member.timestamps().take(1).await?;
+        let now = member.timestamps.take(1).await?;
         let before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
         for replica in led {
             // Don't let one unavailable replica block the other shards.
@@ -115,64 +114,57 @@ impl Recoveries {
         let due = last
             .is_none_or(|last| last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL);
         let records = due && state.counts.committed > overcount;
-        let epoch = state.descriptor.epoch;
-        (records || state.counts.locks > 0).then_some(PlannedScan {
-            leadership,
-            due,
-            records,
-            epoch,
-            overcount,
-        })
+        let next = RecordScan { leadership, at: Instant::now(), epoch: state.descriptor.epoch, overcount };
+        (records || state.counts.locks > 0).then_some(PlannedScan { due, records, next })
     }
 
     async fn scan_shard(&mut self, replica: &Arc<Replica>, before: Timestamp) -> Result<()> {
-        let Some(PlannedScan { leadership, due, records, epoch, overcount }) = self.next_scan(replica) else {
+        let Some(PlannedScan { due, records, next }) = self.next_scan(replica) else {
             return Ok(());
         };
-        let running = self.running.lock().clone();
+        let running = self.running.keys().copied().collect();
         let found = find_unfinished(replica, before, records, running).await?;
         for (txn, found) in found.txns {
             self.start_recovery(txn, found).await?;
         }
         if due {
-            let (epoch, overcount) = found.overcount.unwrap_or((epoch, overcount));
-            let scan = RecordScan { leadership, at: Instant::now(), epoch, overcount };
+            let (epoch, overcount) = found.overcount.unwrap_or((next.epoch, next.overcount));
+            let scan = RecordScan { at: Instant::now(), epoch, overcount, ..next };
             self.last_record_scans.insert(replica.group().id(), scan);
         }
         Ok(())
     }
 
-    async fn start_recovery(&self, txn: TxnId, found: RecoveryTarget) -> Result<()> {
-        if !self.running.lock().insert(txn) {
+    async fn start_recovery(&mut self, txn: TxnId, found: RecoveryTarget) -> Result<()> {
+        if self.running.contains_key(&txn) {
             return Ok(());
         }
-        let running = ActiveRecovery { txn, all: self.running.clone() };
         let shards = self.router.shard_ranges(&[KeyRange::all()]).await?;
-        let (recovery, first) = found.start(txn, &shards);
+        let (mut recovery, first) = match found {
+            RecoveryTarget::Lock(lock) => {
+                kvorum_platform::reached("recovery_from_lock");
+                Recovery::start(&lock, &shards)
+            }
+            RecoveryTarget::Committed(record) => {
+                kvorum_platform::reached("recovery_from_record");
+                Recovery::resume(record.primary, record.commit_ts, record.spans, &shards)
+            }
+        };
         let (router, permits) = (self.router.clone(), self.permits.clone());
-        task::spawn(async move {
-            let _running = running;
+        let task = task::spawn(async move {
             // Can't fail: the semaphore is never closed.
             let Ok(_permit) = permits.acquire().await else { return };
             tracing::info!(%txn, "recovering an abandoned transaction");
             metrics::counter!("kvorum_txn_recoveries_total").increment(1);
             let end = Instant::now() + RECOVERY_TIMEOUT;
-            let mut recovery = recovery;
-            drive(&router, txn, &mut recovery, first, &DriveDeadlines { give_up: end, end }, |_| {}).await;
+            let mut step = |event, actions: &mut Vec<_>| {
+                recovery.handle(event, actions);
+                recovery.needs_resend()
+            };
+            drive(&router, txn, &mut step, first, &DriveDeadlines { give_up: end, end }, None).await;
         });
+        self.running.insert(txn, task);
         Ok(())
-    }
-}
-
-/// Keeps a transaction in the set of running recoveries while this guard exists.
-struct ActiveRecovery {
-    txn: TxnId,
-    all: Arc<Mutex<HashSet<TxnId>>>,
-}
-
-impl Drop for ActiveRecovery {
-    fn drop(&mut self) {
-        self.all.lock().remove(&self.txn);
     }
 }
 
@@ -180,21 +172,6 @@ impl Drop for ActiveRecovery {
 enum RecoveryTarget {
     Lock(Lock),
     Committed(shard::UnfinishedTxn),
-}
-
-impl RecoveryTarget {
-    fn start(self, txn: TxnId, shards: &[KeyRange]) -> (Recovery, Vec<TxnAction>) {
-        match self {
-            Self::Lock(lock) => {
-                kvorum_platform::reached("recovery_from_lock");
-                Recovery::start(&lock, shards)
-            }
-            Self::Committed(record) => {
-                kvorum_platform::reached("recovery_from_record");
-                Recovery::resume(txn, record.primary, record.commit_ts, record.spans, shards)
-            }
-        }
-    }
 }
 
 #[derive(Default)]

@@ -41,7 +41,7 @@ pub async fn resolve(
             ))),
         };
         match &event {
-            TxnEvent::Failed { .. } => {
+            TxnEvent::Failed { .. } | TxnEvent::Moved { .. } => {
                 resend_at.get_or_insert_with(|| Instant::now() + Backoff::URGENT.steady_delay());
             }
             TxnEvent::Resend => resend_at = None,

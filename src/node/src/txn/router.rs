@@ -14,28 +14,16 @@ use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
 use crate::candidates::{Candidates, TimeLimit};
 use crate::cluster_map;
 use crate::disk_monitor;
-use crate::member::Member;
+use crate::member::{Member, upgrade};
 use kvorum_core::disk_space::SpaceNeed;
 use kvorum_core::shard::ShardState;
 use kvorum_core::txn::TxnCommit;
-use kvorum_raft::Leadership;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_rpc::trace;
-use kvorum_types::{
-    Error, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId, TxnPart,
-};
+use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Result, TxnCommand, TxnId, TxnPart};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The result of [`TxnRouter::attempt`].
-pub enum AttemptResult {
-    Answered(TxnReply),
-    /// The request was sent to the wrong shard, and had no effect.
-    WrongShard,
-    /// The request had no effect, or its outcome is unknown.
-    Failed(Error),
-}
 
 /// Checks the new values in the ranges that a feature has guarded.
 #[tonic::async_trait]
@@ -54,7 +42,8 @@ pub struct TxnRouter {
     member: Weak<Member>,
     /// Limits the total memory of the commits that this node coordinates for its own background work.
     commit_memory_kib: Arc<Semaphore>,
-    stopping: CancellationToken,
+    /// Cancelled when the node stops. Pending transactions are then left to other nodes, which recover them.
+    pub(super) stopping: CancellationToken,
     checks: Arc<OnceLock<WriteChecks>>,
 }
 
@@ -74,7 +63,7 @@ impl TxnRouter {
     }
 
     pub(super) fn member(&self) -> Result<Arc<Member>> {
-        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+        upgrade(&self.member)
     }
 
     /// Registers the checks of the node's features. Only the first call has an effect.
@@ -95,12 +84,6 @@ impl TxnRouter {
     pub(super) fn leased_state(&self, key: &Bytes) -> Option<Arc<ShardState>> {
         let replica = self.member.upgrade()?.replicas().containing(key)?;
         replica.group().leased_state().filter(|state| state.descriptor.range.contains(key))
-    }
-
-    /// Returns a token that is cancelled when the node stops. Pending transactions are then left to other
-    /// nodes, which recover them.
-    pub fn stopping(&self) -> &CancellationToken {
-        &self.stopping
     }
 
     /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].
@@ -144,51 +127,22 @@ impl TxnRouter {
 
     /// Sends a request to the leader of the shard that contains the key `to`. If this node doesn't know the
     /// current leader, tries the shard's replicas in turn, and any node that they name as the leader.
-    pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> AttemptResult {
-        let Some(member) = self.member.upgrade() else {
-            return AttemptResult::Failed(Error::unavailable("the node is stopping"));
-        };
-        let nodes = match candidates(&member, to).await {
-            Ok(nodes) => nodes,
-            Err(error) => return AttemptResult::Failed(error),
-        };
-        let limit = TimeLimit::Total(ATTEMPT_TIMEOUT);
+    /// After an error, the request may or may not have taken effect.
+    pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> Result<TxnReply> {
+        let member = self.member()?;
+        let (nodes, limit) = (candidates(&member, to).await?, TimeLimit::Total(ATTEMPT_TIMEOUT));
         // Trying another node is safe, because a repeated request is recognised.
-        let answer = Candidates { nodes, limit, follow_hints: true }
+        Candidates { nodes, limit, follow_hints: true }
             .try_each("the leader of the shard is unknown; try again", |node, timeout| {
                 let timeout_ms = timeout.as_millis() as u64;
-                self.request(
-                    &member,
-                    node,
-                    TxnMessage { txn, to: to.clone(), timeout_ms, request: request.clone() },
-                    timeout,
-                )
+                let call = TxnMessage { txn, to: to.clone(), timeout_ms, request: request.clone() };
+                send(&member, node, call, timeout)
             })
-            .await;
-        match answer {
-            Ok(TxnReply::Outcome(Outcome::Refused(Refusal::OutOfRange))) => AttemptResult::WrongShard,
-            Ok(answer) => AttemptResult::Answered(answer),
-            Err(error) => AttemptResult::Failed(error),
-        }
+            .await
     }
 
-    async fn request(
-        &self,
-        member: &Member,
-        node: NodeId,
-        call: TxnMessage,
-        timeout: Duration,
-    ) -> Result<TxnReply> {
-        if node == member.record().id {
-            let span = trace::child(|| wire::span(member.replicas(), &call));
-            return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
-        }
-        let _timer = WaitTimer::start(WaitCause::OtherNode);
-        call.request.call().send(member.host(), node, &(trace::current(), call), timeout).await?.into_result()
-    }
-
-    /// Returns the ranges of the shards that contain `spans`. The result may be outdated, and may include
-    /// other shards.
+    /// Returns the ranges of the shards that contain `spans`, in key order. The result may be outdated, and may
+    /// include other shards.
     ///
     /// # Errors
     ///
@@ -201,8 +155,7 @@ impl TxnRouter {
             loop {
                 let Some(replica) = member.replicas().containing(&at) else {
                     // This node doesn't have all of these shards, so use the catalogue.
-                    let shards = cluster_map::placements(&member).await?;
-                    return Ok(shards.into_iter().map(|(descriptor, _)| descriptor.range).collect());
+                    return self.newest_ranges().await;
                 };
                 let range = replica.group().state().descriptor.range.clone();
                 let end = range.end.clone();
@@ -234,16 +187,20 @@ impl TxnRouter {
     }
 }
 
+async fn send(member: &Member, node: NodeId, call: TxnMessage, timeout: Duration) -> Result<TxnReply> {
+    if node == member.record.id {
+        let span = trace::child(|| wire::span(member.replicas(), &call));
+        return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
+    }
+    let _timer = WaitTimer::start(WaitCause::OtherNode);
+    call.request.call().send(member.host(), node, &(trace::current(), call), timeout).await?.into_result()
+}
+
 /// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information
 /// comes from this node's replica or from the catalogue, and may be outdated.
 async fn candidates(member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
     let (leader, replicas) = if let Some(replica) = member.replicas().containing(key) {
-        let leader = match replica.group().leadership() {
-            Leadership::Leading(_) => Some(member.record().id),
-            Leadership::Following { leader } => leader,
-            Leadership::Stopped { .. } => None,
-        };
-        (leader, replica.group().state().descriptor.replicas.clone())
+        (cluster_map::leader_of(replica.group()), replica.group().state().descriptor.replicas.clone())
     } else {
         let shards = cluster_map::placements(member).await?;
         match shards.into_iter().find(|(descriptor, _)| descriptor.range.contains(key)) {
