@@ -21,20 +21,18 @@ const ZERO: Bytes = Bytes::from_static(&[0]);
 /// The responses to all changes have the same encoding: only a header.
 type Changed = Result<pb::AuthUserAddResponse, Status>;
 
-struct UsersAndRoles(v1::ListAccessReply);
+async fn users_and_roles(call: &EtcdCall) -> Result<v1::ListAccessReply, Status> {
+    call.admitted.node.list_access().await.or_status()
+}
 
-impl UsersAndRoles {
-    async fn read(call: &EtcdCall) -> Result<Self, Status> {
-        call.admitted.node.list_access().await.map(Self).or_status()
-    }
+async fn find_user(call: &EtcdCall, name: &str) -> Result<v1::User, Status> {
+    let users = users_and_roles(call).await?.users;
+    users.into_iter().find(|user| user.name == name).ok_or_else(errors::user_not_found)
+}
 
-    fn user(&self, name: &str) -> Result<&v1::User, Status> {
-        self.0.users.iter().find(|user| user.name == name).ok_or_else(errors::user_not_found)
-    }
-
-    fn role(&self, name: &str) -> Result<&v1::Role, Status> {
-        self.0.roles.iter().find(|role| role.name == name).ok_or_else(errors::role_not_found)
-    }
+async fn find_role(call: &EtcdCall, name: &str) -> Result<v1::Role, Status> {
+    let roles = users_and_roles(call).await?.roles;
+    roles.into_iter().find(|role| role.name == name).ok_or_else(errors::role_not_found)
 }
 
 async fn change(call: &EtcdCall, name: &str, what: What) -> Changed {
@@ -96,14 +94,12 @@ fn check_not_hashed(hashed_password: &str) -> Result<(), Status> {
 
 pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
-    if UsersAndRoles::read(call).await?.user(&request.name).is_ok() {
+    if users_and_roles(call).await?.users.iter().any(|user| user.name == request.name) {
         return Err(errors::user_exists());
     }
     let has_password = request.options.is_none_or(|options| !options.no_password);
-    let user = v1::CreateUser {
-        password: if has_password { request.password } else { String::new() },
-        ..Default::default()
-    };
+    let password = if has_password { request.password } else { String::new() };
+    let user = v1::CreateUser { password, ..Default::default() };
     change(call, &request.name, What::CreateUser(user)).await
 }
 
@@ -111,7 +107,7 @@ pub async fn user_get(
     call: &EtcdCall,
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
-    let roles = UsersAndRoles::read(call).await?.user(&request.name)?.roles.clone();
+    let roles = find_user(call, &request.name).await?.roles;
     Ok(pb::AuthUserGetResponse { header: call.recent_header(), roles })
 }
 
@@ -119,42 +115,40 @@ pub async fn user_list(
     call: &EtcdCall,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let users = UsersAndRoles::read(call).await?.0.users.into_iter().map(|user| user.name).collect();
+    let users = users_and_roles(call).await?.users.into_iter().map(|user| user.name).collect();
     Ok(pb::AuthUserListResponse { header: call.recent_header(), users })
 }
 
 pub async fn user_delete(call: &EtcdCall, request: pb::AuthUserDeleteRequest) -> Changed {
-    UsersAndRoles::read(call).await?.user(&request.name)?;
+    find_user(call, &request.name).await?;
     change(call, &request.name, What::DropUser(true)).await
 }
 
 pub async fn user_change_password(call: &EtcdCall, request: pb::AuthUserChangePasswordRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
-    UsersAndRoles::read(call).await?.user(&request.name)?;
+    find_user(call, &request.name).await?;
     change(call, &request.name, What::SetPassword(request.password)).await
 }
 
 pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequest) -> Changed {
-    let existing = UsersAndRoles::read(call).await?;
-    existing.user(&request.user)?;
-    match existing.role(&request.role) {
-        Err(_) if request.role == ROOT => {
-            _ = role_add(call, pb::AuthRoleAddRequest { name: ROOT.into() }).await?
-        }
-        role => _ = role?,
+    find_user(call, &request.user).await?;
+    if request.role != ROOT {
+        find_role(call, &request.role).await?;
+    } else if users_and_roles(call).await?.roles.iter().all(|role| role.name != ROOT) {
+        role_add(call, pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
     }
     change(call, &request.user, What::AddRole(request.role)).await
 }
 
 pub async fn user_revoke_role(call: &EtcdCall, request: pb::AuthUserRevokeRoleRequest) -> Changed {
-    if !UsersAndRoles::read(call).await?.user(&request.name)?.roles.contains(&request.role) {
+    if !find_user(call, &request.name).await?.roles.contains(&request.role) {
         return Err(errors::role_not_granted());
     }
     change(call, &request.name, What::RemoveRole(request.role)).await
 }
 
 pub async fn role_add(call: &EtcdCall, request: pb::AuthRoleAddRequest) -> Changed {
-    if UsersAndRoles::read(call).await?.role(&request.name).is_ok() {
+    if users_and_roles(call).await?.roles.iter().any(|role| role.name == request.name) {
         return Err(errors::role_exists());
     }
     let response = change(call, &request.name, What::CreateRole(true)).await?;
@@ -185,7 +179,7 @@ pub async fn role_get(
         Some(Permission { perm_type: kind.into(), key: call.prefix().strip(&keys.start)?, range_end })
     };
     let mut perm: Vec<_> =
-        UsersAndRoles::read(call).await?.role(&request.role)?.grants.iter().filter_map(permission).collect();
+        find_role(call, &request.role).await?.grants.iter().filter_map(permission).collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(pb::AuthRoleGetResponse { header: call.recent_header(), perm })
 }
@@ -194,12 +188,12 @@ pub async fn role_list(
     call: &EtcdCall,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let roles = UsersAndRoles::read(call).await?.0.roles.into_iter().map(|role| role.name).collect();
+    let roles = users_and_roles(call).await?.roles.into_iter().map(|role| role.name).collect();
     Ok(pb::AuthRoleListResponse { header: call.recent_header(), roles })
 }
 
 pub async fn role_delete(call: &EtcdCall, request: pb::AuthRoleDeleteRequest) -> Changed {
-    UsersAndRoles::read(call).await?.role(&request.role)?;
+    find_role(call, &request.role).await?;
     change(call, &request.role, What::DropRole(true)).await
 }
 
@@ -216,7 +210,7 @@ fn permitted_keys(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<Key
 pub async fn role_grant_permission(call: &EtcdCall, request: pb::AuthRoleGrantPermissionRequest) -> Changed {
     let permission =
         request.perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
-    UsersAndRoles::read(call).await?.role(&request.name)?;
+    find_role(call, &request.name).await?;
     let keys = permitted_keys(call, &permission.key, &permission.range_end)
         .ok_or_else(errors::invalid_permission)?;
     let kind = Type::try_from(permission.perm_type).map_err(|_| errors::invalid_permission())?;
@@ -234,15 +228,9 @@ pub async fn role_revoke_permission(
     call: &EtcdCall,
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Changed {
-    let (existing, keys) =
-        (UsersAndRoles::read(call).await?, permitted_keys(call, &request.key, &request.range_end));
+    let keys = permitted_keys(call, &request.key, &request.range_end);
     let is_meant =
-        |grant: &&v1::Grant| keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys);
-    let grant = existing
-        .role(&request.role)?
-        .grants
-        .iter()
-        .find(is_meant)
-        .ok_or_else(errors::permission_not_granted)?;
-    change(call, &request.role, What::Revoke(grant.clone())).await
+        |grant: &v1::Grant| keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys);
+    let grant = find_role(call, &request.role).await?.grants.into_iter().find(is_meant);
+    change(call, &request.role, What::Revoke(grant.ok_or_else(errors::permission_not_granted)?)).await
 }

@@ -57,7 +57,7 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
 }
 
 async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
-    let client = call.client();
+    let client = &call.client;
     let ts = client.timestamp().await.or_status()?;
     let restores =
         client.connection().read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts).await;
@@ -66,13 +66,8 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
             "kvorum: the data is incomplete, because a restore or an import is unfinished: finish or abandon it first",
         ));
     }
-    Ok(Manifest {
-        cluster_id: client.connection().cluster_id(),
-        ts,
-        previous: None,
-        files: Vec::new(),
-        resume: None,
-    })
+    let cluster_id = client.connection().cluster_id();
+    Ok(Manifest { cluster_id, ts, previous: None, files: Vec::new(), resume: None })
 }
 
 /// With `--etcd-prefix`, a snapshot contains only what etcd's API shows.
@@ -95,7 +90,7 @@ async fn next_file(
     range: &mut KeyRange,
 ) -> Result<Vec<u8>, Status> {
     call.check_keys(&[], &[]).await?;
-    let page = call.client().connection().read_for_backup(range, manifest.ts).await.or_status()?;
+    let page = call.client.connection().read_for_backup(range, manifest.ts).await.or_status()?;
     range.start = page.next.or(range.end.clone()).unwrap_or_default();
     let (id, rows) = (manifest.id(), page.rows);
     if rows.is_empty() {

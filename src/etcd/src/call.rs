@@ -64,7 +64,7 @@ impl EtcdApi {
 pub struct EtcdCall {
     pub api: Arc<EtcdApi>,
     pub admitted: Arc<AdmittedCall>,
-    client: Client,
+    pub client: Client,
     /// The method, if the call uses JSON instead of gRPC.
     json: Option<MethodDescriptor>,
     pub memory: CallMemory,
@@ -79,14 +79,6 @@ impl EtcdCall {
         let json = admitted.head.http.extensions.get().cloned();
         let response_memory = Arc::new(Mutex::new(memory.reservation(Purpose::Responses)));
         Ok(Self { api, admitted, client, json, memory, response_memory })
-    }
-
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
-    pub fn with_client(&self, client: Client) -> Self {
-        Self { client, ..self.clone() }
     }
 
     pub fn is_json(&self) -> bool {
@@ -106,6 +98,11 @@ impl EtcdCall {
     /// Returns a header for calls that don't depend on keys. Its revision may be outdated.
     pub fn recent_header(&self) -> Option<ResponseHeader> {
         self.header(self.api.node.identity().2)
+    }
+
+    /// Returns a new timestamp.
+    pub async fn now(&self) -> Result<Timestamp, Status> {
+        self.client.timestamp().await.or_status()
     }
 
     /// Whether the client wants its streams to end if the node loses contact with the cluster.
@@ -216,10 +213,8 @@ impl EtcdCall {
             self.response_memory.lock().shrink_to(0);
             return encode_frame(&response, MAX_FRAME_BYTES);
         }
-        Box::pin(
-            self.encode_with_memory(size_bytes, Box::new(move || encode_frame(&response, MAX_FRAME_BYTES))),
-        )
-        .await
+        let encode = Box::new(move || encode_frame(&response, MAX_FRAME_BYTES));
+        Box::pin(self.encode_with_memory(size_bytes, encode)).await
     }
 
     async fn encode_with_memory(

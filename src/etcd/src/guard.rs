@@ -7,56 +7,45 @@ use tonic::Status;
 use crate::call::EtcdCall;
 use crate::errors::OrStatus;
 use crate::keys::{all_keys, selected};
+use crate::pb::TxnRequest;
 use crate::pb::request_op::Request;
-use crate::pb::{self, TxnRequest};
-use crate::{range, semantics};
+use crate::semantics;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_gateway::{CallRoute, UserRights};
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_types::KeyRange;
 
-pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse, Status> {
-    call.check_alarms(true).await?;
-    let elevated = authorize_one(call, || Request::RequestPut(put.clone())).await?;
-    crate::txn::put(elevated.as_ref().unwrap_or(call), put).await
-}
-
-pub async fn delete_range(
+/// Checks a put or a deletion. Returns the call that must execute it, if that is another one: see [`authorize`].
+pub async fn check_write(
     call: &EtcdCall,
-    delete: pb::DeleteRangeRequest,
-) -> Result<pb::DeleteRangeResponse, Status> {
-    call.check_alarms(false).await?;
-    let elevated = authorize_one(call, || Request::RequestDeleteRange(delete.clone())).await?;
-    crate::txn::delete_range(elevated.as_ref().unwrap_or(call), delete).await
+    needs_space: bool,
+    operation: impl FnOnce() -> Request,
+) -> Result<Option<EtcdCall>, Status> {
+    call.check_alarms(needs_space).await?;
+    if !is_limited(call) {
+        return Ok(None);
+    }
+    let request = TxnRequest { success: vec![operation().into()], ..TxnRequest::default() };
+    Box::pin(authorize(call, &request)).await
 }
 
-pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<pb::TxnResponse, Status> {
+/// Like [`check_write`], for a transaction.
+pub async fn check_txn(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
     let (mut has_put, mut has_delete) = (false, false);
-    visit(&request, &mut |operation| {
+    request.visit_operations(|operation| {
         has_put |= matches!(operation, Request::RequestPut(_));
         has_delete |= matches!(operation, Request::RequestDeleteRange(_));
     });
     if has_put || has_delete {
         call.check_alarms(has_put).await?;
     }
-    let elevated = if is_limited(call) { Box::pin(authorize(call, &request)).await? } else { None };
-    crate::txn::txn(elevated.as_ref().unwrap_or(call), request).await
+    if is_limited(call) { Box::pin(authorize(call, request)).await } else { Ok(None) }
 }
 
 /// A compaction affects the history of all keys, so it needs the permission for all of them, or for the cluster.
-pub async fn compact(
-    call: &EtcdCall,
-    request: pb::CompactionRequest,
-) -> Result<pb::CompactionResponse, Status> {
-    let check = |user: &UserRights| {
-        if may_write_all(call, user) {
-            Ok(())
-        } else {
-            CallRoute::WRITE_CLUSTER.rule.check(&call.admitted.caller.principal, user)
-        }
-    };
-    call.check(&check).await?;
-    range::compact(call, request).await
+pub async fn check_compaction(call: &EtcdCall) -> Result<(), Status> {
+    let (rule, principal) = (CallRoute::WRITE_CLUSTER.rule, &call.admitted.caller.principal);
+    call.check(&|user| if may_write_all(call, user) { Ok(()) } else { rule.check(principal, user) }).await
 }
 
 fn may_write_all(call: &EtcdCall, user: &UserRights) -> bool {
@@ -67,32 +56,11 @@ fn is_limited(call: &EtcdCall) -> bool {
     call.admitted.is_restricted() && !may_write_all(call, &call.admitted.user)
 }
 
-/// Visits the operations in all branches.
-fn visit(txn: &TxnRequest, visitor: &mut dyn FnMut(&Request)) {
-    for operation in txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref()) {
-        match operation {
-            Request::RequestTxn(nested) => visit(nested, visitor),
-            _ => visitor(operation),
-        }
-    }
-}
-
-async fn authorize_one(
-    call: &EtcdCall,
-    operation: impl FnOnce() -> Request,
-) -> Result<Option<EtcdCall>, Status> {
-    if !is_limited(call) {
-        return Ok(None);
-    }
-    let request = TxnRequest { success: vec![operation().into()], ..TxnRequest::default() };
-    Box::pin(authorize(call, &request)).await
-}
-
 /// Checks the leases of a request. For a caller with write-only grants, also checks all keys, and returns a call with
 /// the node's permissions, because even a deletion must read keys.
 async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
     let (mut leases, mut returned) = (BTreeSet::new(), Vec::new());
-    visit(request, &mut |operation| match operation {
+    request.visit_operations(|operation| match operation {
         Request::RequestPut(put) => {
             leases.extend((put.lease != 0).then_some(put.lease.cast_unsigned()));
             returned.extend(put.prev_kv.then(|| KeyRange::single(put.key.clone())));
@@ -113,7 +81,9 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
         Vec::from_iter(KeyRange::merge(ranges).iter().map(|range| call.prefix().stored_range(range)))
     });
     call.check_keys(&reads, &writes).await?;
-    Ok(Some(call.with_client(call.admitted.node.client().await.or_status()?)))
+    let mut elevated = call.clone();
+    elevated.client = call.admitted.node.client().await.or_status()?;
+    Ok(Some(elevated))
 }
 
 /// As in etcd, a user may add a key to another user's lease only with the permission to write its other keys.

@@ -71,10 +71,8 @@ impl PortHandler for EtcdPort {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
             if let Some(origin) = origin.filter(|_| is_allowed) {
                 headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-                headers.insert(
-                    header::ACCESS_CONTROL_ALLOW_HEADERS,
-                    HeaderValue::from_static("content-type, authorization"),
-                );
+                let allowed = HeaderValue::from_static("content-type, authorization");
+                headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
                 headers.insert(header::VARY, header::ORIGIN.into());
             }
             response

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::pb::KeyValue;
+use crate::pb::{KeyValue, RangeRequest};
 use kvorum_types::{KeyRange, Record, key_after, prefix_end};
 
 /// Returns the keys that `key` and `range_end` select in a request. The range may be empty.
@@ -13,6 +13,11 @@ pub fn selected(key: &Bytes, range_end: &Bytes) -> KeyRange {
         _ => Some(range_end.max(key).clone()),
     };
     KeyRange::new(key.clone(), end)
+}
+
+/// Returns whether a request reads the newest revision of a single key.
+pub fn is_get(read: &RangeRequest) -> bool {
+    read.range_end.is_empty() && read.revision <= 0
 }
 
 /// Returns all keys. Keys are never empty.
@@ -36,6 +41,11 @@ impl KeyPrefix {
     pub fn stored_range(&self, range: &KeyRange) -> KeyRange {
         let end = range.end.as_ref().map(|end| self.stored(end)).or_else(|| prefix_end(&self.0));
         KeyRange::new(self.stored(&range.start), end)
+    }
+
+    /// Returns the stored keys that a request reads.
+    pub fn requested(&self, read: &RangeRequest) -> KeyRange {
+        self.stored_range(&selected(&read.key, &read.range_end))
     }
 
     /// Removes the prefix, or returns `None` if the key doesn't have it.

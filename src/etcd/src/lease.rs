@@ -35,7 +35,7 @@ async fn send(
         revoke_prefix: call.prefix().0.clone(),
         ..Default::default()
     };
-    let mut reply = call.client().connection().send_lease_request(request).await.or_status()?;
+    let mut reply = call.client.connection().send_lease_request(request).await.or_status()?;
     Ok((reply.leases.pop(), call.header(Timestamp(reply.ts))))
 }
 
@@ -103,7 +103,7 @@ pub async fn time_to_live(
 }
 
 pub async fn leases(call: &EtcdCall, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
-    let reply = call.client().connection().lease_request(0, What::List(true)).await.or_status()?;
+    let reply = call.client.connection().lease_request(0, What::List(true)).await.or_status()?;
     call.reserve_response(reply.leases.len() * LISTED_LEASE_BYTES)?;
     let leases = reply.leases.iter().map(|lease| pb::LeaseStatus { id: lease.id.cast_signed() }).collect();
     Ok(pb::LeaseLeasesResponse { header: call.header(Timestamp(reply.ts)), leases })

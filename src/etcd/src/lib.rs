@@ -2,7 +2,7 @@
 //! serves all shards. docs/guides/etcd.md lists the differences from etcd.
 //!
 //! ```text
-//! http -> methods -> kv, watch, lease, locks, auth, cluster -> kvorum_client::Client
+//! http -> methods -> txn, watch, lease, locks, auth, cluster -> kvorum_client::Client
 //!                    |
 //!                    semantics: etcd's rules for ranges and transactions, without I/O
 //! ```
@@ -30,14 +30,14 @@ mod gets;
 
 mod call;
 
+mod guard;
+
 mod auth;
 mod lease;
 mod range;
 mod watch;
 
 mod txn;
-
-mod guard;
 
 mod cluster;
 mod locks;

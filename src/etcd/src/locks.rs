@@ -17,7 +17,6 @@ use tonic::{Code, Status};
 use crate::call::EtcdCall;
 use crate::errors::OrStatus;
 use crate::events::revision::timestamp;
-use crate::keys::selected;
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::event::EventType;
 use crate::pb::range_request::{SortOrder, SortTarget};
@@ -26,7 +25,7 @@ use crate::pb::response_op::Response;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
-use crate::{errors, guard, lease, range, watch};
+use crate::{errors, lease, range, txn, watch};
 use kvorum_gateway::MessageStream;
 
 /// The time to live of the lease for a contender without one.
@@ -54,12 +53,8 @@ fn get(key: &Bytes) -> Request {
 }
 
 fn put(leader: &LeaderKey, value: Bytes) -> Request {
-    Request::RequestPut(pb::PutRequest {
-        key: leader.key.clone(),
-        value,
-        lease: leader.lease,
-        ..Default::default()
-    })
+    let (key, lease) = (leader.key.clone(), leader.lease);
+    Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
 }
 
 /// Returns a transaction that executes `then` if the key was created at the revision `leader.rev`.
@@ -108,11 +103,8 @@ async fn acquire(
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
         let (own, is_new) = enqueue(&call, name, lease, value).await?;
-        match abandoned
-            .run_until_cancelled(wait_for_turn(&call, &own))
-            .await
-            .unwrap_or_else(|| Err(errors::stopped()))
-        {
+        let waited = abandoned.run_until_cancelled(wait_for_turn(&call, &own)).await;
+        match waited.unwrap_or_else(|| Err(errors::stopped())) {
             Ok(header) => Ok((own, header)),
             Err(status) => {
                 // An older key belongs to an earlier call, whose caller may hold the lock.
@@ -135,7 +127,7 @@ async fn enqueue(
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, bool), Status> {
     let request = contenders(&name);
-    let keys = call.prefix().stored_range(&selected(&request.key, &request.range_end));
+    let keys = call.prefix().requested(&request);
     kvorum_rpc::validate::non_empty_range(&keys).or_status()?;
     let keys = [keys];
     call.check_keys(&keys, &keys).await?;
@@ -147,7 +139,7 @@ async fn enqueue(
     let mut own =
         LeaderKey { key: [&request.key[..], suffix.as_bytes()].concat().into(), name, rev: 0, lease };
     let create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
-    let response = guard::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
+    let response = txn::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
     own.rev = revision(response.header);
     let is_new = response.succeeded;
     if let Some(existing) = first_key(response) {
@@ -187,7 +179,7 @@ async fn wait_for_turn(call: &EtcdCall, own: &LeaderKey) -> Result<Option<Respon
 
 async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
     let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
-    Ok(guard::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
+    Ok(txn::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
 }
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
@@ -197,7 +189,7 @@ pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockR
 
 pub async fn unlock(call: &EtcdCall, request: pb::UnlockRequest) -> Result<pb::UnlockResponse, Status> {
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
-    Ok(pb::UnlockResponse { header: guard::delete_range(call, delete).await?.header })
+    Ok(pb::UnlockResponse { header: txn::delete_range(call, delete).await?.header })
 }
 
 pub async fn campaign(call: &EtcdCall, request: pb::CampaignRequest) -> Result<pb::CampaignResponse, Status> {
@@ -211,7 +203,7 @@ fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
 
 pub async fn proclaim(call: &EtcdCall, request: pb::ProclaimRequest) -> Result<pb::ProclaimResponse, Status> {
     let leader = required(request.leader)?;
-    match guard::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
+    match txn::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
         response if response.succeeded => Ok(pb::ProclaimResponse { header: response.header }),
         _ => Err(Status::unknown("election: not leader")),
     }

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use crate::call::{EtcdApi, EtcdCall};
 use crate::errors::{self, OrStatus};
-use crate::{auth, backup, cluster, guard, lease, locks, pb, range, semantics, watch};
+use crate::{auth, backup, cluster, lease, locks, pb, range, semantics, txn, watch};
 use kvorum_gateway::{
     CallRoute, CredentialProblem, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler,
     Rejection,
@@ -184,11 +184,11 @@ macro_rules! methods {
 pub static METHODS: &[EtcdMethod] = methods! {
     "etcdserverpb.KV" {
         "Range" ["/kv/range"] DATA RANGE;
-        "Put" ["/kv/put"] DATA unary!(guard::put);
-        "Txn" ["/kv/txn"] DATA unary!(guard::txn, decode_txn);
-        "DeleteRange" ["/kv/deleterange"] DATA unary!(guard::delete_range);
+        "Put" ["/kv/put"] DATA unary!(txn::put);
+        "Txn" ["/kv/txn"] DATA unary!(txn::txn, decode_txn);
+        "DeleteRange" ["/kv/deleterange"] DATA unary!(txn::delete_range);
         "RangeStream" [] DATA responses!(range::range_stream);
-        "Compact" ["/kv/compaction"] DATA unary!(guard::compact);
+        "Compact" ["/kv/compaction"] DATA unary!(range::compact);
     }
     "etcdserverpb.Watch" {
         "Watch" ["/watch"] WAITING WATCH;

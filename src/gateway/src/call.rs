@@ -23,7 +23,7 @@ use crate::route::{CallRoute, CredentialProblem, Rejection, RouteRule};
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose};
 use kvorum_rpc::v1;
-use kvorum_types::{ClusterId, Error, Result};
+use kvorum_types::{ClusterId, Error, ErrorKind, Result};
 
 /// The memory for a call in addition to its messages: its task, its headers and the buffers of its codec.
 const CALL_BYTES: usize = 24 * 1024;
@@ -162,8 +162,7 @@ impl AdmittedCall {
                  a token (KVORUM_TOKEN)",
             )),
         };
-        self.caller.principal =
-            principal.map_err(|error| Rejection::of_credentials(self.denied(error), problem))?;
+        self.caller.principal = principal.map_err(|error| self.unauthenticated(error, problem))?;
         // Calls between nodes also occur before there is a cluster, and therefore before there are users.
         if self.route.rule != RouteRule::Nodes {
             self.user = self.current_rights().await?;
@@ -177,7 +176,14 @@ impl AdmittedCall {
             Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
             _ => CredentialProblem::InvalidToken,
         };
-        user.map_err(|error| Rejection::of_credentials(self.denied(error), problem))
+        user.map_err(|error| self.unauthenticated(error, problem))
+    }
+
+    fn unauthenticated(&self, error: Error, problem: CredentialProblem) -> Rejection {
+        match error.kind {
+            ErrorKind::Denied => Rejection::Unauthenticated(self.denied(error), problem),
+            _ => Rejection::Other(error),
+        }
     }
 
     fn denied(&self, error: Error) -> Error {

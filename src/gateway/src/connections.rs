@@ -116,11 +116,8 @@ impl ConnectionSlots {
             buffers.force_size(CONNECTION_BYTES);
             buffers
         });
-        Some(ConnectionSlot {
-            _permit,
-            _buffers,
-            account: self.memory.as_deref().map(MemoryLimit::connection_account),
-        })
+        let account = self.memory.as_deref().map(MemoryLimit::connection_account);
+        Some(ConnectionSlot { _permit, _buffers, account })
     }
 }
 
@@ -134,9 +131,8 @@ struct ConnectionSlot {
 pub struct IncomingConnection {
     stream: ServerStream,
     slot: ConnectionSlot,
-    /// The number of bytes of the HTTP/2 preface that are still missing, and the deadline for receiving them.
-    /// `None` when the preface is complete.
-    preface: Option<(usize, Pin<Box<Sleep>>)>,
+    /// The deadline for receiving the HTTP/2 preface. `None` when the preface is complete.
+    preface: Option<Pin<Box<Sleep>>>,
     /// What the next small write waits for, if writes are combined.
     write_turn: Option<AfterReadyTasks>,
     filter: Http2Filter,
@@ -145,48 +141,13 @@ pub struct IncomingConnection {
 impl IncomingConnection {
     pub fn info(&self, stream_window_bytes: usize) -> ConnectionInfo {
         let (peer, account) = (self.stream.peer().clone(), self.slot.account.clone());
-        ConnectionInfo {
-            peer,
-            account,
-            permits: Mutex::default(),
-            stream_window_bytes,
-            windows: Arc::default(),
-        }
+        let (permits, windows) = Default::default();
+        ConnectionInfo { peer, account, permits, stream_window_bytes, windows }
     }
 
     /// Lets the other ready tasks run before each small write, so that their responses share one system call.
     pub fn combine_writes(self) -> Self {
         Self { write_turn: Some(AfterReadyTasks::default()), ..self }
-    }
-
-    fn poll_write_in_turn(
-        &mut self,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        // h2 passes a large payload as a second slice, and adds nothing until that has been written.
-        if let (Some(turn), [slice]) = (&mut self.write_turn, slices)
-            && slice.len() < COMBINED_BYTES
-        {
-            ready!(Pin::new(turn).poll(context));
-        }
-        // A blocked write keeps its turn. Otherwise, the task would wake itself again and again.
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
-        if let Some(turn) = &mut self.write_turn {
-            *turn = AfterReadyTasks::default();
-        }
-        let mut rest_bytes = *written.as_ref().unwrap_or(&0);
-        for slice in slices {
-            let sent = &slice[..rest_bytes.min(slice.len())];
-            rest_bytes -= sent.len();
-            if self.filter.send(sent) && RESETS.is_due() {
-                tracing::warn!(
-                    from = %self.stream.peer().addr(),
-                    "reset a request that violates HTTP/2: to log the reason, set KVORUM_LOG=info,h2=debug"
-                );
-            }
-        }
-        Poll::Ready(self.log_tls_error(written))
     }
 
     fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
@@ -273,7 +234,7 @@ fn connection(
         tracing::debug!(%error, "using the previous certificates for HTTP");
     }
     let stream = ServerStream::new(stream, addr, tls, version);
-    let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
+    let preface = Some(Box::pin(sleep(preface_timeout)));
     IncomingConnection { stream, slot, preface, write_turn: None, filter: Http2Filter::default() }
 }
 
@@ -298,7 +259,7 @@ pub struct ConnectionInfo {
     /// Counts the connection towards the quota of each of its users.
     permits: Mutex<HashMap<String, QuotaPermit>>,
     stream_window_bytes: usize,
-    windows: Arc<Mutex<ConnectionWindows>>,
+    windows: Mutex<ConnectionWindows>,
 }
 
 /// The memory for the data that a client can send while its streams are paused.
@@ -311,15 +272,12 @@ struct ConnectionWindows {
 }
 
 /// Keeps the memory for the flow-control window of a stream reserved.
-pub struct StreamWindow {
-    connection: Arc<Mutex<ConnectionWindows>>,
-    size_bytes: usize,
-}
+pub struct StreamWindow(Arc<ConnectionInfo>);
 
 impl Drop for StreamWindow {
     fn drop(&mut self) {
-        let ConnectionWindows { streams_bytes, memory } = &mut *self.connection.lock();
-        *streams_bytes -= self.size_bytes;
+        let ConnectionWindows { streams_bytes, memory } = &mut *self.0.windows.lock();
+        *streams_bytes -= self.0.stream_window_bytes;
         memory.take_if(|memory| {
             memory.shrink_to(*streams_bytes);
             *streams_bytes == 0
@@ -329,14 +287,14 @@ impl Drop for StreamWindow {
 
 impl ConnectionInfo {
     /// Reserves the memory for the flow-control window of the current call.
-    pub(crate) fn reserve_window(&self) -> Result<StreamWindow> {
+    pub(crate) fn reserve_window(self: &Arc<Self>) -> Result<StreamWindow> {
         let size_bytes = self.stream_window_bytes;
         let ConnectionWindows { streams_bytes, memory } = &mut *self.windows.lock();
         memory
             .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
             .resize((*streams_bytes + size_bytes).min(CONNECTION_WINDOW_BYTES as usize))?;
         *streams_bytes += size_bytes;
-        Ok(StreamWindow { connection: self.windows.clone(), size_bytes })
+        Ok(StreamWindow(self.clone()))
     }
 
     /// If this is the first call of a user on the connection, keeps the result of `count` until the connection is closed.
@@ -356,37 +314,23 @@ impl AsyncRead for IncomingConnection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        match Pin::new(&mut self.stream).poll_read(context, buffer) {
-            Poll::Pending => match &mut self.preface {
-                None => Poll::Pending,
-                Some((_, deadline)) => {
-                    ready!(deadline.as_mut().poll(context));
-                    Poll::Ready(Err(io::Error::new(
-                        io::ErrorKind::TimedOut,
-                        "the client did not send the HTTP/2 preface in time",
-                    )))
-                }
-            },
-            Poll::Ready(read) => {
-                let received = buffer.filled().len() - before;
-                self.filter.receive(&mut buffer.filled_mut()[before..]);
-                self.preface = match self.preface.take() {
-                    Some((missing, deadline)) if missing > received => Some((missing - received, deadline)),
-                    _ => None,
-                };
-                Poll::Ready(self.log_tls_error(read))
-            }
+        let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+            let Some(deadline) = &mut self.preface else { return Poll::Pending };
+            ready!(deadline.as_mut().poll(context));
+            let message = "the client did not send the HTTP/2 preface in time";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
+        };
+        self.filter.receive(&mut buffer.filled_mut()[before..]);
+        if self.filter.preface_bytes == PREFACE_BYTES {
+            self.preface = None;
         }
+        Poll::Ready(self.log_tls_error(read))
     }
 }
 
 impl AsyncWrite for IncomingConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_write_in_turn(context, &[io::IoSlice::new(bytes)])
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -394,7 +338,29 @@ impl AsyncWrite for IncomingConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_in_turn(context, slices)
+        // h2 passes a large payload as a second slice, and adds nothing until that has been written.
+        if let (Some(turn), [slice]) = (&mut self.write_turn, slices)
+            && slice.len() < COMBINED_BYTES
+        {
+            ready!(Pin::new(turn).poll(context));
+        }
+        // A blocked write keeps its turn. Otherwise, the task would wake itself again and again.
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        if let Some(turn) = &mut self.write_turn {
+            *turn = AfterReadyTasks::default();
+        }
+        let mut rest_bytes = *written.as_ref().unwrap_or(&0);
+        for slice in slices {
+            let sent = &slice[..rest_bytes.min(slice.len())];
+            rest_bytes -= sent.len();
+            if self.filter.send(sent) && RESETS.is_due() {
+                tracing::warn!(
+                    from = %self.stream.peer().addr(),
+                    "reset a request that violates HTTP/2: to log the reason, set KVORUM_LOG=info,h2=debug"
+                );
+            }
+        }
+        Poll::Ready(self.log_tls_error(written))
     }
 
     fn is_write_vectored(&self) -> bool {

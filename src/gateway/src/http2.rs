@@ -35,7 +35,7 @@ const HUFFMAN_X: u8 = 0xfc;
 /// Follows the frames in both directions of a connection. Leaves HTTP/1 connections unchanged.
 #[derive(Default)]
 pub struct Http2Filter {
-    preface_bytes: usize,
+    pub preface_bytes: usize,
     is_http1: bool,
     received: FrameCursor,
     sent: FrameCursor,

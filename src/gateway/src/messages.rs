@@ -3,6 +3,7 @@
 //! tonic's codec can't be used for this: it allocates the announced size without asking, and keeps the buffer of a
 //! stream's largest message until the stream ends.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -154,7 +155,7 @@ impl MessageReader {
 
     /// Returns the messages of a stream of small requests. Reserves the memory for those that arrive while the stream
     /// isn't read.
-    pub fn into_stream(mut self, connection: &ConnectionInfo) -> Result<MessageStream<Bytes>, Status> {
+    pub fn into_stream(mut self, connection: &Arc<ConnectionInfo>) -> Result<MessageStream<Bytes>, Status> {
         let window = connection.reserve_window().map_err(|error| self.dialect.status(error))?;
         let messages = async_stream::try_stream! {
             let _window = window;

@@ -1,12 +1,13 @@
 //! Who may make a call, and which limit counts it.
 
+use derive_more::From;
 use tonic::{Code, Status};
 
 use crate::caller::{Principal, UserRights, lacks};
 use crate::overload::CallClass;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_rpc::convert;
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, Result};
 
 /// The maximum size of a login. It is small, because anyone can send one.
 pub const MAX_LOGIN_BYTES: usize = 16 * 1024;
@@ -76,21 +77,14 @@ pub enum CredentialProblem {
 }
 
 /// Why a call was refused.
-#[derive(Debug)]
+#[derive(Debug, From)]
 pub enum Rejection {
     Unauthenticated(Error, CredentialProblem),
+    #[from]
     Other(Error),
 }
 
 impl Rejection {
-    pub fn of_credentials(error: Error, problem: CredentialProblem) -> Self {
-        if error.kind == ErrorKind::Denied {
-            Self::Unauthenticated(error, problem)
-        } else {
-            Self::Other(error)
-        }
-    }
-
     /// Converts the rejection for kvorum's own API.
     pub fn into_status(self) -> Status {
         match self {
@@ -100,12 +94,6 @@ impl Rejection {
             }
             Self::Other(error) => convert::error_to_status(&error),
         }
-    }
-}
-
-impl From<Error> for Rejection {
-    fn from(error: Error) -> Self {
-        Self::Other(error)
     }
 }
 

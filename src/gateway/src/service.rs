@@ -1,9 +1,9 @@
 //! Builds the methods of kvorum's own gRPC services from typed handlers.
 
-use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use derive_more::Deref;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
@@ -38,26 +38,18 @@ pub const KVORUM_DIALECT: GrpcDialect = GrpcDialect {
 };
 
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
-    static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(&[DESCRIPTORS]));
-    match COSTS.as_ref().map_err(Error::clone)?.request(path) {
-        Some(cost) => cost.decoded_bytes(request),
-        None => Ok(UNDECLARED_EXPANSION * request.len()),
-    }
+    static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
+    let declared = COSTS.as_ref().map_err(Error::clone)?.decoded_bytes(path, request)?;
+    Ok(declared.unwrap_or(UNDECLARED_EXPANSION * request.len()))
 }
 
 /// The first argument of a handler.
+#[derive(Deref)]
 pub struct ServiceCall<S = ()> {
     /// The value that was passed to [`GrpcService::new`].
     pub state: S,
+    #[deref(forward)]
     call: Arc<AdmittedCall>,
-}
-
-impl<S> Deref for ServiceCall<S> {
-    type Target = AdmittedCall;
-
-    fn deref(&self) -> &AdmittedCall {
-        &self.call
-    }
 }
 
 impl AdmittedCall {
@@ -110,13 +102,11 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     where
         F: Future<Output = Result<R>> + Send + 'static,
     {
-        self.single(
-            name,
-            Box::new(move |call, request| {
-                let replied = handler(call, decode_request(request)?);
-                Ok(replied.map(|reply| encode_result(reply).map(GrpcReplies::One)).boxed())
-            }),
-        )
+        let start = move |call, request| {
+            let replied = handler(call, decode_request(request)?);
+            Ok(replied.map(|reply| encode_result(reply).map(GrpcReplies::One)).boxed())
+        };
+        self.single(name, Box::new(start))
     }
 
     /// Adds a method with one request and a stream of replies.
@@ -129,17 +119,12 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         F: Future<Output = Result<T>> + Send + 'static,
         T: Stream<Item = Result<R>> + Send + 'static,
     {
-        self.single(
-            name,
-            Box::new(move |call, request| {
-                let opened = handler(call, decode_request(request)?);
-                Ok(opened
-                    .map(|replies| {
-                        Ok(GrpcReplies::Stream(replies.map_err(status)?.map(encode_result).boxed()))
-                    })
-                    .boxed())
-            }),
-        )
+        let start = move |call, request| {
+            let encode = |replies: T| GrpcReplies::Stream(replies.map(encode_result).boxed());
+            let opened = handler(call, decode_request(request)?);
+            Ok(opened.map(move |replies| replies.map(encode).map_err(status)).boxed())
+        };
+        self.single(name, Box::new(start))
     }
 
     /// Adds a method that reads its requests and encodes its replies itself.
@@ -148,13 +133,11 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         F: Future<Output = Result<MessageStream<Bytes>, Status>> + Send + 'static,
     {
         let state = self.state.clone();
-        self.with_method(
-            name,
-            MethodHandler::Streaming(Box::new(move |call, requests| {
-                let opened = handler(ServiceCall { state: state.clone(), call: call.clone() }, requests);
-                checked(call, Ok(opened.map(|replies| replies.map(GrpcReplies::Stream)).boxed()))
-            })),
-        )
+        let handler = MethodHandler::Streaming(Box::new(move |call, requests| {
+            let opened = handler(ServiceCall { state: state.clone(), call: call.clone() }, requests);
+            checked(call, Ok(opened.map(|replies| replies.map(GrpcReplies::Stream)).boxed()))
+        }));
+        self.with_method(name, handler)
     }
 
     pub fn finish(self) -> Vec<GrpcMethod> {
@@ -167,22 +150,16 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         start: Box<dyn Fn(ServiceCall<S>, Bytes) -> StartedCall + Send + Sync>,
     ) -> Self {
         let state = self.state.clone();
-        self.with_method(
-            name,
-            MethodHandler::Single(Box::new(move |call, request| {
-                checked(call.clone(), start(ServiceCall { state: state.clone(), call }, request))
-            })),
-        )
+        let handler = MethodHandler::Single(Box::new(move |call, request| {
+            checked(call.clone(), start(ServiceCall { state: state.clone(), call }, request))
+        }));
+        self.with_method(name, handler)
     }
 
     fn with_method(mut self, name: &str, handler: MethodHandler) -> Self {
         let Self { route, max_request_bytes, .. } = self;
-        self.methods.push(GrpcMethod {
-            path: format!("/{}/{name}", self.name),
-            route,
-            max_request_bytes,
-            handler,
-        });
+        let path = format!("/{}/{name}", self.name);
+        self.methods.push(GrpcMethod { path, route, max_request_bytes, handler });
         self
     }
 }

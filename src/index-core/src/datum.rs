@@ -73,6 +73,20 @@ impl Datum {
         }
     }
 
+    /// Describes the value for messages.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Null => "null".into(),
+            Self::Bool(value) => format!("the bool {value}"),
+            Self::Number(number) => describe_number(&number.to_string()),
+            Self::String(text) if text.chars().count() <= SHOWN_CHARS => format!("the string {text:?}"),
+            Self::String(text) => {
+                let shown: String = text.chars().take(SHOWN_CHARS).collect();
+                format!("a string of {} bytes that starts with {shown:?}", text.len())
+            }
+        }
+    }
+
     /// Appends the encoded value. Encoded values sort like the values themselves, or in reverse if `order` is
     /// descending. No encoded value is a prefix of another one.
     pub fn encode(&self, order: SortOrder, buffer: &mut BytesMut) {
@@ -130,30 +144,6 @@ impl fmt::Display for Datum {
             Self::Number(number) => number.fmt(f),
             other => other.to_json().fmt(f),
         }
-    }
-}
-
-impl Datum {
-    pub(super) fn describe(&self) -> String {
-        match self {
-            Self::Number(number) => describe_number(&number.to_string()),
-            other => describe(&other.to_json()),
-        }
-    }
-}
-
-pub(super) fn describe(value: &Value) -> String {
-    match value {
-        Value::Null => "null".into(),
-        Value::Bool(value) => format!("the bool {value}"),
-        Value::Number(number) => format!("the number {number}"),
-        Value::String(text) if text.chars().count() <= SHOWN_CHARS => format!("the string {text:?}"),
-        Value::String(text) => {
-            let shown: String = text.chars().take(SHOWN_CHARS).collect();
-            format!("a string of {} bytes that starts with {shown:?}", text.len())
-        }
-        Value::Array(items) => format!("an array of {} items", items.len()),
-        Value::Object(members) => format!("an object of {} members", members.len()),
     }
 }
 

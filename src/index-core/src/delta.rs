@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::extract::{self, RowContribution, RowError};
-use super::layout::{GroupValue, has_sum};
+use super::layout::GroupValue;
 use super::text::posting_writes;
 use super::{FixedDecimal, IndexDefinition, RowErrorPolicy};
 use kvorum_types::{Error, Result};
@@ -20,7 +20,7 @@ use kvorum_types::{Error, Result};
 /// The change of an index that results from one changed user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Delta {
-    change: ContributionChange,
+    pub(super) change: ContributionChange,
     /// The error if the row's new value can't be indexed.
     pub rejected: Option<RowError>,
     /// Whether the row's previous value could not be indexed. Always false if the batch already contains the row.
@@ -32,21 +32,17 @@ impl Delta {
     pub fn size_bytes(&self) -> usize {
         self.change.size_bytes()
     }
-
-    pub(super) fn max_writes(&self) -> usize {
-        self.change.max_writes()
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct ContributionChange {
+pub(super) struct ContributionChange {
     before: RowContribution,
     after: RowContribution,
 }
 
 impl ContributionChange {
     /// Returns an upper bound for the number of index rows to write.
-    fn max_writes(&self) -> usize {
+    pub(super) fn max_writes(&self) -> usize {
         2 + self.before.postings().len() + self.after.postings().len()
     }
 
@@ -75,15 +71,6 @@ pub struct GroupChange {
 impl GroupChange {
     fn is_zero(&self) -> bool {
         self.count == 0 && self.sum.is_none_or(|sum| sum == FixedDecimal::ZERO)
-    }
-
-    fn plus(self, other: Self) -> Option<Self> {
-        let sum = match (self.sum, other.sum) {
-            (Some(a), Some(b)) => Some(a.checked_add(b)?),
-            (None, None) => None,
-            _ => return None,
-        };
-        Some(Self { count: self.count.checked_add(other.count)?, sum })
     }
 
     /// Applies the change to a stored group row. Returns the new value, or `None` if the group is empty and
@@ -210,10 +197,13 @@ impl CombinedDeltas {
         let mut groups = HashMap::new();
         for (row, count) in self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]) {
             let RowContribution::Group { key, summand } = row else { continue };
-            let sum = if count < 0 { summand.and_then(FixedDecimal::checked_neg) } else { *summand };
             let zero = GroupChange { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
             let total = groups.entry(key).or_insert(zero);
-            *total = total.plus(GroupChange { count, sum }).ok_or_else(overflow)?;
+            total.count += count;
+            if let (Some(sum), Some(summand)) = (&mut total.sum, *summand) {
+                let signed = if count < 0 { summand.checked_neg() } else { Some(summand) };
+                *sum = signed.and_then(|signed| sum.checked_add(signed)).ok_or_else(overflow)?;
+            }
         }
         groups.retain(|_, change| !change.is_zero());
         Ok(groups.into_iter().map(|(key, change)| (key.clone(), change)).collect())
@@ -224,17 +214,11 @@ impl CombinedDeltas {
         let mut entries = Vec::new();
         for ContributionChange { before, after } in self.rows.into_values() {
             entries.extend(posting_writes(before.postings(), after.postings()));
-            if let RowContribution::Entry { key: old, .. } | RowContribution::Document { key: old, .. } =
-                before
-                && !matches!(&after, RowContribution::Entry { key, .. } | RowContribution::Document { key, .. } if *key == old)
-            {
-                entries.push((old, None));
-            }
-            if let RowContribution::Entry { key, value } | RowContribution::Document { key, value, .. } =
-                after
-            {
-                entries.push((key, Some(value)));
-            }
+            let new = after.into_entry();
+            let removed =
+                before.into_entry().filter(|(old, _)| new.as_ref().is_none_or(|(key, _)| key != old));
+            entries.extend(removed.map(|(key, _)| (key, None)));
+            entries.extend(new.map(|(key, value)| (key, Some(value))));
         }
         entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         entries
@@ -256,20 +240,16 @@ pub fn from_scan<'r>(
     for (key, value) in rows {
         let (key, summand) = match extract::contribution(definition, key, value) {
             Ok(RowContribution::Group { key, summand }) => (key, summand),
-            Ok(RowContribution::Document { key, value, postings }) => {
-                index.insert(key, value);
-                index.extend(posting_writes(&[], &postings).filter_map(|(key, value)| Some((key, value?))));
-                continue;
-            }
-            Ok(RowContribution::Entry { key, value }) => {
-                index.insert(key, value);
+            Ok(row) => {
+                let postings = posting_writes(&[], row.postings());
+                index.extend(postings.filter_map(|(key, value)| Some((key, value?))));
+                index.extend(row.into_entry());
                 continue;
             }
             Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error.into()),
-            Ok(RowContribution::Nothing) | Err(_) => continue,
+            Err(_) => continue,
         };
-        let empty =
-            GroupValue { count: 0, sum: has_sum(definition.spec().kind).then_some(FixedDecimal::ZERO) };
+        let empty = GroupValue { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
         let group = groups.entry(key).or_insert(empty);
         group.count += 1;
         if let (Some(sum), Some(summand)) = (&mut group.sum, summand) {

@@ -1,11 +1,10 @@
 //! Describes a query plan as text, so that users can find out why a query is slow.
 
 use bytes::Bytes;
+use itertools::Itertools;
 
-use super::QueryPlan;
-use super::plan::RowKind;
-use super::query::joined;
 use super::ranges::describe_fields;
+use super::{FilterCondition, QueryPlan};
 use kvorum_types::{Direction, KeyRange};
 
 const SHOWN_RANGES: usize = 4;
@@ -22,12 +21,11 @@ impl QueryPlan {
             spec.name,
             self.definition.version(),
             spec.kind.name(),
-            if columns.is_empty() { joined(&spec.on, ", ") } else { describe_fields(&columns) }
+            if columns.is_empty() { spec.on.iter().join(", ") } else { describe_fields(&columns) }
         )];
         lines.extend(self.explain_ranges());
-        lines.push(format!("conditions served by the ranges: {}", or_none(joined(&self.served, " and "))));
-        let residual: Vec<_> = self.residual().collect();
-        lines.push(format!("conditions checked on each index row: {}", or_none(joined(&residual, " and "))));
+        lines.push(format!("conditions served by the ranges: {}", conjunction(self.served.iter())));
+        lines.push(format!("conditions checked on each index row: {}", conjunction(self.residual())));
         lines.push(match self.direction {
             Direction::Forward => "order: as in the index".into(),
             Direction::Reverse => "order: reversed".into(),
@@ -45,26 +43,19 @@ impl QueryPlan {
         if let Some(search) = &self.search {
             return search.explain();
         }
-        let what = match self.rows {
-            RowKind::Entries => "entries",
-            RowKind::Groups => "groups",
-        };
+        let what = if self.definition.spec().kind.has_entries() { "entries" } else { "groups" };
         if self.ranges.is_empty() {
             return vec!["range: none, since no row can match or all pages have been read".into()];
         }
-        let whole = KeyRange::prefix(self.layout.header().clone());
-        let mut lines: Vec<String> = self
-            .ranges
-            .iter()
-            .take(SHOWN_RANGES)
-            .map(|range| {
-                if *range == whole {
-                    format!("range: all {what}")
-                } else {
-                    format!("range: {what} {}", self.show_range(range))
-                }
-            })
-            .collect();
+        let whole = KeyRange::prefix(self.header.clone());
+        let line = |range: &KeyRange| {
+            if *range == whole {
+                format!("range: all {what}")
+            } else {
+                format!("range: {what} {}", self.show_range(range))
+            }
+        };
+        let mut lines: Vec<String> = self.ranges.iter().take(SHOWN_RANGES).map(line).collect();
         if self.ranges.len() > SHOWN_RANGES {
             lines.push(format!("range: and {} more", self.ranges.len() - SHOWN_RANGES));
         }
@@ -73,7 +64,7 @@ impl QueryPlan {
 
     /// Formats a range without the header that all keys of the index share.
     fn show_range(&self, range: &KeyRange) -> String {
-        let show = |bound: &Bytes| match bound.strip_prefix(&self.layout.header()[..]) {
+        let show = |bound: &Bytes| match bound.strip_prefix(&self.header[..]) {
             Some(fields) => format!("\"{}\"", fields.escape_ascii()),
             None => "the end".into(),
         };
@@ -88,17 +79,18 @@ impl QueryPlan {
             grouping.shown.iter().filter_map(|at| on.get(*at)).map(|field| field.name.as_str()).collect();
         let aggregates: Vec<_> = grouping.aggregates.iter().map(|aggregate| aggregate.name()).collect();
         let by = if shown.is_empty() { "all rows in one".into() } else { format!("by {}", shown.join(", ")) };
-        let read = match (self.rows, grouping.skips) {
-            (RowKind::Entries, true) => "one entry read per value",
-            (RowKind::Entries, false) => "every entry read",
-            (RowKind::Groups, _) if grouping.fields == on.len() => "one index row read per group",
-            (RowKind::Groups, _) => "combined from smaller groups",
+        let read = match (self.definition.spec().kind.has_entries(), grouping.skips) {
+            (true, true) => "one entry read per value",
+            (true, false) => "every entry read",
+            (false, _) if grouping.fields == on.len() => "one index row read per group",
+            (false, _) => "combined from smaller groups",
         };
-        let only = if grouping.min_count > 1 { "; only groups of several rows, without null" } else { "" };
+        let only = if grouping.duplicates { "; only groups of several rows, without null" } else { "" };
         Some(format!("groups: {by}; {}; {read}{only}", aggregates.join(", ")))
     }
 }
 
-fn or_none(text: String) -> String {
+fn conjunction<'c>(mut conditions: impl Iterator<Item = &'c FilterCondition>) -> String {
+    let text = conditions.join(" and ");
     if text.is_empty() { "none".into() } else { text }
 }

@@ -1,12 +1,11 @@
 //! Extraction of an index's fields from a user row.
 
-use std::fmt;
-
 use bytes::Bytes;
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::fixed_decimal::SUMMAND;
-use super::layout::{self, KeyLayout};
+use super::layout;
 use super::lookup::RowFields;
 use super::text::{self, TextPosting};
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
@@ -15,7 +14,8 @@ use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
 use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 
 /// The reason why a row can't be indexed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Display, Serialize, Deserialize)]
+#[display("the row {} can't be indexed: {}", kvorum_types::quoted_key(key), self.reason())]
 pub struct RowError {
     /// The row's user key.
     pub key: Bytes,
@@ -31,12 +31,6 @@ impl RowError {
     /// Returns the error message without the row's key. Dead letters contain this text.
     pub fn reason(&self) -> String {
         format!("the field {} is {}, but must be {}", self.field, self.found, self.expected)
-    }
-}
-
-impl fmt::Display for RowError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the row {} can't be indexed: {}", kvorum_types::quoted_key(&self.key), self.reason())
     }
 }
 
@@ -73,6 +67,13 @@ pub(super) enum RowContribution {
 }
 
 impl RowContribution {
+    pub(super) fn into_entry(self) -> Option<(Bytes, Bytes)> {
+        match self {
+            Self::Entry { key, value } | Self::Document { key, value, .. } => Some((key, value)),
+            _ => None,
+        }
+    }
+
     pub(super) fn postings(&self) -> &[TextPosting] {
         match self {
             Self::Document { postings, .. } => postings,
@@ -121,7 +122,11 @@ pub(super) fn contribution(
             Some(datum) => fields.push(datum),
         }
     }
-    row.assemble(&fields, &row.covering()?, sum)
+    if !spec.kind.has_entries() {
+        return Ok(RowContribution::Group { key: row.index_key(INDEX_GROUP, &fields, b"")?, summand: sum });
+    }
+    let value = row.entry_value()?;
+    Ok(RowContribution::Entry { key: row.index_key(INDEX_ENTRY, &fields, key)?, value })
 }
 
 /// Returns the fields in `on`, unless one of them is missing or null.
@@ -152,11 +157,6 @@ impl UserRow<'_> {
         }
     }
 
-    fn covering(&self) -> Result<Vec<Datum>, RowError> {
-        let fields = self.definition.spec().covering.iter();
-        fields.map(|field| Ok(self.extract(field)?.unwrap_or(Datum::Null))).collect()
-    }
-
     /// Returns what a `text` index stores. Missing fields count as empty, and rows without words are left out.
     fn document(&self) -> Result<RowContribution, RowError> {
         let on = &self.definition.spec().on;
@@ -174,9 +174,7 @@ impl UserRow<'_> {
         if postings.is_empty() {
             return Ok(RowContribution::Nothing);
         }
-        let covering = self.covering()?;
-        let value = layout::entry_value(&covering);
-        self.check_covering(&covering, &value)?;
+        let value = self.entry_value()?;
         Ok(RowContribution::Document {
             key: [&text::document_prefix(self.definition)[..], self.key].concat().into(),
             value: [&value[..], words.as_bytes()].concat().into(),
@@ -193,33 +191,13 @@ impl UserRow<'_> {
         summand.ok_or_else(|| self.error(measure, datum.describe(), SUMMAND.into()))
     }
 
-    fn assemble(
-        &self,
-        fields: &[Datum],
-        covering: &[Datum],
-        sum: Option<FixedDecimal>,
-    ) -> Result<RowContribution, RowError> {
-        if self.definition.spec().kind.has_entries() {
-            let key = layout::encode_key(self.definition, INDEX_ENTRY, fields, self.key);
-            let value = layout::entry_value(covering);
-            self.check_covering(covering, &value)?;
-            self.check_key(KeyLayout::entries, &key)?;
-            return Ok(RowContribution::Entry { key, value });
-        }
-        let key = layout::encode_key(self.definition, INDEX_GROUP, fields, b"");
-        self.check_key(KeyLayout::groups, &key)?;
-        Ok(RowContribution::Group { key, summand: sum })
-    }
-
-    /// Checks the length of an index key. If the key is too long, the error names its longest field.
-    fn check_key(&self, layout: fn(&IndexDefinition) -> KeyLayout, key: &[u8]) -> Result<(), RowError> {
+    /// Encodes an index key. If it is too long, the error names its longest field.
+    fn index_key(&self, rows: u8, fields: &[Datum], user_key: &[u8]) -> Result<Bytes, RowError> {
+        let key = layout::encode_key(self.definition, rows, fields, user_key);
         if key.len() <= MAX_INDEX_KEY_BYTES {
-            return Ok(());
+            return Ok(key);
         }
-        let ends = layout(self.definition).read_key(key).map(|key| key.ends).unwrap_or_default();
-        let lengths = ends.windows(2).map(|ends| ends[1] - ends[0]);
-        let longest = self.definition.entry_columns().zip(lengths).max_by_key(|(_, length)| *length);
-        let Some((field, length)) = longest else { return Ok(()) };
+        let Some((field, length)) = longest(self.definition.entry_columns(), fields) else { return Ok(key) };
         let found = format!("{length} bytes long, which makes an index key of {} bytes", key.len());
         let expected = format!(
             "short enough for the limit of {MAX_INDEX_KEY_BYTES} bytes; the row's own key has {}",
@@ -228,21 +206,24 @@ impl UserRow<'_> {
         Err(self.error(field, found, expected))
     }
 
-    /// Checks the total size of the covering fields. If they are too large, the error names the largest one.
-    fn check_covering(&self, covering: &[Datum], value: &[u8]) -> Result<(), RowError> {
+    /// Encodes the covering fields. If they are too large, the error names the largest one.
+    fn entry_value(&self) -> Result<Bytes, RowError> {
+        let fields = &self.definition.spec().covering;
+        let datum = |field: &Field| Ok(self.extract(field)?.unwrap_or(Datum::Null));
+        let covering = fields.iter().map(datum).collect::<Result<Vec<_>, RowError>>()?;
+        let value = layout::entry_value(&covering);
         if value.len() <= MAX_INDEX_COVERING_BYTES {
-            return Ok(());
+            return Ok(value);
         }
-        let lengths = covering.iter().map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
-        let fields = self.definition.spec().covering.iter();
-        let Some((field, length)) = fields.zip(lengths).max_by_key(|(_, length)| *length) else {
-            return Ok(());
-        };
+        let Some((field, length)) = longest(fields.iter(), &covering) else { return Ok(value) };
         let found = format!("{length} bytes long, which makes {} bytes of covering fields", value.len());
-        Err(self.error(
-            field,
-            found,
-            format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes"),
-        ))
+        let expected = format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes");
+        Err(self.error(field, found, expected))
     }
+}
+
+/// Returns the field with the longest encoded value, and this length.
+fn longest<'f>(fields: impl Iterator<Item = &'f Field>, data: &[Datum]) -> Option<(&'f Field, usize)> {
+    let lengths = data.iter().map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
+    fields.zip(lengths).max_by_key(|(_, length)| *length)
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -38,7 +39,7 @@ impl FixedDecimal {
         fraction.resize(DIGITS, 0);
         let units = |digits: &[u8]| digits.iter().fold(0, |units, digit| 10 * units + u128::from(*digit));
         let sum = Self { integer: i128::try_from(units(&integer)).ok()?, fraction: units(&fraction) };
-        if number.is_negative() { sum.checked_neg() } else { Some(sum) }
+        if number.is_negative { sum.checked_neg() } else { Some(sum) }
     }
 
     /// Returns the sum, or `None` if it overflows.
@@ -67,11 +68,9 @@ impl FixedDecimal {
         Number::parse(&text).map_or(Value::String(text), |number| number.to_json())
     }
 
-    pub(super) fn encode(self) -> [u8; Self::ENCODED_BYTES] {
-        let mut bytes = [0; Self::ENCODED_BYTES];
-        bytes[..16].copy_from_slice(&self.integer.to_be_bytes());
-        bytes[16..].copy_from_slice(&self.fraction.to_be_bytes());
-        bytes
+    pub(super) fn encode(self, buffer: &mut BytesMut) {
+        buffer.put_i128(self.integer);
+        buffer.put_u128(self.fraction);
     }
 
     /// Decodes the output of [`encode`](Self::encode). Returns `None` if the bytes are malformed.

@@ -58,11 +58,15 @@ impl JsonDocument {
     /// If the part can't be stored in a secondary index, returns a description of the part and of the values
     /// that are allowed.
     pub(super) fn datum(&self, part: &Value) -> Result<Datum, (String, &'static str)> {
-        let Value::Number(index) = part else {
-            return Datum::from_json(part)
-                .ok_or_else(|| (super::datum::describe(part), "a string, a number, a bool or null"));
+        let scalar = "a string, a number, a bool or null";
+        let index = match part {
+            Value::Array(items) => return Err((format!("an array of {} items", items.len()), scalar)),
+            Value::Object(members) => {
+                return Err((format!("an object of {} members", members.len()), scalar));
+            }
+            Value::Number(index) => index.as_u64().and_then(|index| usize::try_from(index).ok()),
+            _ => return Ok(Datum::from_json(part).unwrap_or(Datum::Null)),
         };
-        let index = index.as_u64().and_then(|index| usize::try_from(index).ok());
         let text = index.and_then(|index| self.numbers.get(index)).map_or("", String::as_str);
         let expected = "a number with an absolute value from 10^-32767 to 10^32767";
         Number::parse(text).map(Datum::Number).ok_or_else(|| (describe_number(text), expected))

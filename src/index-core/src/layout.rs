@@ -22,15 +22,6 @@ use kvorum_types::{Error, Result};
 const FORMAT: u8 = 1;
 /// The format of groups with sums.
 const SUM_FORMAT: u8 = 2;
-const GROUP_ROW: &str = "a group row of an index";
-
-/// The layout of the keys of an index's entries or groups.
-#[derive(Clone, Debug)]
-pub(super) struct KeyLayout {
-    header: Bytes,
-    orders: Vec<SortOrder>,
-    index: String,
-}
 
 /// The decoded key of an index row.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,66 +39,32 @@ pub(super) struct GroupValue {
     pub sum: Option<FixedDecimal>,
 }
 
-impl KeyLayout {
-    pub(super) fn entries(definition: &IndexDefinition) -> Self {
-        let orders = definition.entry_columns().map(|field| field.order).collect();
-        let mut layout = Self::new(definition, INDEX_ENTRY, orders);
-        if definition.spec().kind == IndexKind::Text {
-            layout.header = text::document_prefix(definition);
-        }
-        layout
-    }
-
-    pub(super) fn groups(definition: &IndexDefinition) -> Self {
-        let orders = definition.spec().on.iter().map(|field| field.order).collect();
-        Self::new(definition, INDEX_GROUP, orders)
-    }
-
-    fn new(definition: &IndexDefinition, rows: u8, orders: Vec<SortOrder>) -> Self {
-        let header = index_prefix(definition.id(), definition.version(), rows).freeze();
-        Self { header, orders, index: definition.name().to_owned() }
-    }
-
-    /// Returns the prefix that all keys with this layout share.
-    pub(super) fn header(&self) -> &Bytes {
-        &self.header
-    }
-
-    pub(super) fn order(&self, field: usize) -> SortOrder {
-        self.orders.get(field).copied().unwrap_or_default()
-    }
-
-    /// Decodes the fields in a key. In an entry's key, the user key follows the last field.
-    ///
-    /// # Errors
-    ///
-    /// `Corrupt` if the key is malformed.
-    pub(super) fn read_key(&self, key: &[u8]) -> Result<RowKey> {
-        self.parse(key).ok_or_else(|| {
-            Error::corrupt(format!(
-                "index {} has a row with the malformed key \"{}\": rebuild the index",
-                self.index,
-                key.escape_ascii()
-            ))
-        })
-    }
-
-    fn parse(&self, key: &[u8]) -> Option<RowKey> {
-        let mut input = key.strip_prefix(&self.header[..])?;
-        let (mut fields, mut ends) = (Vec::with_capacity(self.orders.len()), vec![self.header.len()]);
-        for order in &self.orders {
-            fields.push(Datum::take(*order, &mut input)?);
-            ends.push(key.len() - input.len());
-        }
-        Some(RowKey { fields, ends })
+/// Returns the prefix of the keys of an index's entries, groups or documents, depending on its kind.
+pub(super) fn header(definition: &IndexDefinition) -> Bytes {
+    match definition.spec().kind {
+        IndexKind::Text => text::document_prefix(definition),
+        kind if kind.has_entries() => encode_key(definition, INDEX_ENTRY, &[], b""),
+        _ => encode_key(definition, INDEX_GROUP, &[], b""),
     }
 }
 
-impl RowKey {
-    /// Returns the offset in the key at which the first `fields` fields end.
-    pub(super) fn end_of(&self, fields: usize) -> usize {
-        self.ends.get(fields).or(self.ends.last()).copied().unwrap_or_default()
+/// Decodes the fields that follow the [`header`] in a key. In an entry's key, the user key follows the last field.
+///
+/// # Errors
+///
+/// `Corrupt` if the key is malformed.
+pub(super) fn read_key(definition: &IndexDefinition, header: &[u8], key: &[u8]) -> Result<RowKey> {
+    let corrupt = || {
+        let (index, key) = (definition.name(), key.escape_ascii());
+        Error::corrupt(format!("index {index} has a row with the malformed key \"{key}\": rebuild the index"))
+    };
+    let mut input = key.strip_prefix(header).ok_or_else(corrupt)?;
+    let (mut fields, mut ends) = (Vec::with_capacity(definition.entry_columns().count()), vec![header.len()]);
+    for field in definition.entry_columns() {
+        fields.push(Datum::take(field.order, &mut input).ok_or_else(corrupt)?);
+        ends.push(key.len() - input.len());
     }
+    Ok(RowKey { fields, ends })
 }
 
 /// Encodes the key of an entry or a group, depending on `rows`. A group has no measure in `fields`, and no `user_key`.
@@ -132,17 +89,12 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
     value.freeze()
 }
 
-/// Decodes the covering fields in the value of an entry.
+/// Decodes the covering fields in the value of an entry. Also returns the words that follow them in a `text` index.
 ///
 /// # Errors
 ///
 /// `Corrupt` if the value is malformed or has an unknown format.
-pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Result<Vec<Datum>> {
-    Ok(split_entry_value(definition, value)?.0)
-}
-
-/// Like [`read_entry_value`], but also returns the words that follow the covering fields in a `text` index.
-pub(super) fn split_entry_value<'v>(
+pub(super) fn read_entry_value<'v>(
     definition: &IndexDefinition,
     value: &'v [u8],
 ) -> Result<(Vec<Datum>, &'v [u8])> {
@@ -163,7 +115,7 @@ impl GroupValue {
         value.put_u8(if self.sum.is_some() { SUM_FORMAT } else { FORMAT });
         value.put_u64(self.count);
         if let Some(sum) = self.sum {
-            value.put_slice(&sum.encode());
+            sum.encode(&mut value);
         }
         value.freeze()
     }
@@ -186,12 +138,8 @@ impl GroupValue {
             // Empty groups are not stored.
             (count > 0).then_some(Self { count, sum })
         };
-        read().ok_or_else(|| malformed(GROUP_ROW, value.len()))
+        read().ok_or_else(|| malformed("a group row of an index", value.len()))
     }
-}
-
-pub(super) fn has_sum(kind: IndexKind) -> bool {
-    kind == IndexKind::Sum
 }
 
 fn malformed(what: &str, bytes: usize) -> Error {

@@ -32,7 +32,7 @@ const MAX_PLAIN_ZEROS: i64 = 5;
 /// representation can be different, such as 0.1 and 0.1000000000000000055.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Number {
-    is_negative: bool,
+    pub(super) is_negative: bool,
     exponent: i16,
     /// Digits from 0 to 9, without leading and trailing zeros. Empty for the number 0.
     digits: Vec<u8>,
@@ -46,12 +46,12 @@ impl PartialOrd for Number {
 
 impl Ord for Number {
     fn cmp(&self, other: &Self) -> Ordering {
-        let magnitudes = || (self.exponent, &self.digits).cmp(&(other.exponent, &other.digits));
-        match self.signum().cmp(&other.signum()) {
-            Ordering::Equal if self.is_negative => magnitudes().reverse(),
-            Ordering::Equal => magnitudes(),
-            different => different,
-        }
+        let magnitudes = (self.exponent, &self.digits).cmp(&(other.exponent, &other.digits));
+        self.signum().cmp(&other.signum()).then(if self.is_negative {
+            magnitudes.reverse()
+        } else {
+            magnitudes
+        })
     }
 }
 
@@ -100,10 +100,6 @@ impl Number {
             Ok(number) if Self::from_json(&number).as_ref() == Some(self) => Value::Number(number),
             _ => Value::String(text),
         }
-    }
-
-    pub(super) fn is_negative(&self) -> bool {
-        self.is_negative
     }
 
     /// Returns the digits before and after the decimal point, without an exponent. For 0.25, there are no

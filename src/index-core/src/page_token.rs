@@ -10,7 +10,7 @@
 //! | rest | the bound: the next page starts at this key, or in a reverse scan directly before this key |
 //! | 8 | checksum of all bytes before it |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{IndexDefinition, Query};
@@ -63,15 +63,12 @@ impl PageToken {
             return Err(invalid(format!("has {} bytes, over the limit of {MAX_BYTES}", token.len())));
         }
         let read = || {
-            let (body, mut digest) = token.split_at_checked(token.len().checked_sub(DIGEST_BYTES)?)?;
+            let (body, digest) = token.split_last_chunk::<DIGEST_BYTES>()?;
             let mut input = body.strip_prefix(&[FORMAT])?;
-            let id = take_u64(&mut input)?;
-            let (version, rest) = input.split_first_chunk::<4>()?;
-            input = rest;
-            let found = (id, u32::from_be_bytes(*version), take_u64(&mut input)?);
+            let found = (take_u64(&mut input)?, input.try_get_u32().ok()?, take_u64(&mut input)?);
             let read_ts = Timestamp(take_u64(&mut input)?);
             let watermark = Timestamp(take_u64(&mut input)?);
-            (take_u64(&mut digest)? == xxh3_64(body))
+            (u64::from_be_bytes(*digest) == xxh3_64(body))
                 .then(|| (found, Self { read_ts, watermark, bound: Bytes::copy_from_slice(input) }))
         };
         let Some(((id, version, found), token)) = read() else {

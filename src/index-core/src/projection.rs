@@ -6,7 +6,7 @@
 //! the same time, the transaction of one of them fails.
 //!
 //! ```text
-//! checkpoint ──> new ──> add_row, add_changes, advance_watermark ──> group_keys ──> into_writes
+//! checkpoint ──> new ──> add_row, add_staged, advance_watermark ───> group_keys ──> into_writes
 //!     ^                                                                                 │
 //!     └────────────── one transaction: index rows and the next checkpoint ──────────────┘
 //! ```
@@ -21,12 +21,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{CombinedDeltas, Delta, IndexDefinition, RowError, RowErrorPolicy};
+use super::{CombinedDeltas, Delta, IndexDefinition, IndexVersionId, RowError, RowErrorPolicy};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
+use kvorum_types::{BeforeImage, Change, Error, KeyRange, Result, Timestamp, TxnWrite};
 
 /// A step is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
 const MAX_STEP_BYTES: usize = 1024 * 1024;
@@ -120,18 +120,18 @@ impl IndexCheckpoint {
 }
 
 /// Returns the key of the checkpoint of an index version.
-pub fn checkpoint_key(id: u64, version: u32) -> Bytes {
+pub fn checkpoint_key((id, version): IndexVersionId) -> Bytes {
     keyspace::index_prefix(id, version, keyspace::INDEX_CHECKPOINT).freeze()
 }
 
 /// Returns the key of the definition of an index version. The definition never changes.
-pub fn definition_key(id: u64, version: u32) -> Bytes {
+pub fn definition_key((id, version): IndexVersionId) -> Bytes {
     keyspace::index_prefix(id, version, keyspace::INDEX_DEFINITION).freeze()
 }
 
 /// Returns the key range of an index version's dead letters. Each key consists of the start of this range,
 /// followed by the user key of the row that can't be indexed.
-pub fn dead_letter_range(id: u64, version: u32) -> KeyRange {
+pub fn dead_letter_range((id, version): IndexVersionId) -> KeyRange {
     KeyRange::prefix(keyspace::index_prefix(id, version, keyspace::INDEX_DEAD_LETTER).freeze())
 }
 
@@ -217,36 +217,19 @@ impl ProjectionStep {
         }
     }
 
-    /// Adds all changes of a transaction, or none of them if the index has already halted or if one of the
-    /// changes causes it to halt. Each change must contain the row's previous value.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if a previous value is missing. The step then remains unchanged.
-    pub fn add_changes(&mut self, changes: &Changes) -> Result<()> {
-        changes.changes.iter().try_for_each(|change| self.stage(change))?;
-        self.add_staged(changes.commit_ts);
-        Ok(())
-    }
-
-    fn stage(&mut self, change: &Change) -> Result<()> {
-        let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
-        self.stage_values(&change.key, before, change.value.as_deref());
-        Ok(())
-    }
-
     /// Computes the index rows for the next changes of a transaction, as long as the step [has room](Self::has_room).
     /// They are written only after [`add_staged`](Self::add_staged) or [`add_staged_part`](Self::add_staged_part).
     ///
     /// # Errors
     ///
-    /// The same as for [`add_changes`](Self::add_changes). All staged changes are then discarded.
+    /// `Invalid` if a change lacks the row's previous value. All staged changes are then discarded.
     pub fn stage_while_room(&mut self, changes: &[Change]) -> Result<()> {
         for change in changes {
             if !self.has_room() {
                 break;
             }
-            self.stage(change)?;
+            let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
+            self.stage_values(&change.key, before, change.value.as_deref());
         }
         Ok(())
     }
@@ -267,7 +250,8 @@ impl ProjectionStep {
         }
     }
 
-    /// Adds the staged changes as the transaction at `commit_ts`, like [`add_changes`](Self::add_changes).
+    /// Adds the staged changes as the transaction at `commit_ts`. Adds none of them if the index has already halted,
+    /// or if one of them causes it to halt.
     pub fn add_staged(&mut self, commit_ts: Timestamp) {
         let count = self.staged.deltas.len() as u64;
         if self.add(commit_ts, commit_ts) {
@@ -334,12 +318,6 @@ impl ProjectionStep {
             self.batch.add(key, delta);
             self.set_dead_letter(key.clone(), true, None);
         }
-    }
-
-    /// Halts the index before a row or transaction that it can't process. Call this before any changes of
-    /// that row or transaction have been added to the step.
-    pub fn halt(&mut self, key: Bytes, commit_ts: Timestamp, reason: String) {
-        self.checkpoint.state = IndexState::Halted { key, commit_ts, reason };
     }
 
     /// Whether the index is halted after this step. If so, no more rows or changes can be added to the step.
@@ -410,16 +388,12 @@ impl ProjectionStep {
             let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
             writes.push(write(key, value));
         }
-        let prefix = dead_letter_range(self.definition.id(), self.definition.version()).start;
+        let prefix = dead_letter_range(self.definition.version_id()).start;
         for (key, letter) in self.dead_letters {
-            let mut internal = BytesMut::from(&prefix[..]);
-            internal.put_slice(&key);
-            writes.push(write(internal.freeze(), letter.map(|letter| codec::encode(&letter).into())));
+            let internal = [&prefix[..], &key].concat().into();
+            writes.push(write(internal, letter.map(|letter| codec::encode(&letter).into())));
         }
-        writes.push(TxnWrite::Put {
-            key: checkpoint_key(self.definition.id(), self.definition.version()),
-            value: self.checkpoint.encode(),
-        });
+        writes.push(write(checkpoint_key(self.definition.version_id()), Some(self.checkpoint.encode())));
         Ok((writes, self.checkpoint))
     }
 
@@ -435,7 +409,7 @@ impl ProjectionStep {
         match provided.map_or_else(compute, Ok) {
             Ok(delta) => {
                 self.staged.size_bytes += key.len() + delta.size_bytes();
-                self.staged.max_writes += delta.max_writes();
+                self.staged.max_writes += delta.change.max_writes();
                 self.staged.deltas.push((key.clone(), delta));
             }
             Err(error) => self.staged.halted_by = Some(error),
@@ -448,7 +422,8 @@ impl ProjectionStep {
     fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> bool {
         let StagedChanges { deltas, halted_by, .. } = std::mem::take(&mut self.staged);
         if let Some(error) = halted_by {
-            self.halt(error.key.clone(), halt_ts, error.reason());
+            let reason = error.reason();
+            self.checkpoint.state = IndexState::Halted { key: error.key, commit_ts: halt_ts, reason };
         }
         if self.is_halted() {
             return false;

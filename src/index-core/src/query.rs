@@ -3,9 +3,13 @@
 use std::fmt;
 
 use bytes::Bytes;
+use derive_more::Display;
+use itertools::Itertools;
 
 use super::{Datum, SortOrder};
 pub use kvorum_definitions::index::Aggregate;
+use kvorum_types::limits::MAX_PAGE_ROWS;
+use kvorum_types::{Error, Result};
 
 /// A condition on the value of a field.
 ///
@@ -44,6 +48,11 @@ impl Predicate {
         }
     }
 
+    /// Whether the matching values form one range.
+    pub(super) fn is_bound(&self) -> bool {
+        !matches!(self, Self::In(_) | Self::Not(_))
+    }
+
     pub(super) fn values(&self) -> Vec<Datum> {
         match self {
             Self::In(values) => values.clone(),
@@ -71,7 +80,7 @@ impl fmt::Display for FilterCondition {
         let (operator, value) = match &self.predicate {
             Predicate::In(values) => match values.as_slice() {
                 [value] => ("=", value.to_string()),
-                values => ("in", format!("({})", joined(values, ", "))),
+                values => ("in", format!("({})", values.iter().join(", "))),
             },
             Predicate::Not(value) => ("!=", value.to_string()),
             Predicate::Less(value) => ("<", value.to_string()),
@@ -85,18 +94,13 @@ impl fmt::Display for FilterCondition {
 }
 
 /// A field to order by.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Display)]
+#[display("{field} {order}")]
 pub struct OrderBy {
     /// The field's name.
     pub field: String,
     /// Whether the results are in ascending or descending order.
     pub order: SortOrder,
-}
-
-impl fmt::Display for OrderBy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.field, self.order)
-    }
 }
 
 /// A query in text form, for the command line and HTTP. [`Query::parse`] parses it.
@@ -158,20 +162,22 @@ impl fmt::Display for Query {
     /// Formats the parts of the query that determine the results and their order, but not the limit and the
     /// page token. Page tokens contain a digest of this text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "filter {}", joined(&self.filter, " and "))?;
-        write!(f, "; order {}", joined(&self.order, ", "))?;
+        write!(f, "filter {}", self.filter.iter().join(" and "))?;
+        write!(f, "; order {}", self.order.iter().join(", "))?;
         if !self.search.is_empty() {
             write!(f, "; search {:?}", self.search)?;
         }
         if let Some(group_by) = &self.group_by {
             write!(f, "; group by {}", group_by.join(", "))?;
         }
-        let aggregates: Vec<_> = self.aggregates.iter().map(|aggregate| aggregate.name()).collect();
-        write!(f, "; aggregates {}", aggregates.join(", "))?;
+        write!(f, "; aggregates {}", self.aggregates.iter().map(|aggregate| aggregate.name()).join(", "))?;
         if self.duplicates { f.write_str("; duplicates") } else { Ok(()) }
     }
 }
 
-pub(super) fn joined<T: fmt::Display>(items: &[T], separator: &str) -> String {
-    items.iter().map(T::to_string).collect::<Vec<_>>().join(separator)
+pub(super) fn check_page_limit(limit: usize) -> Result<()> {
+    if (1..=MAX_PAGE_ROWS).contains(&limit) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("the limit of the query is {limit}, but must be 1 to {MAX_PAGE_ROWS}")))
 }

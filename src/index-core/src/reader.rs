@@ -14,10 +14,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use super::layout::{self, GroupValue, RowKey, has_sum};
+use super::layout::{self, GroupValue, RowKey};
 use super::page_token::PageToken;
-use super::plan::{QueryPlan, RowKind};
-use super::{Aggregate, Datum, FixedDecimal};
+use super::plan::{Grouping, QueryPlan};
+use super::{Aggregate, Datum, FixedDecimal, IndexKind};
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, key_after, prefix_end};
 
 /// What the caller of an [`IndexReader`] must do next.
@@ -43,7 +43,7 @@ pub enum ResultItem {
 }
 
 /// A user row in the results, with the fields that the index stores.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct EntryItem {
     /// The user key.
     pub key: Bytes,
@@ -109,23 +109,21 @@ pub struct IndexReader {
     group: Option<OpenGroup>,
     /// The key prefix of the page's first group.
     first_group: Option<Bytes>,
-    items: VecDeque<ResultItem>,
+    items: Vec<ResultItem>,
     /// The number of results so far, including those that [`take_items`](Self::take_items) has removed.
     item_count: usize,
-    /// Where the next page starts, as in [`PageToken::bound`].
+    /// Set once the page is full: where the next page starts, as in [`PageToken::bound`].
     resume_at: Option<Bytes>,
-    is_full: bool,
 }
 
 /// The group that is being read. It is complete when a row of another group follows, or when no rows are
 /// left.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OpenGroup {
     /// The common prefix of the keys of the group's index rows.
     prefix: Bytes,
     fields: Vec<Datum>,
-    /// Whether any row of the group meets the conditions of the query.
-    has_match: bool,
+    /// The number of user rows that meet the conditions of the query.
     count: u64,
     sum: FixedDecimal,
     min: Option<Datum>,
@@ -142,10 +140,9 @@ impl IndexReader {
             ranges,
             group: None,
             first_group: None,
-            items: VecDeque::new(),
+            items: Vec::new(),
             item_count: 0,
             resume_at: None,
-            is_full: false,
         };
         let next = reader.next_scan();
         (reader, next)
@@ -154,7 +151,7 @@ impl IndexReader {
     /// Returns the scan to start next. If a scan has failed, call this to continue with the rows that have
     /// not been read yet.
     pub fn next_scan(&self) -> ScanAction {
-        if self.is_full {
+        if self.is_full() {
             return ScanAction::Done;
         }
         self.ranges.front().map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
@@ -168,7 +165,7 @@ impl IndexReader {
     /// row lies outside the scan's range, or does not follow the previous row. The reader must not be used
     /// any more after an error.
     pub fn push(&mut self, key: &Bytes, value: &[u8]) -> Result<ScanAction> {
-        if self.is_full {
+        if self.is_full() {
             return Ok(ScanAction::Done);
         }
         if !self.ranges.front().is_some_and(|range| range.contains(key)) {
@@ -178,12 +175,8 @@ impl IndexReader {
                 key.escape_ascii()
             )));
         }
-        let row = self.plan.layout.read_key(key)?;
-        let grouping = self.plan.grouping.as_ref().map(|grouping| (grouping.fields, grouping.skips));
-        let next = match grouping {
-            None => self.push_entry(key, &row, value),
-            Some((fields, skips)) => self.push_to_group(fields, skips, key, &row, value),
-        }?;
+        let row = layout::read_key(&self.plan.definition, &self.plan.header, key)?;
+        let next = self.push_row(key, &row, value)?;
         if next == ScanAction::Continue {
             self.skip_key(key);
         }
@@ -236,7 +229,7 @@ impl IndexReader {
 
     /// Informs the reader that the current scan has no more rows.
     pub fn end_of_range(&mut self) -> ScanAction {
-        if self.is_full {
+        if self.is_full() {
             return ScanAction::Done;
         }
         self.ranges.pop_front();
@@ -250,7 +243,7 @@ impl IndexReader {
     /// continues after the last row. If the current group is incomplete, the next page reads it again from
     /// the start.
     pub fn stop(&mut self) {
-        let (Some(range), false) = (self.ranges.front(), self.is_full) else { return };
+        let (Some(range), None) = (self.ranges.front(), &self.resume_at) else { return };
         let bound = match (self.group.take().map(|group| group.prefix), self.plan.direction) {
             (Some(prefix), Direction::Forward) => prefix,
             (Some(prefix), Direction::Reverse) => prefix_end(&prefix).unwrap_or_default(),
@@ -258,7 +251,6 @@ impl IndexReader {
             (None, Direction::Reverse) => range.end.clone().unwrap_or_default(),
         };
         self.resume_at = Some(bound);
-        self.is_full = true;
     }
 
     /// Returns false while the page is still reading its first group. In this case, don't end the page with
@@ -269,25 +261,29 @@ impl IndexReader {
 
     /// Removes and returns the results so far.
     pub fn take_items(&mut self) -> Vec<ResultItem> {
-        self.items.drain(..).collect()
+        std::mem::take(&mut self.items)
     }
 
     /// Returns the token for the next page. Returns `None` if this page is the last one, or if it is not
     /// complete yet. The next page may turn out to be empty. `read_ts` is the timestamp at which all pages
     /// are read, and `watermark` is the index's watermark at that timestamp.
     pub fn page_token(&self, read_ts: Timestamp, watermark: Timestamp) -> Option<Bytes> {
-        let bound = self.resume_at.clone().filter(|_| self.is_full)?;
+        let bound = self.resume_at.clone()?;
         Some(PageToken { read_ts, watermark, bound }.encode(&self.plan.definition, self.plan.digest))
     }
 
+    fn is_full(&self) -> bool {
+        self.resume_at.is_some()
+    }
+
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
-        let covering = layout::read_entry_value(&self.plan.definition, value)?;
-        if !self.matches(&row.fields, &covering) {
+        let (covering, _) = layout::read_entry_value(&self.plan.definition, value)?;
+        if !self.plan.matches(&row.fields, &covering) {
             return Ok(ScanAction::Continue);
         }
         let spec = self.plan.definition.spec();
         let item = EntryItem {
-            key: key.slice(row.end_of(row.fields.len())..),
+            key: key.slice(row.ends[row.fields.len()]..),
             fields: named_fields(&spec.on, &row.fields),
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
             covering: named_fields(&spec.covering, &covering),
@@ -297,35 +293,30 @@ impl IndexReader {
             Direction::Reverse => key.clone(),
         };
         self.add(ResultItem::Entry(item), bound);
-        Ok(if self.is_full { ScanAction::Done } else { ScanAction::Continue })
+        Ok(if self.is_full() { ScanAction::Done } else { ScanAction::Continue })
     }
 
-    /// Adds an index row to its group. The first `fields` fields of the row's key identify the group.
-    fn push_to_group(
-        &mut self,
-        fields: usize,
-        skips: bool,
-        key: &Bytes,
-        row: &RowKey,
-        value: &[u8],
-    ) -> Result<ScanAction> {
-        let prefix = key.slice(..row.end_of(fields));
+    /// Adds an index row to its group, or to the results if the query has no groups.
+    fn push_row(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
+        let Some(Grouping { fields, duplicates, skips, .. }) = self.plan.grouping else {
+            return self.push_entry(key, row, value);
+        };
+        let prefix = key.slice(..row.ends[fields]);
         if self.group.as_ref().is_some_and(|group| group.prefix != prefix) {
             self.close_group();
-            if self.is_full {
+            if self.is_full() {
                 return Ok(ScanAction::Done);
             }
         }
         let on = self.plan.definition.spec().on.len();
-        let (group, covering) = match self.plan.rows {
-            RowKind::Groups => {
-                (Some(GroupValue::decode(value, has_sum(self.plan.definition.spec().kind))?), Vec::new())
-            }
-            RowKind::Entries => (None, layout::read_entry_value(&self.plan.definition, value)?),
+        let kind = self.plan.definition.spec().kind;
+        let (group, covering) = if kind.has_entries() {
+            (GroupValue { count: 1, sum: None }, layout::read_entry_value(&self.plan.definition, value)?.0)
+        } else {
+            (GroupValue::decode(value, kind == IndexKind::Sum)?, Vec::new())
         };
-        let is_match = self.matches(&row.fields, &covering);
-        let is_left_out = self.plan.grouping.as_ref().is_some_and(|grouping| grouping.skips_nulls)
-            && row.fields.contains(&Datum::Null);
+        let is_match = self.plan.matches(&row.fields, &covering);
+        let is_left_out = duplicates && row.fields.contains(&Datum::Null);
         self.first_group.get_or_insert_with(|| prefix.clone());
         let open = self.group.get_or_insert_with(|| OpenGroup::new(prefix, row, fields));
         if is_match && !is_left_out {
@@ -336,21 +327,17 @@ impl IndexReader {
         }
         // The other entries with these fields can't change the result. Either the group is left out, or the query asks
         // only for the smallest or only for the largest measure, by which these entries are sorted.
-        self.skip_prefix(&key.slice(..row.end_of(on)));
+        self.skip_prefix(&key.slice(..row.ends[on]));
         if self.ranges.is_empty() {
             self.close_group();
         }
         Ok(self.next_scan())
     }
 
-    fn matches(&self, key: &[Datum], covering: &[Datum]) -> bool {
-        self.plan.residual.iter().all(|residual| residual.matches(key, covering))
-    }
-
     /// Completes the current group, and adds it to the results if it meets the conditions of the query.
     fn close_group(&mut self) {
         let (Some(group), Some(grouping)) = (self.group.take(), &self.plan.grouping) else { return };
-        if !group.has_match || group.count < grouping.min_count {
+        if group.count == 0 || grouping.duplicates && group.count == 1 {
             return;
         }
         let on = &self.plan.definition.spec().on;
@@ -372,12 +359,11 @@ impl IndexReader {
 
     /// Adds a result. If the page is full, the next page starts at `resume_at`.
     fn add(&mut self, item: ResultItem, resume_at: Bytes) {
-        self.items.push_back(item);
+        self.items.push(item);
         self.item_count += 1;
-        self.resume_at = Some(resume_at);
         // If nothing is left to read, this is the last page. It doesn't count as full, because a full page
         // has a token for the next page.
-        self.is_full = self.item_count >= self.plan.limit && !self.ranges.is_empty();
+        self.resume_at = (self.item_count >= self.plan.limit && !self.ranges.is_empty()).then_some(resume_at);
     }
 
     /// Skips `key` and all keys before it, in the direction of the scan.
@@ -407,25 +393,15 @@ pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> Map<Strin
 impl OpenGroup {
     fn new(prefix: Bytes, row: &RowKey, fields: usize) -> Self {
         let fields = row.fields.iter().take(fields).cloned().collect();
-        Self { prefix, fields, has_match: false, count: 0, sum: FixedDecimal::ZERO, min: None, max: None }
+        Self { prefix, fields, ..Self::default() }
     }
 
-    /// Adds an index row to the group's aggregates. For a group row, `group` is the value of the row. For an
-    /// entry, `measure` is the measure of the entry, or `None` if the index has no measure.
-    fn fold(&mut self, group: Option<GroupValue>, measure: Option<&Datum>) -> Result<()> {
-        self.has_match = true;
-        if let Some(group) = group {
-            let count = self.count.checked_add(group.count);
-            let sum = self.sum.checked_add(group.sum.unwrap_or_default());
-            let (Some(count), Some(sum)) = (count, sum) else {
-                return Err(Error::corrupt(
-                    "the combined count or sum of an index's groups overflows: rebuild the index",
-                ));
-            };
-            (self.count, self.sum) = (count, sum);
-        } else {
-            self.count += 1;
-        }
+    /// Adds an index row to the group's aggregates. An entry counts as a group of one row, and may have a `measure`.
+    fn fold(&mut self, group: GroupValue, measure: Option<&Datum>) -> Result<()> {
+        let overflow =
+            || Error::corrupt("the combined count or sum of an index's groups overflows: rebuild the index");
+        self.count = self.count.checked_add(group.count).ok_or_else(overflow)?;
+        self.sum = self.sum.checked_add(group.sum.unwrap_or_default()).ok_or_else(overflow)?;
         if let Some(measure) = measure {
             if self.min.as_ref().is_none_or(|min| measure < min) {
                 self.min = Some(measure.clone());

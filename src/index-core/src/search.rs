@@ -86,7 +86,7 @@ impl<'p> SearchReader<'p> {
             // Read no more than the page needs, unless the first candidates were not enough.
             let first =
                 self.candidates.iter().take(if self.has_progress { SCAN_ROWS } else { self.plan.limit });
-            let prefix = self.plan.layout.header();
+            let prefix = &self.plan.header;
             return SearchAction::Get(
                 first.map(|(_, key)| [&prefix[..], &key[..]].concat().into()).collect(),
             );
@@ -157,18 +157,13 @@ impl<'p> SearchReader<'p> {
             self.has_progress = true;
             // A posting outlives its row if a new version of Unicode splits the row's text differently.
             let Some(value) = value else { continue };
-            let (covering, words) = layout::split_entry_value(&self.plan.definition, &value)?;
+            let (covering, words) = layout::read_entry_value(&self.plan.definition, &value)?;
             let words = str::from_utf8(words).map_err(|_| self.malformed(&posting))?;
-            if self.plan.residual.iter().all(|residual| residual.matches(&[], &covering))
+            if self.plan.matches(&[], &covering)
                 && self.search.patterns.iter().all(|pattern| words.contains(pattern.as_str()))
             {
                 let covering = named_fields(&self.plan.definition.spec().covering, &covering);
-                items.push(ResultItem::Entry(EntryItem {
-                    key,
-                    fields: Default::default(),
-                    measure: None,
-                    covering,
-                }));
+                items.push(ResultItem::Entry(EntryItem { key, covering, ..EntryItem::default() }));
                 self.item_count += 1;
             }
         }

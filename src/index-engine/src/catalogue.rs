@@ -32,44 +32,18 @@ impl IndexCatalogue<'_> {
     /// request isn't valid in the index's current state.
     pub async fn serve(&self, what: What) -> Result<v1::IndexCatalogueReply> {
         self.0.check_leads()?;
-        let indexes = match what {
-            What::List(_) => self.list().await?,
-            What::Find(name) => self.find(&name).await?.into_iter().collect(),
-            What::Create(spec) => vec![self.create(spec).await?],
-            What::Drop(version) => {
-                self.change_existing(&version, |index| {
-                    index.mark_dropped();
-                    Ok(false)
-                })
-                .await?
-            }
-            What::Rebuild(rebuild) => vec![self.rebuild(rebuild).await?],
-            What::Swap(version) => {
-                vec![self.user_change(&version, |index| index.swap(version.version)).await?]
-            }
-            What::Cancel(version) => {
-                vec![self.user_change(&version, |index| index.cancel(version.version)).await?]
-            }
-            What::Built(version) => {
-                self.change_existing(&version, |index| {
-                    index.mark_built(version.version);
-                    Ok(false)
-                })
-                .await?
-            }
-            What::Cleared(version) => {
-                self.change_existing(&version, |index| Ok(index.mark_deleted(version.version))).await?
-            }
-            What::Restart(version) => {
-                let reason: String = version.reason.chars().take(MAX_REASON).collect();
-                self.change_existing(&version, |index| {
-                    index.restart(version.version, &reason)?;
-                    Ok(false)
-                })
-                .await?
+        let index = match &what {
+            What::List(_) => return Ok(v1::IndexCatalogueReply { indexes: self.list().await? }),
+            What::Find(name) => self.find(name).await?,
+            What::Create(spec) => self.create(spec).await?,
+            What::Rebuild(rebuild) => self.rebuild(rebuild).await?,
+            What::Swap(version) => self.user_change(version, |index| index.swap(version.version)).await?,
+            What::Cancel(version) => self.user_change(version, |index| index.cancel(version.version)).await?,
+            What::Drop(version) | What::Built(version) | What::Cleared(version) | What::Restart(version) => {
+                self.change(&version.name, &|old, _| change_existing(old, &what, version)).await?
             }
         };
-        Ok(v1::IndexCatalogueReply { indexes })
+        Ok(v1::IndexCatalogueReply { indexes: index.into_iter().collect() })
     }
 
     async fn list(&self) -> Result<Vec<v1::IndexRecord>> {
@@ -86,7 +60,7 @@ impl IndexCatalogue<'_> {
         Ok(found.map(|index| record_to_proto(name, &index)))
     }
 
-    async fn create(&self, requested: v1::IndexSpec) -> Result<v1::IndexRecord> {
+    async fn create(&self, requested: &v1::IndexSpec) -> Result<Option<v1::IndexRecord>> {
         let spec = index_spec_from_proto(requested.clone())?;
         let name = spec.name.clone();
         if self.find(&name).await?.is_none() && self.list().await?.len() >= MAX_INDEXES {
@@ -103,7 +77,7 @@ impl IndexCatalogue<'_> {
             Some(old) => {
                 // A repeated request with the same definition succeeds.
                 for version in old.active.iter().chain(&old.building) {
-                    if is_same_index(&requested, &version.spec)? {
+                    if is_same_index(requested, &version.spec)? {
                         return Ok(Some(old));
                     }
                 }
@@ -114,11 +88,11 @@ impl IndexCatalogue<'_> {
                 )))
             }
         };
-        self.change(&name, create).await?.ok_or_else(|| gone(&name))
+        self.change(&name, &create).await
     }
 
-    async fn rebuild(&self, rebuild: v1::RebuildIndex) -> Result<v1::IndexRecord> {
-        let v1::RebuildIndex { name, spec, hold, after_version } = rebuild;
+    async fn rebuild(&self, rebuild: &v1::RebuildIndex) -> Result<Option<v1::IndexRecord>> {
+        let v1::RebuildIndex { name, spec, hold, after_version } = rebuild.clone();
         let spec = spec.map(index_spec_from_proto).transpose()?;
         let change = |index: &mut CatalogueEntry| {
             let is_done = after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
@@ -134,45 +108,45 @@ impl IndexCatalogue<'_> {
     async fn user_change(
         &self,
         version: &v1::IndexVersionRef,
-        change: impl Fn(&mut CatalogueEntry) -> Result<()>,
-    ) -> Result<v1::IndexRecord> {
+        change: impl Fn(&mut CatalogueEntry) -> Result<()> + Sync,
+    ) -> Result<Option<v1::IndexRecord>> {
         let name = &version.name;
-        validate::name("an index", name)?;
         let changed = |old: Option<CatalogueEntry>, _| {
             let mut index = old.filter(|index| has_id(index, version)).ok_or_else(|| gone(name))?;
             change(&mut index)?;
             Ok(Some(index))
         };
-        self.change(name, changed).await?.ok_or_else(|| gone(name))
-    }
-
-    /// Changes the record of the index that `version` refers to. Does
-    /// nothing if that index no longer exists, even if a newer index has the same name. If `change` returns
-    /// true, the record is deleted.
-    async fn change_existing(
-        &self,
-        version: &v1::IndexVersionRef,
-        change: impl Fn(&mut CatalogueEntry) -> Result<bool>,
-    ) -> Result<Vec<v1::IndexRecord>> {
-        validate::name("an index", &version.name)?;
-        let changed = |old: Option<CatalogueEntry>, _| {
-            let Some(mut index) = old else { return Ok(None) };
-            if has_id(&index, version) && change(&mut index)? {
-                return Ok(None);
-            }
-            Ok(Some(index))
-        };
-        Ok(self.change(&version.name, changed).await?.into_iter().collect())
+        self.change(name, &changed).await
     }
 
     async fn change(
         &self,
         name: &str,
-        change: impl Fn(Option<CatalogueEntry>, Timestamp) -> Result<Option<CatalogueEntry>>,
+        change: &(dyn Fn(Option<CatalogueEntry>, Timestamp) -> Result<Option<CatalogueEntry>> + Sync),
     ) -> Result<Option<v1::IndexRecord>> {
+        validate::name("an index", name)?;
         let (_, index) = self.0.change(&keyspace::index_record(name), &record_of(name), change).await?;
         Ok(index.map(|index| record_to_proto(name, &index)))
     }
+}
+
+/// Returns the new record of the index that `version` refers to, or `None` to delete it. Does nothing if that index no
+/// longer exists, even if a newer index has the same name.
+fn change_existing(
+    mut record: Option<CatalogueEntry>,
+    what: &What,
+    version: &v1::IndexVersionRef,
+) -> Result<Option<CatalogueEntry>> {
+    let Some(index) = record.as_mut().filter(|index| has_id(index, version)) else { return Ok(record) };
+    let reason: String = version.reason.chars().take(MAX_REASON).collect();
+    match what {
+        What::Drop(_) => index.mark_dropped(),
+        What::Built(_) => _ = index.mark_built(version.version),
+        What::Restart(_) => _ = index.restart(version.version, &reason)?,
+        What::Cleared(_) if index.mark_deleted(version.version) => return Ok(None),
+        _ => {}
+    }
+    Ok(record)
 }
 
 /// Whether a request refers to this index, and not to an earlier index with the same name. An id of 0 refers

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::store::IndexStore;
+use crate::wire::version_ref;
 use kvorum_client::Client;
-use kvorum_index_core::checkpoint_key;
+use kvorum_index_core::{IndexVersionId, checkpoint_key};
 use kvorum_pacing::Backoff;
-use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, TxnWrite};
@@ -18,31 +18,23 @@ const TXN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Deletes all rows of an index version, and then reports the deletion to the catalogue. Retries each of
 /// these steps until it succeeds.
-pub(super) async fn run(store: IndexStore, client: Client, name: String, (id, version): (u64, u32)) {
-    let mut backoff = Backoff::BACKGROUND;
-    while let Err(error) = clear(&store, id, version).await {
-        tracing::debug!(index = name, version, %error, "can't delete the rows of an index now; retrying");
-        backoff.wait().await;
-    }
-    let cleared =
-        || What::Cleared(v1::IndexVersionRef { name: name.clone(), id, version, reason: String::new() });
-    while let Err(error) = client.connection().index_catalogue_request(cleared()).await {
-        tracing::debug!(index = name, version, %error, "can't report the deletion of index rows; retrying");
-        backoff.wait().await;
-    }
-    tracing::info!(index = name, version, "deleted the rows of an index");
+pub(super) async fn run(store: IndexStore, client: Client, name: String, id: IndexVersionId) {
+    let rows = format!("the rows of version {} of index {name}", id.1);
+    Backoff::BACKGROUND.until_ok(&format!("delete {rows}"), || clear(&store, id)).await;
+    let report = || client.connection().index_catalogue_request(What::Cleared(version_ref(&name, id)));
+    Backoff::BACKGROUND.until_ok(&format!("report the deletion of {rows}"), report).await;
+    tracing::info!(index = name, version = id.1, "deleted the rows of an index");
 }
 
-async fn clear(store: &IndexStore, id: u64, version: u32) -> Result<()> {
+async fn clear(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     // Delete the checkpoint first. If a projector is still updating this version, its transactions then fail,
     // because they have read the checkpoint. This also works if there is no checkpoint yet, because the
     // deletion writes a tombstone.
-    let checkpoint = checkpoint_key(id, version);
     let start = store.now().await?;
-    let fence = vec![TxnWrite::Delete { key: checkpoint }];
+    let fence = vec![TxnWrite::Delete { key: checkpoint_key(id) }];
     store.commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT).await?;
-    crate::unique::end(store, (id, version)).await?;
-    let mut range = keyspace::index_version_range(id, version);
+    crate::unique::end(store, id).await?;
+    let mut range = keyspace::index_version_range(id.0, id.1);
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;
         let page =

@@ -125,8 +125,7 @@ impl SharedExtraction {
     /// Updates the helpers after splits, merges and changes of leaders.
     pub(super) async fn find_helpers(&mut self) -> Result<()> {
         if Instant::now() >= self.paused_until {
-            self.helpers =
-                self.store.other_leaders((self.definition.id(), self.definition.version())).await?;
+            self.helpers = self.store.other_leaders(self.definition.version_id()).await?;
         }
         Ok(())
     }

@@ -10,12 +10,12 @@ use crate::extraction;
 use crate::permissions::{self, NameLookup};
 use crate::projector::ProjectorCommand;
 use crate::projectors::Projectors;
-use crate::query::{dead_letter_page, dump, query};
+use crate::query::VersionReader;
 use crate::store::IndexStore;
 use crate::unique::{self, UniqueCheck};
 use crate::wire;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
-use kvorum_index_core::{IndexCheckpoint, checkpoint_key};
+use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key};
 use kvorum_node::access::RequestCheck;
 use kvorum_node::txn::WriteCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
@@ -99,10 +99,8 @@ impl Feature for IndexFeature {
         match request {
             Request::IndexCatalogue(v1::IndexCatalogueRequest { what: Some(what), .. }) => {
                 let system = self.node.rows.system()?;
-                IndexCatalogue(self.node.rows.records(&system, deadline))
-                    .serve(what)
-                    .await
-                    .map(Reply::IndexCatalogue)
+                let catalogue = IndexCatalogue(self.node.rows.records(&system, deadline));
+                catalogue.serve(what).await.map(Reply::IndexCatalogue)
             }
             Request::IndexVersion(v1::IndexVersionRequest { id, version, what: Some(what), .. }) => {
                 let what = self.handle_version((id, version), what, deadline).await?;
@@ -133,27 +131,28 @@ impl IndexFeature {
     /// Any replica of the version's first shard can serve queries and dumps. All other requests need its leader.
     async fn handle_version(
         &self,
-        id: (u64, u32),
+        id: IndexVersionId,
         what: index_version_request::What,
         deadline: Instant,
     ) -> Result<index_version_reply::What> {
         use index_version_reply::What as Reply;
         use index_version_request::What;
         let guard = if matches!(what, What::Query(_) | What::Dump(_)) {
-            self.store.containing(&checkpoint_key(id.0, id.1))?;
+            self.store.containing(&checkpoint_key(id))?;
             self.node.in_flight.begin_read()?
         } else {
-            self.store.check_leads(&checkpoint_key(id.0, id.1))?;
+            self.store.check_leads(&checkpoint_key(id))?;
             self.node.in_flight.begin_wait()?
         };
+        let reader = VersionReader { store: &self.store, id, deadline };
         Ok(match what {
             What::Query(request) => {
-                let mut page = query(&self.store, id, request, deadline).await?;
+                let mut page = reader.query(request).await?;
                 page.load = guard.load();
-                page.slow_nodes = self.node.member.health().slow_nodes().to_vec();
+                page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
                 Reply::Page(page)
             }
-            What::Dump(from) => Reply::Dump(dump(&self.store, id, from, deadline).await?),
+            What::Dump(from) => Reply::Dump(reader.dump(from).await?),
             What::ReachTs(ts) => {
                 let status = self.projectors.reach(id, Timestamp(ts), deadline).await?;
                 Reply::Reached(v1::IndexReached {
@@ -178,18 +177,19 @@ impl IndexFeature {
                 self.projectors.command(id, ProjectorCommand::Replay, deadline).await?;
                 Reply::Progress(self.progress(id, deadline).await?)
             }
-            What::DeadLettersFrom(from) => Reply::DeadLetters(
-                dead_letter_page(&self.store, id, (&from, LETTERS_IN_PAGE), ReadAt::Latest, deadline).await?,
-            ),
+            What::DeadLettersFrom(from) => {
+                Reply::DeadLetters(reader.dead_letters(&from, LETTERS_IN_PAGE, ReadAt::Latest).await?)
+            }
         })
     }
 
-    async fn progress(&self, id: (u64, u32), deadline: Instant) -> Result<v1::IndexProgress> {
-        let (key, version) = (checkpoint_key(id.0, id.1), id.1);
+    async fn progress(&self, id: IndexVersionId, deadline: Instant) -> Result<v1::IndexProgress> {
+        let (key, version) = (checkpoint_key(id), id.1);
         let (_, Some(record)) = self.store.get(key, ReadAt::Latest, deadline).await? else {
             return Ok(v1::IndexProgress { version, ..Default::default() });
         };
-        let mut progress = wire::progress_to_proto(version, &IndexCheckpoint::decode(&record.value)?);
+        let checkpoint = IndexCheckpoint::decode(&record.value)?;
+        let mut progress = wire::progress_to_proto(version, &checkpoint);
         // The projector's watermark may be newer than the checkpoint: while no row changes, the projector
         // advances its watermark without writing a checkpoint.
         if let Some(status) = self.projectors.status(id) {
@@ -197,10 +197,8 @@ impl IndexFeature {
             progress.failing = status.failing.unwrap_or_default();
         }
         progress.shards = self.store.shards(id).await?.iter().map(|(shard, _)| shard.id.0).collect();
-        if progress.dead_letters > 0 {
-            let first = dead_letter_page(&self.store, id, (b"", 1), ReadAt::Latest, deadline).await?;
-            progress.first_dead_letter = first.letters.into_iter().next();
-        }
+        let reader = VersionReader { store: &self.store, id, deadline };
+        progress.first_dead_letter = reader.first_dead_letter(&checkpoint, ReadAt::Latest).await?;
         unique::add_progress(&self.store, id, &mut progress, deadline).await?;
         Ok(progress)
     }

@@ -63,10 +63,7 @@ impl ChangeFeeds {
     fn subscribe(&self, client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStream> {
         let call = CallMemory::unopened();
         call.open(self.account.reservation(Purpose::Requests));
-        // One step can't index a larger transaction, so the index is then built again.
-        call.enter(|| {
-            client.subscribe_bounded(subscribe_options(prefix).since(since), MAX_TXN_KEYS, Oversized::Fail)
-        })
+        call.enter(|| subscribe(client, prefix, since))
     }
 
     /// Returns the running feed for a prefix, or starts one.
@@ -100,10 +97,10 @@ impl ChangeFeed {
     fn start(client: Client, prefix: &Bytes) -> Self {
         let published = Arc::new(Mutex::new(None));
         let (progress_target, target) = watch::channel(Timestamp::ZERO);
-        let (options, shared) = (subscribe_options(prefix), published.clone());
+        let (prefix, shared) = (prefix.clone(), published.clone());
         let task = task::spawn(async move {
             // After an error, the projectors subscribe on their own, and handle the error if it persists.
-            if let Err(error) = publish(client, options, &shared, target).await {
+            if let Err(error) = publish(client, prefix, &shared, target).await {
                 tracing::debug!(%error, "a shared stream of changes has ended");
             }
             *shared.lock() = None;
@@ -123,32 +120,30 @@ impl ChangeFeed {
         let is_near = published.position.ms() <= position.ms() + JOIN_WITHIN_MS;
         is_near.then(|| (published.batches.subscribe(), published.position))
     }
-
-    fn request_progress(&self, ts: Timestamp) {
-        self.progress_target.send_if_modified(|target| {
-            let is_later = ts > *target;
-            *target = ts.max(*target);
-            is_later
-        });
-    }
 }
 
-/// Returns the options for the changes that an index on this prefix needs.
-pub(super) fn subscribe_options(prefix: &Bytes) -> SubscribeOptions {
-    SubscribeOptions::prefix(prefix).before_images()
+/// Raises the timestamp that a task should reach. Wakes the task only if `ts` is later.
+pub(super) fn raise(target: &watch::Sender<Timestamp>, ts: Timestamp) {
+    target.send_if_modified(|target| std::mem::replace(target, ts.max(*target)) < ts);
+}
+
+/// Subscribes to the changes that an index on this prefix needs.
+fn subscribe(client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStream> {
+    let options = SubscribeOptions::prefix(prefix).before_images().since(since);
+    // One step can't index a larger transaction, so the index is then built again.
+    client.subscribe_bounded(options, MAX_TXN_KEYS, Oversized::Fail)
 }
 
 /// Subscribes to changes and sends them to all receivers. Ends after an error, or at a transaction that is
 /// larger than [`MAX_SHARED_TXN_BYTES`].
 async fn publish(
     client: Client,
-    options: SubscribeOptions,
+    prefix: Bytes,
     published: &Mutex<Option<PublishedChanges>>,
     mut target: watch::Receiver<Timestamp>,
 ) -> Result<()> {
     let start = client.timestamp().await?;
-    let mut stream =
-        client.subscribe_bounded(options.since(Since::Timestamp(start)), MAX_TXN_KEYS, Oversized::Fail)?;
+    let mut stream = subscribe(&client, &prefix, Since::Timestamp(start))?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
     *published.lock() = Some(PublishedChanges { batches, position: start });
     let (mut position, mut previous_bytes, mut awaited) = (start, 0, target.clone());
@@ -165,10 +160,7 @@ async fn publish(
         };
         let (mut batch, mut size_bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(delivery) = next {
-            let event_bytes = match &delivery.event {
-                ChangeEvent::Changes(changes) => changes.encoded_bytes(),
-                ChangeEvent::Row(_) | ChangeEvent::Progress(_) => 0,
-            };
+            let event_bytes = event_bytes(&delivery) - size_of::<Delivery>();
             if event_bytes > MAX_SHARED_TXN_BYTES {
                 return Ok(());
             }
@@ -320,7 +312,7 @@ impl ProjectorStream {
         self.progress_target = ts;
         match (&self.own, &self.feed) {
             (Some(own), _) => own.request_progress(ts),
-            (None, Some(feed)) => feed.request_progress(ts),
+            (None, Some(feed)) => raise(&feed.progress_target, ts),
             (None, None) => {}
         }
     }

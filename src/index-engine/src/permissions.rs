@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use kvorum_core::access::AccessLevel::{Admin, Read};
 use kvorum_core::access::GrantScope;
-use kvorum_index_core::IndexKind;
+use kvorum_index_core::{IndexKind, IndexVersionId};
 use kvorum_node::access::RequestCheck;
 use kvorum_node::internal_client::InternalClient;
 use kvorum_rpc::v1;
@@ -18,7 +18,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 pub struct NameLookup {
     client: Arc<InternalClient>,
     /// The name and the key prefix of each index version, by id and version. They never change.
-    indexes: Mutex<HashMap<(u64, u32), (String, Bytes)>>,
+    indexes: Mutex<HashMap<IndexVersionId, (String, Bytes)>>,
 }
 
 impl NameLookup {
@@ -27,17 +27,15 @@ impl NameLookup {
     }
 
     /// Returns the name of an index, and the prefix of the keys that this version of it covers.
-    pub async fn index(&self, version: (u64, u32)) -> Result<(String, Bytes)> {
+    pub async fn index(&self, version: IndexVersionId) -> Result<(String, Bytes)> {
         if let Some(found) = self.indexes.lock().get(&version) {
             return Ok(found.clone());
         }
         let mut all = HashMap::new();
         for index in self.client.get().await?.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
-                all.insert(
-                    (index.id, version.number),
-                    (index.name.clone(), version.spec.unwrap_or_default().prefix),
-                );
+                let prefix = version.spec.unwrap_or_default().prefix;
+                all.insert((index.id, version.number), (index.name.clone(), prefix));
             }
         }
         let found = all.get(&version).cloned();

@@ -14,20 +14,20 @@
 //! checkpoint. A step is never written a second time: if the outcome of a transaction is unknown, the
 //! projector reads the checkpoint again and continues from there. So each change takes effect once.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use derive_more::From;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::collect::StepCollector;
 use crate::extraction::{SharedExtraction, parse};
-use crate::feed::{ChangeFeeds, ProjectorStream, subscribe_options};
+use crate::feed::{ChangeFeeds, ProjectorStream};
 use crate::store::IndexStore;
 use crate::wire;
-use kvorum_client::{Client, Delivery, Since};
+use kvorum_client::{Client, Delivery, Since, SubscribeOptions};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, ProjectionStep, checkpoint_key,
@@ -113,11 +113,12 @@ struct CurrentCheckpoint {
     is_own: bool,
 }
 
-/// Whether `error` means that the data after the checkpoint has been deleted. This data consists of changes
+/// Detects whether the data after the checkpoint has been deleted. This data consists of changes
 /// in the changelog or, during the initial scan, of old versions of the rows.
-fn is_truncated(error: &Error, checkpoint: &IndexCheckpoint) -> bool {
+fn stream_failure(error: Error, checkpoint: &IndexCheckpoint) -> ProjectorStopReason {
     let is_scanning = checkpoint.watermark == Timestamp::ZERO;
-    error.kind == ErrorKind::TooOld && (error.oldest.is_some() || is_scanning)
+    let is_truncated = error.kind == ErrorKind::TooOld && (error.oldest.is_some() || is_scanning);
+    if is_truncated { ProjectorStopReason::ChangelogTruncated(error) } else { error.into() }
 }
 
 /// Whether a step across shards took so long that its locks expired.
@@ -126,6 +127,7 @@ fn is_rolled_back(error: &Error) -> bool {
 }
 
 /// Why a projector stopped consuming changes.
+#[derive(From)]
 enum ProjectorStopReason {
     /// Another writer may have changed the stored checkpoint, so the projector must read it again.
     CheckpointChanged,
@@ -133,13 +135,8 @@ enum ProjectorStopReason {
     Dropped,
     /// The changes after the checkpoint no longer exist.
     ChangelogTruncated(Error),
+    #[from]
     Failed(Error),
-}
-
-impl From<Error> for ProjectorStopReason {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
 }
 
 impl Projector {
@@ -173,12 +170,8 @@ impl Projector {
         let (index, version) = (self.definition.name(), self.definition.version());
         tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
         self.status.send_modify(|status| status.failing = Some(TRUNCATED.to_owned()));
-        if let Err(error) = self
-            .client
-            .connection()
-            .index_catalogue_request(self.version_request(What::Restart, reason))
-            .await
-        {
+        let restart = |version| What::Restart(v1::IndexVersionRef { reason: reason.to_owned(), ..version });
+        if let Err(error) = self.ask_catalogue(restart).await {
             tracing::warn!(index, version, %error, "can't start the rebuild of an index; retrying");
         }
         let next = Instant::now() + MAX_BACKOFF;
@@ -191,20 +184,17 @@ impl Projector {
         sleep_until(next).await;
     }
 
-    fn version_request(&self, what: fn(v1::IndexVersionRef) -> What, reason: &str) -> What {
-        what(v1::IndexVersionRef {
-            name: self.definition.name().to_owned(),
-            id: self.definition.id(),
-            version: self.definition.version(),
-            reason: reason.to_owned(),
-        })
+    /// Sends a request about this version to the catalogue.
+    async fn ask_catalogue(
+        &self,
+        what: impl Fn(v1::IndexVersionRef) -> What,
+    ) -> Result<Vec<v1::IndexRecord>> {
+        let version = wire::version_ref(self.definition.name(), self.definition.version_id());
+        self.client.connection().index_catalogue_request(what(version)).await
     }
 
     async fn project(&mut self) -> Result<(), ProjectorStopReason> {
-        let mut current = match self.load_checkpoint().await? {
-            Some(current) => current,
-            None => self.create_checkpoint().await?,
-        };
+        let mut current = self.load_checkpoint().await?;
         self.publish_status(&current);
         while let IndexState::Halted { .. } = current.checkpoint.state {
             match tokio::time::timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
@@ -220,16 +210,16 @@ impl Projector {
         self.consume_changes(current).await
     }
 
-    async fn load_checkpoint(&self) -> Result<Option<CurrentCheckpoint>> {
+    async fn load_checkpoint(&self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let (_, found) = self.store.get(self.checkpoint_key(), ReadAt::Latest, deadline).await?;
-        let Some(Record { commit_ts, value, .. }) = found else { return Ok(None) };
+        let Some(Record { commit_ts, value, .. }) = found else { return self.create_checkpoint().await };
         let checkpoint = IndexCheckpoint::decode(&value)?;
-        Ok(Some(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: false }))
+        Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: false })
     }
 
     fn checkpoint_key(&self) -> Bytes {
-        checkpoint_key(self.definition.id(), self.definition.version())
+        checkpoint_key(self.definition.version_id())
     }
 
     /// Writes the first checkpoint.
@@ -245,25 +235,20 @@ impl Projector {
         if let (_, Some(_)) = self.store.get(key.clone(), ReadAt::Snapshot(start), deadline).await? {
             return Err(ProjectorStopReason::CheckpointChanged);
         }
-        let records = self
-            .client
-            .connection()
-            .index_catalogue_request(What::Find(self.definition.name().to_owned()))
-            .await?;
+        let records = self.ask_catalogue(|version| What::Find(version.name)).await?;
         let is_wanted = records.iter().any(|record| {
-            let versions = record.active.iter().chain(&record.building);
-            record.id == self.definition.id()
-                && versions.map(|version| version.number).any(|number| number == self.definition.version())
+            let mut versions = record.active.iter().chain(&record.building);
+            versions.any(|version| (record.id, version.number) == self.definition.version_id())
         });
         if !is_wanted {
             return Err(ProjectorStopReason::Dropped);
         }
         let cluster = self.client.connection().cluster()?;
-        let delivery = subscribe_options(&self.definition.spec().prefix).key_ranges()?;
+        let delivery = SubscribeOptions::prefix(&self.definition.spec().prefix).key_ranges()?;
         let scan = CursorState::Scanning { at: start, next: Bytes::new() };
         let cursor = Cursor::new(cluster, &delivery, scan).encode();
         let checkpoint = IndexCheckpoint { cursor, ..IndexCheckpoint::default() };
-        let definition = definition_key(self.definition.id(), self.definition.version());
+        let definition = definition_key(self.definition.version_id());
         let writes = vec![
             TxnWrite::Put { key: key.clone(), value: checkpoint.encode() },
             TxnWrite::Put { key: definition, value: self.definition.encode().into() },
@@ -277,8 +262,7 @@ impl Projector {
         if self.definition.spec().kind == IndexKind::Unique {
             return Ok(());
         }
-        self.client.connection().index_catalogue_request(self.version_request(What::Built, "")).await?;
-        Ok(())
+        self.ask_catalogue(What::Built).await.map(drop)
     }
 
     async fn consume_changes(&mut self, mut current: CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
@@ -291,13 +275,7 @@ impl Projector {
         loop {
             let first = match pending.take() {
                 Some(delivery) => delivery,
-                None => match self.next(&mut stream, &mut current).await {
-                    Ok(delivery) => delivery,
-                    Err(ProjectorStopReason::Failed(error)) if is_truncated(&error, &current.checkpoint) => {
-                        return Err(ProjectorStopReason::ChangelogTruncated(error));
-                    }
-                    Err(end) => return Err(end),
-                },
+                None => self.next(&mut stream, &mut current).await?,
             };
             stream.request_progress(*self.target.borrow_and_update());
             let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
@@ -334,7 +312,7 @@ impl Projector {
     ) -> Result<Arc<Delivery>, ProjectorStopReason> {
         loop {
             tokio::select! {
-                delivery = stream.next() => return Ok(delivery?),
+                delivery = stream.next() => return delivery.map_err(|error| stream_failure(error, &current.checkpoint)),
                 changed = self.target.changed() => match changed {
                     Ok(()) => stream.request_progress(*self.target.borrow_and_update()),
                     Err(_) => return Err(ProjectorStopReason::Dropped),
@@ -370,18 +348,13 @@ impl Projector {
         // On a full disk, a built index still follows the deletions, but the initial scan must wait.
         if current.checkpoint.watermark == Timestamp::ZERO {
             self.store.check_space(&self.checkpoint_key()).await?;
-            let shards = self.store.shards((self.definition.id(), self.definition.version())).await?;
+            let shards = self.store.shards(self.definition.version_id()).await?;
             for (shard, _) in shards.iter().skip(1) {
                 self.store.check_space(&shard.range.start).await?;
             }
         }
         let start = self.start(current, deadline).await?;
-        let groups = step.group_keys()?;
-        let mut stored = BTreeMap::new();
-        if !groups.is_empty() {
-            let (_, records) = self.store.read(&groups, ReadAt::Snapshot(start), deadline).await?;
-            stored.extend(groups.into_iter().zip(records).filter_map(|(key, row)| Some((key, row?.value))));
-        }
+        let stored = self.store.values(&step.group_keys()?, start, deadline).await?;
         let (writes, checkpoint) = step.into_writes(&stored)?;
         let mut reads = vec![self.checkpoint_key()];
         if bugs::on(Bug::IndexIgnoresCheckpoint) {
@@ -420,12 +393,7 @@ impl Projector {
     }
 
     fn publish_status(&self, current: &CurrentCheckpoint) {
-        let halted = match &current.checkpoint.state {
-            IndexState::Halted { key, commit_ts, reason } => {
-                Some(wire::halted(self.definition.name(), key, *commit_ts, reason))
-            }
-            IndexState::Building | IndexState::Ready | IndexState::Partial { .. } => None,
-        };
+        let halted = wire::halted(self.definition.name(), &current.checkpoint.state);
         let (checkpoint_ts, mut watermark) = (current.commit_ts, current.checkpoint.watermark);
         if bugs::on(Bug::IndexWatermarkAhead) {
             watermark = watermark.max(*self.target.borrow());
@@ -492,9 +460,8 @@ impl Projector {
         if let IndexState::Partial { .. } = current.checkpoint.state {
             return Err(Error::unavailable("the index is processing a large transaction; try again").into());
         }
-        let whole = dead_letter_range(self.definition.id(), self.definition.version());
-        let prefix_bytes = whole.start.len();
-        let mut range = whole;
+        let mut range = dead_letter_range(self.definition.version_id());
+        let prefix_bytes = range.start.len();
         let at = ReadAt::Snapshot(current.commit_ts);
         loop {
             let deadline = Instant::now() + WRITE_TIMEOUT;

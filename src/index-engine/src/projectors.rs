@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clear;
-use crate::feed::ChangeFeeds;
+use crate::feed::{ChangeFeeds, raise};
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
-use crate::query::check_exists;
+use crate::query::VersionReader;
 use crate::store::IndexStore;
 use crate::unique::UniqueKeeper;
 use crate::wire;
 use kvorum_client::Client;
-use kvorum_index_core::{IndexDefinition, IndexKind, checkpoint_key};
+use kvorum_index_core::{IndexDefinition, IndexKind, IndexVersionId, checkpoint_key};
 use kvorum_node::FeatureContext;
 use kvorum_node::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_node::measurements::{LagSource, now_unix_ms};
@@ -28,16 +28,13 @@ use kvorum_replica::system_cache::SystemCache;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp};
 
 /// The interval at which this node checks which projectors it must start or stop.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 const LAG_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_COMMANDS: usize = 16;
-
-/// The ID of an index, and the number of one of its versions.
-type IndexVersionId = (u64, u32);
 
 struct ProjectorHandle {
     definition: IndexDefinition,
@@ -48,7 +45,7 @@ struct ProjectorHandle {
 
 impl LeaderTask for ProjectorHandle {
     fn stop(&self) {
-        reset_lag_metrics(&self.definition);
+        set_lag(&self.definition, f64::NAN, f64::NAN);
     }
 }
 
@@ -87,17 +84,13 @@ impl Projectors {
     ) -> Result<ProjectorStatus> {
         if self.running.get(&id).is_none() {
             // Report a deleted version at once, since its projector never starts again.
-            check_exists(&self.store, id, deadline).await?;
+            VersionReader { store: &self.store, id, deadline }.stored_checkpoint(ReadAt::Latest).await?;
         }
         // A projector can advance only to the current time. Its regular updates then reach `ts`.
         let now = self.store.at_most_now(ts).await?;
         let mut status = {
             let running = self.running.get(&id).ok_or_else(not_running)?;
-            running.target.send_if_modified(|target| {
-                let is_later = now > *target;
-                *target = now.max(*target);
-                is_later
-            });
+            raise(&running.target, now);
             running.status.clone()
         };
         let is_reached = |status: &ProjectorStatus| {
@@ -177,11 +170,11 @@ impl Projectors {
     async fn sync(&self, catalogue: &SystemCache<Vec<v1::IndexRecord>>) -> Result<()> {
         let client = self.node.client.get().await?;
         let list = client.connection().index_catalogue_request(What::List(true));
-        let leads = |(id, version)| self.store.check_leads(&checkpoint_key(id, version)).is_ok();
+        let leads = |id| self.store.check_leads(&checkpoint_key(id)).is_ok();
         let (mut projected, mut deleted) = (HashMap::new(), HashMap::new());
         for record in catalogue.get(self.store.replicas(), list).await? {
             match wire::definitions(&record) {
-                Ok(found) => projected.extend(found.into_iter().map(|found| (version_id(&found), found))),
+                Ok(found) => projected.extend(found.into_iter().map(|found| (found.version_id(), found))),
                 Err(error) => {
                     tracing::error!(index = record.name, %error, "an index has an invalid definition")
                 }
@@ -229,9 +222,8 @@ impl Projectors {
         };
         let mut tasks = vec![task::spawn(projector.run())];
         if definition.spec().kind == IndexKind::Unique {
-            tasks.push(task::spawn(
-                UniqueKeeper::new(self.store.clone(), client.clone(), definition.clone()).run(),
-            ));
+            let keeper = UniqueKeeper::new(self.store.clone(), client.clone(), definition.clone());
+            tasks.push(task::spawn(keeper.run()));
         }
         (Arc::new(ProjectorHandle { definition, target, status, commands }), tasks)
     }
@@ -243,8 +235,8 @@ impl Projectors {
             join_all(self.running.all().into_iter().map(|projector| async move {
                 let measured = self.measure_lag(&projector).await;
                 // The projector may have stopped during the measurement. Its last lag must not stay in the metrics.
-                if measured.is_err() || self.running.get(&version_id(&projector.definition)).is_none() {
-                    reset_lag_metrics(&projector.definition);
+                if measured.is_err() || self.running.get(&projector.definition.version_id()).is_none() {
+                    set_lag(&projector.definition, f64::NAN, f64::NAN);
                 }
             }))
             .await;
@@ -260,28 +252,17 @@ impl Projectors {
         let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
         let rows = [KeyRange::prefix(definition.spec().prefix.clone())];
         // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
-        let entries = client
-            .connection()
-            .count_changes_after(&rows, watermark)
-            .await
-            .map_or(f64::NAN, |count| count as f64);
+        let counted = client.connection().count_changes_after(&rows, watermark).await;
+        let entries = counted.map_or(f64::NAN, |count| count as f64);
         set_lag(definition, seconds, entries);
         let source = LagSource::Index(definition.name().to_owned(), definition.version());
-        self.node.member.lag().record(source, now_unix_ms(), seconds, entries);
+        self.node.member.lag.record(source, now_unix_ms(), seconds, entries);
         Ok(())
     }
 }
 
-fn version_id(definition: &IndexDefinition) -> IndexVersionId {
-    (definition.id(), definition.version())
-}
-
 fn not_running() -> Error {
     Error::unavailable("the index is not being updated on this node at the moment; try again")
-}
-
-fn reset_lag_metrics(definition: &IndexDefinition) {
-    set_lag(definition, f64::NAN, f64::NAN);
 }
 
 fn set_lag(definition: &IndexDefinition, seconds: f64, entries: f64) {

@@ -10,9 +10,10 @@ use tokio::time::Instant;
 
 use crate::store::IndexStore;
 use crate::wire;
+use kvorum_core::shard::ScanPage;
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexReader, IndexState, Query, QueryPlan, QueryText, ResultItem,
-    ScanAction, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
+    DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan, QueryText,
+    ResultItem, ScanAction, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
 };
 use kvorum_rpc::{v1, validate};
 use kvorum_types::codec::keyspace;
@@ -30,195 +31,150 @@ const INITIAL_ROWS: usize = 128;
 /// The time after which a page ends, even if it has fewer results than requested.
 const MAX_DURATION: Duration = Duration::from_millis(500);
 
-/// Answers a query on one version of an index.
-///
-/// # Errors
-///
-/// `Invalid` if the index can't answer the query. `TooOld` if the version was deleted, or if the timestamp of
-/// the page token is too old. `Unavailable` while the index is being built. Errors from reads are passed on.
-pub async fn query(
-    store: &IndexStore,
-    id: (u64, u32),
-    request: v1::IndexQuery,
-    deadline: Instant,
-) -> Result<v1::IndexPage> {
-    let query = parse(&request)?;
-    let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
-    let definition = store.definition(id, at, deadline).await?.ok_or_else(|| deleted_error(id.1))?;
-    let plan = plan(&definition, &query)?;
-    // Read all pages at the timestamp of the first page, which the page token contains.
-    let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
-    let (read_ts, checkpoint) = checkpoint(store, id, at, deadline).await?;
-    let watermark_hint = plan.snapshot().map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
-    let watermark = checkpoint.watermark.max(watermark_hint);
-    let mut page = v1::IndexPage {
-        watermark: watermark.0,
-        read_ts: read_ts.0,
-        version: id.1,
-        explain: if request.explain { plan.explain() } else { Vec::new() },
-        ..Default::default()
-    };
-    if let IndexState::Halted { key, commit_ts, reason } = &checkpoint.state {
-        page.halted = wire::halted(definition.name(), key, *commit_ts, reason);
+type ItemsAndToken = (Vec<v1::IndexItem>, Option<Bytes>);
+
+/// Reads one version of an index for a request.
+pub struct VersionReader<'a> {
+    pub store: &'a IndexStore,
+    pub id: IndexVersionId,
+    pub deadline: Instant,
+}
+
+impl VersionReader<'_> {
+    /// Answers a query.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the index can't answer the query. `TooOld` if the version was deleted, or if the timestamp of
+    /// the page token is too old. `Unavailable` while the index is being built. Errors from reads are passed on.
+    pub async fn query(&self, request: v1::IndexQuery) -> Result<v1::IndexPage> {
+        let query = Query::parse(&query_text(&request))?;
+        let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
+        let definition =
+            self.store.definition(self.id, at, self.deadline).await?.ok_or_else(|| self.deleted())?;
+        let plan = plan(&definition, &query)?;
+        // Read all pages at the timestamp of the first page, which the page token contains.
+        let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
+        let (read_ts, checkpoint) = self.checkpoint(at).await?;
+        let watermark_hint = plan.snapshot().map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
+        let watermark = checkpoint.watermark.max(watermark_hint);
+        let explain = if request.explain { plan.explain() } else { Vec::new() };
+        let first_dead_letter = self.first_dead_letter(&checkpoint, ReadAt::Snapshot(read_ts)).await?;
+        let (items, page_token) = self.page(plan, read_ts, watermark).await?;
+        Ok(v1::IndexPage {
+            items,
+            page_token: page_token.unwrap_or_default(),
+            watermark: watermark.0,
+            read_ts: read_ts.0,
+            version: self.id.1,
+            explain,
+            halted: wire::halted(definition.name(), &checkpoint.state).unwrap_or_default(),
+            dead_letters: checkpoint.dead_letters,
+            first_dead_letter,
+            ..Default::default()
+        })
     }
-    if checkpoint.dead_letters > 0 {
-        page.dead_letters = checkpoint.dead_letters;
-        let mut first = dead_letter_page(store, id, (b"", 1), ReadAt::Snapshot(read_ts), deadline).await?;
-        page.first_dead_letter = first.letters.pop();
+
+    pub async fn first_dead_letter(
+        &self,
+        of: &IndexCheckpoint,
+        at: ReadAt,
+    ) -> Result<Option<v1::DeadLetter>> {
+        Ok(if of.dead_letters > 0 { self.dead_letters(b"", 1, at).await?.letters.pop() } else { None })
     }
-    let (items, page_token) = QueryExecutor { store, at: read_ts, watermark, deadline }.page(plan).await?;
-    page.items = items;
-    page.page_token = page_token.unwrap_or_default();
-    Ok(page)
-}
 
-/// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
-pub(super) async fn dead_letter_page(
-    store: &IndexStore,
-    (id, version): (u64, u32),
-    (from, limit): (&[u8], usize),
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<v1::DeadLetters> {
-    let whole = dead_letter_range(id, version);
-    let prefix_bytes = whole.start.len();
-    let range = KeyRange::new([&whole.start[..], from].concat(), whole.end);
-    if range.is_empty() {
-        return Ok(v1::DeadLetters::default());
+    /// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
+    pub async fn dead_letters(&self, from: &[u8], limit: usize, at: ReadAt) -> Result<v1::DeadLetters> {
+        let whole = dead_letter_range(self.id);
+        let prefix_bytes = whole.start.len();
+        let (mut rows, mut next) = (Vec::new(), Some(Bytes::from([&whole.start[..], from].concat())));
+        while let Some(start) = next.take_if(|_| rows.is_empty()) {
+            let range = KeyRange::new(start, whole.end.clone());
+            ScanPage { rows, next, .. } =
+                self.store.page(range, Direction::Forward, at, limit, self.deadline).await?;
+        }
+        let letter = |(key, record): (Bytes, Record)| {
+            let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
+            Ok(v1::DeadLetter { key: key.slice(prefix_bytes..), commit_ts: commit_ts.0, reason })
+        };
+        let letters = rows.into_iter().map(letter).collect::<Result<_>>()?;
+        Ok(v1::DeadLetters { letters, next: next.map(|next| next.slice(prefix_bytes..)) })
     }
-    let mut page = store.page(range.clone(), Direction::Forward, at, limit, deadline).await?;
-    while page.rows.is_empty()
-        && let Some(next) = page.next.take()
-    {
-        page = store
-            .page(KeyRange::new(next, range.end.clone()), Direction::Forward, at, limit, deadline)
-            .await?;
+
+    /// Returns the timestamp at which to read an index version, and its checkpoint. While a transaction is written in
+    /// parts, this is a timestamp before the first part.
+    async fn checkpoint(&self, at: ReadAt) -> Result<(Timestamp, IndexCheckpoint)> {
+        let (at, latest) = self.built_checkpoint(at).await?;
+        let IndexState::Partial { read_ts, .. } = latest.state else { return Ok((at, latest)) };
+        let (_, complete) = self.built_checkpoint(ReadAt::Snapshot(read_ts)).await?;
+        Ok((read_ts, IndexCheckpoint { watermark: latest.watermark, ..complete }))
     }
-    let letter = |(key, record): (Bytes, Record)| {
-        let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
-        Ok(v1::DeadLetter { key: key.slice(prefix_bytes..), commit_ts: commit_ts.0, reason })
-    };
-    let letters = page.rows.into_iter().map(letter).collect::<Result<_>>()?;
-    Ok(v1::DeadLetters { letters, next: page.next.map(|next| next.slice(prefix_bytes..)) })
-}
 
-fn parse(request: &v1::IndexQuery) -> Result<Query> {
-    Query::parse(&QueryText {
-        search: &request.search,
-        filter: &request.filter,
-        order: &request.order,
-        group_by: request.group_by.as_deref(),
-        aggregates: &request.aggregates,
-        duplicates: request.duplicates,
-        limit: (request.limit > 0).then_some(request.limit as usize),
-        page_token: (!request.page_token.is_empty()).then(|| request.page_token.clone()),
-        with_rows: request.with_rows,
-    })
-}
-
-/// Checks that a version of an index has not been deleted.
-///
-/// # Errors
-///
-/// `TooOld` if the version was deleted. Errors from reads are passed on.
-pub(super) async fn check_exists(store: &IndexStore, id: (u64, u32), deadline: Instant) -> Result<()> {
-    let (_, found) = store.get(checkpoint_key(id.0, id.1), ReadAt::Latest, deadline).await?;
-    found.map(drop).ok_or_else(|| deleted_error(id.1))
-}
-
-/// Returns the timestamp at which to read an index version, and its checkpoint. While a transaction is written in
-/// parts, this is a timestamp before the first part.
-async fn checkpoint(
-    store: &IndexStore,
-    id: (u64, u32),
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<(Timestamp, IndexCheckpoint)> {
-    let (at, latest) = stored_checkpoint(store, id, at, deadline).await?;
-    let IndexState::Partial { read_ts, .. } = latest.state else { return Ok((at, latest)) };
-    let (_, complete) = stored_checkpoint(store, id, ReadAt::Snapshot(read_ts), deadline).await?;
-    Ok((read_ts, IndexCheckpoint { watermark: latest.watermark, ..complete }))
-}
-
-/// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
-async fn stored_checkpoint(
-    store: &IndexStore,
-    id: (u64, u32),
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<(Timestamp, IndexCheckpoint)> {
-    let (read_ts, record) = store.get(checkpoint_key(id.0, id.1), at, deadline).await?;
-    let checkpoint = IndexCheckpoint::decode(&record.ok_or_else(|| deleted_error(id.1))?.value)?;
-    match (checkpoint.watermark, at) {
-        (Timestamp::ZERO, ReadAt::Snapshot(at)) => Err(Error::invalid(format!(
-            "version {} of the index was not built yet at {at}; read it at a later timestamp",
-            id.1
-        ))),
-        (Timestamp::ZERO, _) => Err(Error::unavailable(format!(
-            "version {} of the index is still being built; `kvorum index status` shows its progress",
-            id.1
-        ))),
-        _ => Ok((read_ts, checkpoint)),
+    /// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
+    async fn built_checkpoint(&self, at: ReadAt) -> Result<(Timestamp, IndexCheckpoint)> {
+        let (read_ts, record) = self.stored_checkpoint(at).await?;
+        let (checkpoint, version) = (IndexCheckpoint::decode(&record.value)?, self.id.1);
+        match (checkpoint.watermark, at) {
+            (Timestamp::ZERO, ReadAt::Snapshot(at)) => Err(Error::invalid(format!(
+                "version {version} of the index was not built yet at {at}; read it at a later timestamp"
+            ))),
+            (Timestamp::ZERO, _) => Err(Error::unavailable(format!(
+                "version {version} of the index is still being built; `kvorum index status` shows its progress"
+            ))),
+            _ => Ok((read_ts, checkpoint)),
+        }
     }
-}
 
-fn deleted_error(version: u32) -> Error {
-    Error::new(
-        ErrorKind::TooOld,
-        format!("version {version} of the index no longer exists: it was dropped or replaced"),
-    )
-}
-
-/// Returns a page of the stored entries and groups of one index version.
-///
-/// # Errors
-///
-/// `TooOld` if the version was deleted. `Unavailable` while the version is being built. Errors from reads are
-/// passed on.
-pub async fn dump(
-    store: &IndexStore,
-    id: (u64, u32),
-    from: v1::DumpIndex,
-    deadline: Instant,
-) -> Result<v1::IndexDump> {
-    let at = validate::read_at(from.read_ts, None)?;
-    let (read_ts, checkpoint) = checkpoint(store, id, at, deadline).await?;
-    let rows = |kind| KeyRange::prefix(keyspace::index_prefix(id.0, id.1, kind).freeze());
-    // Read entries and groups as one range, because groups directly follow entries in the key order.
-    let mut range = KeyRange::new(rows(keyspace::INDEX_ENTRY).start, rows(keyspace::INDEX_GROUP).end);
-    if !from.from.is_empty() {
-        range.start = range.start.max([&[keyspace::INDEX], &from.from[..]].concat().into());
+    /// Returns the timestamp of the read, and the row of the checkpoint. Fails with `TooOld` if the version was deleted.
+    pub async fn stored_checkpoint(&self, at: ReadAt) -> Result<(Timestamp, Record)> {
+        let (read_ts, record) = self.store.get(checkpoint_key(self.id), at, self.deadline).await?;
+        Ok((read_ts, record.ok_or_else(|| self.deleted())?))
     }
-    let mut dump =
-        v1::IndexDump { read_ts: read_ts.0, watermark: checkpoint.watermark.0, ..Default::default() };
-    if range.is_empty() {
-        return Ok(dump);
+
+    fn deleted(&self) -> Error {
+        let message =
+            format!("version {} of the index no longer exists: it was dropped or replaced", self.id.1);
+        Error::new(ErrorKind::TooOld, message)
     }
-    let at = ReadAt::Snapshot(read_ts);
-    let page = store.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, deadline).await?;
-    let row = |(key, record): (Bytes, Record)| v1::StoredRow { key: key.slice(1..), value: record.value };
-    dump.rows = page.rows.into_iter().map(row).collect();
-    dump.next = page.next.map(|next| next.slice(1..));
-    Ok(dump)
-}
 
-struct QueryExecutor<'a> {
-    store: &'a IndexStore,
-    at: Timestamp,
-    watermark: Timestamp,
-    deadline: Instant,
-}
+    /// Returns a page of the stored entries and groups of one index version.
+    ///
+    /// # Errors
+    ///
+    /// `TooOld` if the version was deleted. `Unavailable` while the version is being built. Errors from reads are
+    /// passed on.
+    pub async fn dump(&self, from: v1::DumpIndex) -> Result<v1::IndexDump> {
+        let at = validate::read_at(from.read_ts, None)?;
+        let (read_ts, checkpoint) = self.checkpoint(at).await?;
+        let rows = |kind| KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, kind).freeze());
+        // Read entries and groups as one range, because groups directly follow entries in the key order.
+        let mut range = KeyRange::new(rows(keyspace::INDEX_ENTRY).start, rows(keyspace::INDEX_GROUP).end);
+        if !from.from.is_empty() {
+            range.start = range.start.max([&[keyspace::INDEX], &from.from[..]].concat().into());
+        }
+        let mut dump =
+            v1::IndexDump { read_ts: read_ts.0, watermark: checkpoint.watermark.0, ..Default::default() };
+        if range.is_empty() {
+            return Ok(dump);
+        }
+        let at = ReadAt::Snapshot(read_ts);
+        let page =
+            self.store.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, self.deadline).await?;
+        let row = |(key, record): (Bytes, Record)| v1::StoredRow { key: key.slice(1..), value: record.value };
+        dump.rows = page.rows.into_iter().map(row).collect();
+        dump.next = page.next.map(|next| next.slice(1..));
+        Ok(dump)
+    }
 
-impl QueryExecutor<'_> {
-    async fn page(&self, plan: QueryPlan) -> Result<(Vec<v1::IndexItem>, Option<Bytes>)> {
+    async fn page(&self, plan: QueryPlan, read_ts: Timestamp, watermark: Timestamp) -> Result<ItemsAndToken> {
         if let Some(reader) = SearchReader::start(&plan) {
-            return self.search(reader).await;
+            return self.search(reader, read_ts, watermark).await;
         }
         let (direction, mut results) = (plan.direction(), PageResults::new());
         let (mut reader, mut next) = IndexReader::start(plan);
         let mut batch_rows = INITIAL_ROWS;
         while let ScanAction::SeekTo(range) = next {
-            let at = ReadAt::Snapshot(self.at);
+            let at = ReadAt::Snapshot(read_ts);
             let page = self.store.page(range.clone(), direction, at, batch_rows, self.deadline).await?;
             results.rows_read += page.rows.len();
             batch_rows = (batch_rows * 4).min(limits::MAX_PAGE_ROWS);
@@ -232,11 +188,16 @@ impl QueryExecutor<'_> {
             // Let other tasks run.
             tokio::task::yield_now().await;
         }
-        Ok((results.items, reader.page_token(self.at, self.watermark)))
+        Ok((results.items, reader.page_token(read_ts, watermark)))
     }
 
-    async fn search(&self, mut reader: SearchReader<'_>) -> Result<(Vec<v1::IndexItem>, Option<Bytes>)> {
-        let (at, mut results) = (ReadAt::Snapshot(self.at), PageResults::new());
+    async fn search(
+        &self,
+        mut reader: SearchReader<'_>,
+        read_ts: Timestamp,
+        watermark: Timestamp,
+    ) -> Result<ItemsAndToken> {
+        let (at, mut results) = (ReadAt::Snapshot(read_ts), PageResults::new());
         while !(results.is_enough() && reader.has_progress()) {
             match reader.action() {
                 SearchAction::Scan(range, max_rows) => {
@@ -256,7 +217,7 @@ impl QueryExecutor<'_> {
             }
             tokio::task::yield_now().await;
         }
-        Ok((results.items, reader.page_token(self.at, self.watermark)))
+        Ok((results.items, reader.page_token(read_ts, watermark)))
     }
 }
 
@@ -287,13 +248,24 @@ impl PageResults {
     }
 }
 
-fn item_to_proto(item: ResultItem) -> v1::IndexItem {
-    match item {
-        ResultItem::Entry(entry) => {
-            v1::IndexItem { json: entry.to_json().to_string(), key: Some(entry.key), value: None }
-        }
-        ResultItem::Group(group) => {
-            v1::IndexItem { key: None, json: group.to_json().to_string(), value: None }
-        }
+fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
+    QueryText {
+        search: &request.search,
+        filter: &request.filter,
+        order: &request.order,
+        group_by: request.group_by.as_deref(),
+        aggregates: &request.aggregates,
+        duplicates: request.duplicates,
+        limit: (request.limit > 0).then_some(request.limit as usize),
+        page_token: (!request.page_token.is_empty()).then(|| request.page_token.clone()),
+        with_rows: request.with_rows,
     }
+}
+
+fn item_to_proto(item: ResultItem) -> v1::IndexItem {
+    let (json, key) = match item {
+        ResultItem::Entry(entry) => (entry.to_json(), Some(entry.key)),
+        ResultItem::Group(group) => (group.to_json(), None),
+    };
+    v1::IndexItem { key, json: json.to_string(), value: None }
 }

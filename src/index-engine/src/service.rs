@@ -12,11 +12,8 @@ use kvorum_types::{Error, Result, Timestamp, limits};
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Index", CallRoute::DATA, ())
         .unary("CreateIndex", |call, request: v1::CreateIndexRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .create_index(required(request.spec, "spec")?)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().create_index(required(request.spec, "spec")?).await
         })
         .unary("ListIndexes", |call, request: v1::ListIndexesRequest| async move {
             Ok(v1::ListIndexesReply {
@@ -43,11 +40,8 @@ pub fn methods() -> Vec<GrpcMethod> {
             call.client_for(request.header).await?.connection().cancel_index_build(&request.name).await
         })
         .unary("ResumeIndex", |call, request: v1::ResumeIndexRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .resume_index(&request.name, request.skip_row)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().resume_index(&request.name, request.skip_row).await
         })
         .stream("ListDeadLetters", dead_letters)
         .unary("ReplayDeadLetters", |call, request: v1::ReplayDeadLettersRequest| async move {

@@ -2,18 +2,19 @@
 //!
 //! An index can have several shards. A read uses this node's replica if there is one, and otherwise asks another node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, timeout_at};
 
 use kvorum_core::shard::ScanPage;
-use kvorum_index_core::{IndexDefinition, definition_key};
+use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_node::{FeatureContext, cluster_map};
@@ -45,7 +46,7 @@ const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> = PeerCall:
 pub struct IndexStore {
     node: Arc<FeatureContext>,
     /// Definitions by index id and version. The definition of a version never changes.
-    definitions: Arc<Mutex<HashMap<(u64, u32), IndexDefinition>>>,
+    definitions: Arc<Mutex<HashMap<IndexVersionId, IndexDefinition>>>,
     shards: Arc<Mutex<CachedIndexShards>>,
 }
 
@@ -75,15 +76,18 @@ impl IndexStore {
         });
     }
 
-    /// Like [`InternalRows::read`], for any shards. Sorted keys need the fewest requests.
-    pub async fn read(&self, keys: &[Bytes], mut at: ReadAt, deadline: Instant) -> Result<RecordsAt> {
-        let (mut read_ts, mut records) = (Timestamp::ZERO, Vec::new());
+    /// Returns the values of those keys that exist, from any shards. Sorted keys need the fewest requests.
+    pub async fn values(
+        &self,
+        keys: &[Bytes],
+        at: Timestamp,
+        deadline: Instant,
+    ) -> Result<BTreeMap<Bytes, Bytes>> {
+        let mut records = Vec::new();
         while records.len() < keys.len() {
-            let (ts, more) = self.read_first(&keys[records.len()..], at, deadline).await?;
-            (read_ts, at) = (ts, ReadAt::Snapshot(ts));
-            records.extend(more);
+            records.extend(self.read_first(&keys[records.len()..], ReadAt::Snapshot(at), deadline).await?.1);
         }
-        Ok((read_ts, records))
+        Ok(keys.iter().zip(records).filter_map(|(key, record)| Some((key.clone(), record?.value))).collect())
     }
 
     /// Like [`InternalRows::read_first`], for any shard.
@@ -151,25 +155,20 @@ impl IndexStore {
     }
 
     /// Returns the shards of an index version. The result may be outdated.
-    pub async fn shards(&self, (id, version): (u64, u32)) -> Result<IndexShards> {
+    pub async fn shards(&self, (id, version): IndexVersionId) -> Result<IndexShards> {
         self.shards_in(&keyspace::index_version_range(id, version), MAX_MAP_AGE).await
     }
 
     /// Returns the other nodes that lead a shard of an index version. Any replica stands in for an unknown leader.
-    pub async fn other_leaders(&self, id: (u64, u32)) -> Result<Vec<NodeId>> {
+    pub async fn other_leaders(&self, id: IndexVersionId) -> Result<Vec<NodeId>> {
         let range = keyspace::index_version_range(id.0, id.1);
         if self.containing(&range.start)?.group().state().descriptor.range.covers(&range) {
             return Ok(Vec::new());
         }
         let shards = self.shards(id).await?;
-        let mut nodes: Vec<NodeId> = shards
-            .chunks(1)
-            .filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied())
-            .collect();
-        nodes.retain(|node| *node != self.node.member.record().id);
-        nodes.sort_unstable();
-        nodes.dedup();
-        Ok(nodes)
+        let leaders =
+            shards.chunks(1).filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied());
+        Ok(leaders.filter(|node| *node != self.node.member.record.id).sorted().dedup().collect())
     }
 
     async fn shards_in(&self, range: &KeyRange, max_age: Duration) -> Result<IndexShards> {
@@ -192,21 +191,21 @@ impl IndexStore {
         at: ReadAt,
         deadline: Instant,
     ) -> Result<(Timestamp, Option<Record>)> {
-        let (read_ts, mut found) = self.read(&[key], at, deadline).await?;
+        let (read_ts, mut found) = self.read_first(&[key], at, deadline).await?;
         Ok((read_ts, found.pop().flatten()))
     }
 
     /// Returns `None` if the version has been deleted, and is not cached.
     pub async fn definition(
         &self,
-        id: (u64, u32),
+        id: IndexVersionId,
         at: ReadAt,
         deadline: Instant,
     ) -> Result<Option<IndexDefinition>> {
         if let Some(known) = self.definitions.lock().get(&id) {
             return Ok(Some(known.clone()));
         }
-        let (_, Some(record)) = self.get(definition_key(id.0, id.1), at, deadline).await? else {
+        let (_, Some(record)) = self.get(definition_key(id), at, deadline).await? else {
             return Ok(None);
         };
         let definition = IndexDefinition::decode(&record.value)?;

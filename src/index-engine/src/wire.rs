@@ -1,9 +1,15 @@
 //! Conversions of indexes to protobuf messages.
 
-use kvorum_index_core::{CatalogueEntry, IndexCheckpoint, IndexDefinition, IndexState, SpecVersion};
+use kvorum_index_core::{
+    CatalogueEntry, IndexCheckpoint, IndexDefinition, IndexState, IndexVersionId, SpecVersion,
+};
 use kvorum_rpc::convert::{index_spec_from_proto, index_spec_to_proto};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, Timestamp};
+
+pub(super) fn version_ref(name: &str, (id, version): IndexVersionId) -> v1::IndexVersionRef {
+    v1::IndexVersionRef { name: name.to_owned(), id, version, reason: String::new() }
+}
 
 pub(super) fn record_to_proto(name: &str, index: &CatalogueEntry) -> v1::IndexRecord {
     let version = |version: &SpecVersion| v1::IndexVersion {
@@ -63,16 +69,17 @@ pub(super) fn progress_to_proto(version: u32, checkpoint: &IndexCheckpoint) -> v
 }
 
 /// Describes where and why an index has halted, and how to continue it. The text begins with "halted at the
-/// row", so callers must put the name of the index and a colon before it.
-pub(super) fn halted(name: &str, key: &[u8], commit_ts: Timestamp, reason: &str) -> String {
-    let when = match commit_ts {
+/// row", so callers must put the name of the index and a colon before it. Returns `None` if it has not halted.
+pub(super) fn halted(name: &str, state: &IndexState) -> Option<String> {
+    let IndexState::Halted { key, commit_ts, reason } = state else { return None };
+    let when = match *commit_ts {
         Timestamp::ZERO => "while the index was being built".to_owned(),
         at => format!("as written at {at}"),
     };
-    format!(
+    Some(format!(
         "halted at the row {} {when}: {reason}. Continue without this row (`kvorum index resume \
          {name} --skip-row`), or without all such rows (`kvorum index rebuild {name} --on-error \
          dead-letter`)",
         kvorum_types::quoted_key(key)
-    )
+    ))
 }

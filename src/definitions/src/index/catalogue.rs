@@ -234,18 +234,6 @@ impl CatalogueEntry {
         self.dropped && self.deleting_versions.is_empty()
     }
 
-    /// Returns the definitions of the active version and of the version that is being built. Projectors must
-    /// update the rows of both versions.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if a stored definition is invalid. This only happens if a different build of kvorum has
-    /// stored the definition.
-    pub fn definitions(&self) -> Result<Vec<IndexDefinition>> {
-        let versions = self.active.iter().chain(&self.building);
-        versions.map(|version| IndexDefinition::new(self.id, version.number, version.spec.clone())).collect()
-    }
-
     fn check_not_dropped(&self) -> Result<()> {
         if self.dropped {
             Err(Error::invalid(

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DatumType, Field, SortOrder};
-use kvorum_types::codec::keyspace::index_version_range;
+use super::{DatumType, Field, SortOrder, check_limit};
+use crate::unknown_name;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
-use kvorum_types::{Error, KeyRange, Result, codec, is_valid_name};
+use kvorum_types::{Error, Result, codec, is_valid_name};
 
 kvorum_types::named_enum! {
     /// The kind of an index, which determines the queries that it supports.
@@ -88,7 +88,7 @@ impl FromStr for IndexKind {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        by_name("kind of index", text, Self::ALL.map(|kind| (kind.name(), kind)))
+        Self::from_name(text).ok_or_else(|| unknown_name("kind of index", text, &Self::ALL.map(Self::name)))
     }
 }
 
@@ -96,7 +96,8 @@ impl FromStr for MissingFieldPolicy {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        by_name("policy for missing fields", text, Self::ALL.map(|policy| (policy.name(), policy)))
+        Self::from_name(text)
+            .ok_or_else(|| unknown_name("policy for missing fields", text, &Self::ALL.map(Self::name)))
     }
 }
 
@@ -104,20 +105,10 @@ impl FromStr for RowErrorPolicy {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        by_name(
-            "policy for rows that can't be indexed",
-            text,
-            Self::ALL.map(|policy| (policy.name(), policy)),
-        )
+        Self::from_name(text).ok_or_else(|| {
+            unknown_name("policy for rows that can't be indexed", text, &Self::ALL.map(Self::name))
+        })
     }
-}
-
-fn by_name<T, const N: usize>(what: &str, text: &str, known: [(&'static str, T); N]) -> Result<T> {
-    let names = known.each_ref().map(|(name, _)| *name).join(", ");
-    let found = known.into_iter().find(|(name, _)| *name == text);
-    found
-        .map(|(_, value)| value)
-        .ok_or_else(|| Error::invalid(format!("unknown {what} {text:?}: use one of {names}")))
 }
 
 /// The definition of an index as the user specifies it. [`IndexDefinition::new`] validates it.
@@ -148,6 +139,9 @@ pub struct ParsedIndexSpec {
     #[serde(default)]
     pub on_error: RowErrorPolicy,
 }
+
+/// The id of an index, and the number of one of its versions.
+pub type IndexVersionId = (u64, u32);
 
 /// A validated definition of an index. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -224,9 +218,9 @@ impl IndexDefinition {
         Self(Arc::new(lenient))
     }
 
-    /// Returns the key range that contains all rows of this index version.
-    pub fn range(&self) -> KeyRange {
-        index_version_range(self.id(), self.version())
+    /// Returns the index's id and the version of the definition.
+    pub fn version_id(&self) -> IndexVersionId {
+        (self.id(), self.version())
     }
 
     /// Returns the fields that entries are ordered by: first the fields in `on`, then the measure of a `min`
@@ -260,12 +254,7 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
             name.chars().take(2 * MAX_NAME_BYTES).collect::<String>()
         )));
     }
-    if spec.prefix.len() > MAX_KEY_BYTES {
-        return Err(Error::invalid(format!(
-            "the prefix of index {name} has {} bytes, over the limit of {MAX_KEY_BYTES}",
-            spec.prefix.len()
-        )));
-    }
+    check_limit(format!("the prefix of index {name}"), spec.prefix.len(), "bytes", MAX_KEY_BYTES)?;
     let mut seen = Vec::new();
     for field in spec.on.iter().chain(&spec.measure).chain(&spec.covering) {
         field.check()?;
@@ -288,12 +277,7 @@ fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
             spec.on.len()
         )));
     }
-    if spec.covering.len() > MAX_INDEX_COVERING_FIELDS {
-        return Err(Error::invalid(format!(
-            "index {name} has {} covering fields, over the limit of {MAX_INDEX_COVERING_FIELDS}",
-            spec.covering.len()
-        )));
-    }
+    check_limit(format!("index {name}"), spec.covering.len(), "covering fields", MAX_INDEX_COVERING_FIELDS)?;
     if !spec.covering.is_empty() && !spec.kind.has_entries() {
         return Err(Error::invalid(format!(
             "index {name} can't have covering fields, since a {kind} index has no entries: remove them, or \

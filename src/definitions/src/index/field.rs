@@ -83,11 +83,6 @@ pub struct Field {
 }
 
 impl Field {
-    /// Returns the type that all values from the source have, or `None` if several types are possible.
-    fn fixed_type(&self) -> Option<DatumType> {
-        self.source.is_always_text().then_some(DatumType::String)
-    }
-
     pub(super) fn check(&self) -> Result<()> {
         let name = &self.name;
         if !is_field_name(name) {
@@ -97,11 +92,13 @@ impl Field {
                 self.source
             )));
         }
-        match (self.fixed_type(), self.datum_type) {
-            (Some(fixed), Some(wanted)) if fixed != wanted => Err(Error::invalid(format!(
-                "the field {name} can't be a {}: parts of keys are strings",
-                wanted.name()
-            ))),
+        match self.datum_type {
+            Some(wanted) if wanted != DatumType::String && self.source.is_always_text() => {
+                Err(Error::invalid(format!(
+                    "the field {name} can't be a {}: parts of keys are strings",
+                    wanted.name()
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -109,7 +106,7 @@ impl Field {
     /// Returns the type that all values of the field have, apart from null. Returns `None` if several types
     /// are possible.
     pub fn known_type(&self) -> Option<DatumType> {
-        self.datum_type.or(self.fixed_type())
+        self.datum_type.or(self.source.is_always_text().then_some(DatumType::String))
     }
 }
 
@@ -152,10 +149,8 @@ impl FromStr for Field {
             (_, Some(rest)) => (rest.trim_end(), SortOrder::Desc),
             _ => (rest, SortOrder::Asc),
         };
-        let mut typed = DatumType::ALL
-            .into_iter()
-            .filter_map(|datum_type| Some((strip_type(rest, datum_type)?, Some(datum_type))));
-        let (rest, datum_type) = typed.next().unwrap_or((rest, None));
+        let typed = rest.rsplit_once(':').map(|(source, name)| (source, DatumType::from_name(name)));
+        let (rest, datum_type) = typed.filter(|(_, known)| known.is_some()).unwrap_or((rest, None));
         let source: FieldSource = rest.parse()?;
         let name = name
             .or_else(|| source.default_name())
@@ -164,8 +159,4 @@ impl FromStr for Field {
         field.check()?;
         Ok(field)
     }
-}
-
-fn strip_type(text: &str, datum_type: DatumType) -> Option<&str> {
-    text.strip_suffix(datum_type.name())?.strip_suffix(':')
 }

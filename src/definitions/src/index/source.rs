@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json_path::JsonPath;
 
+use super::check_limit;
 use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
 use kvorum_types::{Error, Result};
 
@@ -59,12 +60,7 @@ impl FieldPath {
     /// `Invalid` if the path is malformed or not supported. If only quotes around a name are missing, the
     /// message shows the corrected path.
     pub fn parse(text: &str) -> Result<Self> {
-        if text.len() > MAX_INDEX_PATH_BYTES {
-            return Err(Error::invalid(format!(
-                "the JSON path has {} bytes, over the limit of {MAX_INDEX_PATH_BYTES}",
-                text.len()
-            )));
-        }
+        check_limit("the JSON path", text.len(), "bytes", MAX_INDEX_PATH_BYTES)?;
         let quoted = match with_quoted_names(text) {
             Some(quoted) => {
                 format!("; names with characters other than letters, digits and _ must be quoted: {quoted}")

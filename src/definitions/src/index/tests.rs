@@ -42,12 +42,8 @@ fn versions_are_built_swapped_and_deleted() {
     assert_eq!(index.swap(2).expect_err("not built").kind, ErrorKind::Invalid);
     assert!(index.mark_built(2) && !index.mark_built(2), "a repeated call changes nothing");
     assert_eq!(numbers(&index), (Some(1), Some(2), vec![]), "with `hold`, the new version waits for a swap");
-    let fields: Vec<_> = index
-        .definitions()
-        .expect("valid definitions")
-        .iter()
-        .map(|definition| definition.spec().on[0].name.clone())
-        .collect();
+    let fields: Vec<_> =
+        index.active.iter().chain(&index.building).map(|version| version.spec.on[0].name.clone()).collect();
     assert_eq!(fields, ["a", "b"]);
     assert_eq!(index.swap(7).expect_err("no such version").kind, ErrorKind::Invalid);
     assert_eq!((index.swap(2), index.swap(2)), (Ok(()), Ok(())), "a repeated request succeeds");
@@ -78,7 +74,7 @@ fn versions_are_built_swapped_and_deleted() {
             && index.cancel(4).is_err()
             && !index.mark_built(4)
     );
-    assert!(index.definitions().expect("no definitions").is_empty());
+    assert!(index.active.is_none() && index.building.is_none());
     assert!(!index.mark_deleted(3) && !index.mark_deleted(4) && index.mark_deleted(2));
 }
 

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{Error, Result};
+use crate::unknown_name;
+use kvorum_types::Result;
 
 kvorum_types::named_enum! {
     /// A saga's status in lists and filters.
@@ -88,11 +89,6 @@ impl OverlapPolicy {
         if name.is_empty() {
             return Ok(Self::default());
         }
-        Self::from_name(name).ok_or_else(|| {
-            Error::invalid(format!(
-                "unknown overlap policy {name:?}: use one of {}",
-                Self::ALL.map(Self::name).join(", ")
-            ))
-        })
+        Self::from_name(name).ok_or_else(|| unknown_name("overlap policy", name, &Self::ALL.map(Self::name)))
     }
 }

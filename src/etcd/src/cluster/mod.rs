@@ -34,7 +34,7 @@ pub async fn member_list(
         client_ur_ls: record.client_urls.get(&node.id).into_iter().cloned().collect(),
         is_learner: false,
     };
-    let members = call.client().connection().map().await.or_status()?.nodes.into_iter().map(member).collect();
+    let members = call.client.connection().map().await.or_status()?.nodes.into_iter().map(member).collect();
     Ok(pb::MemberListResponse { header: call.header(now), members })
 }
 
@@ -60,7 +60,7 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
         (_, None) => 0,
         (Some(system), _) => system.leader,
         (None, _) => {
-            let shards = call.client().connection().map().await.or_status()?.shards;
+            let shards = call.client.connection().map().await.or_status()?.shards;
             shards
                 .iter()
                 .find(|placement| is_system(&placement.shard))
@@ -97,7 +97,7 @@ pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::
     call.check_read(&all_keys()).await?;
     let (at, now) = range::resolve(call, request.revision).await?;
     let stored = call.prefix().stored_range(&all_keys());
-    let (mut rows, mut hash) = (call.client().scan(ScanOptions::within(stored).at(at)), Xxh3::new());
+    let (mut rows, mut hash) = (call.client.scan(ScanOptions::within(stored).at(at)), Xxh3::new());
     while let Some(row) = rows.next().await.transpose().or_status()? {
         hash.update(&prost::Message::encode_length_delimited_to_vec(
             &call.prefix().key_value(&row.key, row.record),

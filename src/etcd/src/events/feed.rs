@@ -1,6 +1,5 @@
 //! The recent events of one shard, or of several adjacent shards.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -25,7 +24,6 @@ pub struct ShardFeed {
     pub(super) target: watch::Sender<i64>,
     created_at: Instant,
     pub(super) advanced_at: Mutex<Option<Instant>>,
-    pub(super) is_retired: AtomicBool,
 }
 
 impl ShardFeed {
@@ -33,15 +31,8 @@ impl ShardFeed {
     pub(super) fn new(id: FeedId, shards: FeedShards, start: i64) -> Self {
         let mut window = RevisionWindow::default();
         window.restart_at(start);
-        Self {
-            id,
-            shards,
-            window: Mutex::new(window),
-            target: watch::Sender::new(0),
-            created_at: Instant::now(),
-            advanced_at: Mutex::default(),
-            is_retired: AtomicBool::new(false),
-        }
+        let (window, target) = (Mutex::new(window), watch::Sender::new(0));
+        Self { id, shards, window, target, created_at: Instant::now(), advanced_at: Mutex::default() }
     }
 
     pub fn window(&self) -> MutexGuard<'_, RevisionWindow> {
@@ -51,11 +42,7 @@ impl ShardFeed {
     /// Makes the feed reach `revision` as soon as possible, and wakes the stream when the feed advances next.
     pub fn request_progress(&self, stream: StreamId, revision: i64) {
         self.window().waiting.insert(stream);
-        self.target.send_if_modified(|target| {
-            let is_later = revision > *target;
-            *target = revision.max(*target);
-            is_later
-        });
+        self.target.send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
     }
 
     /// Returns the time for which the feed has not advanced.
@@ -66,10 +53,5 @@ impl ShardFeed {
     /// Whether the feed has recently read all of its shards.
     pub fn is_live(&self) -> bool {
         self.advanced_at.lock().is_some_and(|at| at.elapsed() < LIVE_TIME)
-    }
-
-    /// Whether the feed has ended, for example after a split. Its watchers must move to other feeds.
-    pub fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Acquire)
     }
 }

@@ -30,8 +30,7 @@ use crate::keys::{KeyPrefix, all_keys};
 use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Oversized, Since, SubscribeOptions};
-use kvorum_gateway::GatewayNode;
-use kvorum_gateway::LIGHT_WORK_BYTES;
+use kvorum_gateway::{GatewayNode, LIGHT_WORK_BYTES};
 use kvorum_memory::{CallMemory, FairTurn, FairTurns, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, KeyRange, Result};
@@ -147,7 +146,7 @@ impl WatchHub {
             () = self.wait_until_obsolete(&client, &feed) => {}
         }
         self.feeds.lock().remove(&feed.shards);
-        feed.is_retired.store(true, Ordering::Release);
+        feed.window().is_retired = true;
         // This frees the revisions, and wakes the streams.
         self.update(&feed, |window| window.restart_at(0));
     }
@@ -239,20 +238,19 @@ impl WatchHub {
         kvorum_platform::spawn_blocking(convert).await.map_err(|error| Error::unavailable(error.to_string()))
     }
 
-    /// Reads the next revisions after `after` that have events for `keys`, and passes them to `accept` before another
-    /// stream gets its turn. `keys` must not have more ranges than a subscription may have.
+    /// Reads the next revisions after `after` that have events for `keys`, and returns them with the turn, as
+    /// [`read_part`](Self::read_part) does. `keys` must not have more ranges than a subscription may have.
     ///
     /// # Errors
     ///
     /// `TooOld` if the changelog no longer has these revisions, and `Unavailable` if it can't be read at the moment.
-    pub async fn catch_up<T>(
+    pub async fn catch_up(
         &self,
         caller: &CallMemory,
         feed: &ShardFeed,
         (keys, after, max_revisions): (&RangeSet, i64, usize),
-        accept: impl FnOnce(CaughtUp) -> T,
-    ) -> Result<T> {
-        let _turn = self.catch_ups.acquire(caller).await;
+    ) -> Result<(CaughtUp, FairTurn)> {
+        let turn = self.catch_ups.acquire(caller).await;
         if !feed.is_live() {
             return Err(no_progress());
         }
@@ -286,11 +284,9 @@ impl WatchHub {
                 ChangeEvent::Row(_) => {}
             }
         }
-        if through == after {
-            Err(no_progress())
-        } else {
-            Ok(accept(CaughtUp { revisions, size_bytes, through }))
-        }
+        (through != after)
+            .then_some((CaughtUp { revisions, size_bytes, through }, turn))
+            .ok_or_else(no_progress)
     }
 }
 

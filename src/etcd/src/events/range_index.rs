@@ -18,6 +18,7 @@ use bytes::Bytes;
 use crate::keys::later_end;
 use kvorum_types::KeyRange;
 
+#[derive(Default)]
 pub struct RangeIndex<Id> {
     root: IntervalTree<Id>,
     priorities: RandomState,
@@ -33,12 +34,6 @@ struct IntervalNode<Id> {
     max_end: Option<Bytes>,
     left: IntervalTree<Id>,
     right: IntervalTree<Id>,
-}
-
-impl<Id> Default for RangeIndex<Id> {
-    fn default() -> Self {
-        Self { root: None, priorities: RandomState::new() }
-    }
 }
 
 impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
@@ -60,6 +55,11 @@ impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
     /// number of ranges that were examined.
     pub fn search<T>(&self, items: &[T], key: fn(&T) -> &[u8], mut found: impl FnMut(Id)) -> usize {
         search(&self.root, items, key, &mut found)
+    }
+
+    /// Calls `found` for each range that contains a key.
+    pub fn containing(&self, key: &Bytes, found: impl FnMut(Id)) {
+        self.search(std::slice::from_ref(key), |key| key, found);
     }
 }
 

@@ -44,12 +44,8 @@ pub fn timestamp(revision: i64) -> Timestamp {
 
 impl RevisionEvents {
     pub fn new(revision: i64, events: Vec<Event>) -> Self {
-        Self {
-            revision,
-            size_bytes: REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>(),
-            events,
-            is_omitted: false,
-        }
+        let size_bytes = REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>();
+        Self { revision, events, size_bytes, is_omitted: false }
     }
 
     pub fn from_changes(prefix: &KeyPrefix, Changes { commit_ts, changes }: Changes) -> Self {
@@ -77,11 +73,8 @@ impl RevisionEvents {
             let (create_ts, version, lease) = (change.create_ts, change.version, change.lease);
             let record =
                 Record { value: change.value.unwrap_or_default(), commit_ts, create_ts, version, lease };
-            events.push(Event {
-                r#type: kind.into(),
-                kv: Some(prefix.key_value(&change.key, record)),
-                prev_kv,
-            });
+            let kv = Some(prefix.key_value(&change.key, record));
+            events.push(Event { r#type: kind.into(), kv, prev_kv });
         }
         Self { is_omitted, ..Self::new(commit_ts.0.cast_signed(), events) }
     }

@@ -31,6 +31,7 @@ const MAX_LISTS: usize = 16;
 
 pub type StreamId = u64;
 
+#[derive(Default)]
 struct StreamCursor {
     /// Contains the keys of all attached watchers, and possibly more.
     keys: RangeSet,
@@ -75,20 +76,15 @@ pub struct RevisionWindow {
     /// The streams that are woken when the position advances, even without events for them.
     pub waiting: HashSet<StreamId>,
     last_stream: StreamId,
+    /// Whether the feed has ended, for example after a split. Its watchers must move to other feeds.
+    pub is_retired: bool,
 }
 
 impl RevisionWindow {
     /// Adds a stream. `wake` is notified when the stream has work.
     pub fn join(&mut self, wake: Arc<Notify>) -> StreamId {
         self.last_stream += 1;
-        let cursor = StreamCursor {
-            keys: RangeSet::default(),
-            is_indexed: true,
-            next: None,
-            ignored_revisions: 0,
-            lists: Vec::new(),
-            wake,
-        };
+        let cursor = StreamCursor { is_indexed: true, wake, ..StreamCursor::default() };
         self.streams.insert(self.last_stream, cursor);
         self.last_stream
     }
@@ -129,17 +125,13 @@ impl RevisionWindow {
 
     /// Passes an announced list to the streams that may watch its prefix.
     pub fn announce_list(&mut self, prefix: &Bytes, revision: i64) {
-        self.index.search(
-            std::slice::from_ref(prefix),
-            |key| key,
-            |stream| {
-                if let Some(cursor) = self.streams.get_mut(&stream) {
-                    cursor.lists.truncate(MAX_LISTS - 1);
-                    cursor.lists.push((prefix.clone(), revision));
-                    cursor.wake.notify_one();
-                }
-            },
-        );
+        self.index.containing(prefix, |stream| {
+            if let Some(cursor) = self.streams.get_mut(&stream) {
+                cursor.lists.truncate(MAX_LISTS - 1);
+                cursor.lists.push((prefix.clone(), revision));
+                cursor.wake.notify_one();
+            }
+        });
     }
 
     pub fn take_lists(&mut self, stream: StreamId) -> Vec<(Bytes, i64)> {

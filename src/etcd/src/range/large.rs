@@ -14,7 +14,6 @@ use tonic::Status;
 use super::reader::{CHUNK_BYTES, RangeReader, RangeTimes, count};
 use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE, first_piece};
 use crate::errors::OrStatus;
-use crate::keys::selected;
 use crate::pb::{RangeRequest, RangeResponse};
 use crate::semantics::{check_budget, check_response};
 use kvorum_gateway::{GrpcReplies, MessageStream};
@@ -61,8 +60,7 @@ async fn measure(
         drop((keys, call.take_response_memory()));
         // The page fits into no message. A client that reads pages continues after the last key.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
-            let stored = call.prefix().stored_range(&selected(&request.key, &request.range_end));
-            let count = count(call, stored, at).await?.cast_signed();
+            let count = count(call, call.prefix().requested(request), at).await?.cast_signed();
             break RangeResponse { header: call.header(now), kvs: Vec::new(), more: true, count };
         }
         check_budget("bytes in a message", size_bytes, MAX_KEYS_BYTES, "set a limit, or use RangeStream")?;

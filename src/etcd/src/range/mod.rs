@@ -9,21 +9,24 @@ use tonic::Status;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::events::revision::timestamp;
-use crate::keys::{memory_bytes, selected};
+use crate::guard;
+use crate::keys::{is_get, memory_bytes};
 use crate::pb::{self, KeyValue, RangeRequest, RangeResponse};
 use crate::semantics::{RangeCollector, check_range, check_response};
 use kvorum_gateway::{GrpcReplies, MessageStream};
 use kvorum_memory::Purpose;
-use kvorum_types::{KeyRange, key_after};
+use kvorum_types::KeyRange;
 use reader::{CHUNK_BYTES, RangeReader};
-pub use reader::{RangeTimes, count, resolve};
+pub use reader::{RangeTimes, count, resolve, scan};
 pub use serializable::read_serializable;
 
 /// Answers the call `Range`.
 pub async fn respond(call: &EtcdCall, request: RangeRequest) -> Result<GrpcReplies, Status> {
     check_range(&request)?;
     if request.serializable {
-        return Box::pin(or_stale(call, &request, |times| respond_at(call, &request, times))).await;
+        let stored = [call.prefix().requested(&request)];
+        let read = |times| respond_at(call, &request, times);
+        return Box::pin(read_serializable(call, &stored, request.revision, read)).await;
     }
     respond_at(call, &request, None).await
 }
@@ -33,25 +36,16 @@ async fn respond_at(
     request: &RangeRequest,
     times: Option<RangeTimes>,
 ) -> Result<GrpcReplies, Status> {
-    if request.range_end.is_empty() && request.revision <= 0 && times.is_none() {
+    if is_get(request) && times.is_none() {
         return call.encode(get(call, request).await?).await.map(GrpcReplies::One);
     }
     Box::pin(large::respond(call, request, times)).await
 }
 
-async fn or_stale<T, F: Future<Output = Result<T, Status>>>(
-    call: &EtcdCall,
-    request: &RangeRequest,
-    read: impl Fn(Option<RangeTimes>) -> F,
-) -> Result<T, Status> {
-    let stored = [call.prefix().stored_range(&selected(&request.key, &request.range_end))];
-    read_serializable(call, &stored, request.revision, read).await
-}
-
 /// Reads a range within the budget for a response.
 pub async fn range(call: &EtcdCall, request: RangeRequest) -> Result<RangeResponse, Status> {
     check_range(&request)?;
-    if request.range_end.is_empty() && request.revision <= 0 {
+    if is_get(&request) {
         return get(call, &request).await;
     }
     Box::pin(collect(call, &request, 0)).await
@@ -62,12 +56,12 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
     let key = call.prefix().stored(&request.key);
     kvorum_rpc::validate::key(&key).or_status()?;
     if call.admitted.is_restricted() {
-        call.check_keys(&[KeyRange::new(key.clone(), Some(key_after(&key)))], &[]).await?;
+        call.check_keys(&[KeyRange::single(key.clone())], &[]).await?;
     }
     let (record, at) = match call.api.gets.get(key.clone()).await {
         Some(found) => found,
         None => {
-            let mut found = Box::pin(call.client().get_many([&key])).await.or_status()?;
+            let mut found = Box::pin(call.client.get_many([&key])).await.or_status()?;
             (found.records.pop().flatten(), found.at_ts)
         }
     };
@@ -138,13 +132,14 @@ async fn readable_times(call: &EtcdCall, request: &RangeRequest) -> Result<Range
         let times = (reader.at, reader.now);
         reader.finish().await.map(|_| times)
     };
-    or_stale(call, request, probe).await
+    read_serializable(call, &[call.prefix().requested(request)], request.revision, probe).await
 }
 
 pub async fn compact(
     call: &EtcdCall,
     request: pb::CompactionRequest,
 ) -> Result<pb::CompactionResponse, Status> {
+    guard::check_compaction(call).await?;
     let (record, now) = call.api.node.record().await.or_status()?;
     if timestamp(request.revision) > now {
         return Err(errors::future_revision());

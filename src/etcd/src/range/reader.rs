@@ -22,7 +22,7 @@ pub type RangeTimes = (Timestamp, Timestamp);
 /// Returns the timestamp for a read at `revision`, and the current timestamp.
 pub async fn resolve(call: &EtcdCall, revision: i64) -> Result<RangeTimes, Status> {
     if revision <= 0 {
-        let now = call.client().timestamp().await.or_status()?;
+        let now = call.now().await?;
         return Ok((now, now));
     }
     match call.api.node.record().await.or_status()? {
@@ -59,12 +59,8 @@ impl<'a> RangeReader<'a> {
         };
         let collector = RangeCollector::new(request);
         let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
-        let rows = rest.clone().filter(|_| collector.needs_more()).map(|range| {
-            let mut options = ScanOptions::within(range);
-            (options.limit_rows, options.keys_only) =
-                (collector.max_needed().map(|max| max as u64), !collector.needs_values());
-            call.client().scan(options.at(at))
-        });
+        let rows =
+            rest.clone().filter(|_| collector.needs_more()).map(|keys| scan(call, keys, &collector, at));
         Ok(Self { call, collector, rows, rest, at, now })
     }
 
@@ -95,12 +91,20 @@ impl<'a> RangeReader<'a> {
     }
 }
 
+/// Scans as many stored keys, with or without their values, as a collector may need.
+pub fn scan(call: &EtcdCall, stored: KeyRange, collector: &RangeCollector<'_>, at: Timestamp) -> Scan {
+    let mut options = ScanOptions::within(stored).at(at);
+    options.limit_rows = collector.max_needed().map(|max| max as u64);
+    options.keys_only = !collector.needs_values();
+    call.client.scan(options)
+}
+
 pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, Status> {
     if stored.is_empty() {
         return Ok(0);
     }
     if is_single(&stored) {
-        return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
+        return Ok(call.client.get_at(stored.start, at).await.or_status()?.is_some().into());
     }
-    call.client().count(ScanOptions::within(stored).at(at)).await.or_status()
+    call.client.count(ScanOptions::within(stored).at(at)).await.or_status()
 }

@@ -10,14 +10,36 @@ use crate::keys::selected;
 use crate::pb::compare::{CompareResult, CompareTarget};
 use crate::pb::range_request::{SortOrder, SortTarget};
 use crate::pb::request_op::Request;
-use crate::pb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::pb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::range_set::RangeSet;
 use kvorum_types::KeyRange;
 
 /// The maximum length of each list in a transaction. For a nested transaction, the limit is reduced by the length of its parent's longest list.
 const MAX_OPERATIONS: usize = 128;
 
-fn check_key(key: &[u8]) -> Result<(), Status> {
+impl TxnRequest {
+    /// Returns the operations of both branches.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = &Request> {
+        self.success.iter().chain(&self.failure).filter_map(|operation| operation.request.as_ref())
+    }
+
+    /// Visits this transaction, and then all nested ones.
+    pub(crate) fn visit(&self, visitor: &mut dyn FnMut(&Self)) {
+        visitor(self);
+        for operation in self.operations() {
+            if let Request::RequestTxn(nested) = operation {
+                nested.visit(visitor);
+            }
+        }
+    }
+
+    /// Visits the operations in all branches, including those of nested transactions.
+    pub(crate) fn visit_operations(&self, mut visitor: impl FnMut(&Request)) {
+        self.visit(&mut |txn| txn.operations().for_each(&mut visitor));
+    }
+}
+
+pub fn check_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() { Err(errors::empty_key()) } else { Ok(()) }
 }
 
@@ -40,10 +62,6 @@ pub fn check_put(put: &PutRequest) -> Result<(), Status> {
     Ok(())
 }
 
-pub fn check_delete(delete: &DeleteRangeRequest) -> Result<(), Status> {
-    check_key(&delete.key)
-}
-
 pub fn check_txn(txn: &TxnRequest) -> Result<(), Status> {
     check_nested(txn, MAX_OPERATIONS).map(drop)
 }
@@ -57,26 +75,16 @@ pub struct AccessedKeys {
 
 pub fn accessed_keys(txn: &TxnRequest) -> AccessedKeys {
     let mut keys = AccessedKeys::default();
-    keys.add(txn);
+    txn.visit(&mut |txn| keys.reads.extend(txn.compare.iter().map(|one| selected(&one.key, &one.range_end))));
+    txn.visit_operations(|operation| match operation {
+        Request::RequestRange(read) => keys.reads.push(selected(&read.key, &read.range_end)),
+        Request::RequestPut(put) => keys.writes.push(KeyRange::single(put.key.clone())),
+        Request::RequestDeleteRange(delete) => keys.writes.push(selected(&delete.key, &delete.range_end)),
+        Request::RequestTxn(_) => {}
+    });
     keys.reads.retain(|range| !range.is_empty());
     keys.writes.retain(|range| !range.is_empty());
     keys
-}
-
-impl AccessedKeys {
-    fn add(&mut self, txn: &TxnRequest) {
-        self.reads.extend(txn.compare.iter().map(|compare| selected(&compare.key, &compare.range_end)));
-        for request in txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref()) {
-            match request {
-                Request::RequestRange(read) => self.reads.push(selected(&read.key, &read.range_end)),
-                Request::RequestPut(put) => self.writes.push(selected(&put.key, &Bytes::new())),
-                Request::RequestDeleteRange(delete) => {
-                    self.writes.push(selected(&delete.key, &delete.range_end))
-                }
-                Request::RequestTxn(nested) => self.add(nested),
-            }
-        }
-    }
 }
 
 /// The keys that operations may put, and the ranges that they may delete.
@@ -137,7 +145,7 @@ fn check_branch(operations: &[RequestOp], max_nested: usize) -> Result<PossibleW
                 own.puts.insert(put.key.clone());
             }
             Request::RequestDeleteRange(delete) => {
-                check_delete(delete)?;
+                check_key(&delete.key)?;
                 own.deletes.insert(selected(&delete.key, &delete.range_end));
             }
             Request::RequestTxn(nested) => own = check_nested(nested, max_nested)?,

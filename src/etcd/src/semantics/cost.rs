@@ -20,7 +20,7 @@ pub struct TxnCost {
     pub examined_keys: usize,
     examined_bytes: usize,
     pub response_bytes: usize,
-    max_response_bytes: usize,
+    pub max_response_bytes: usize,
 }
 
 impl TxnCost {

@@ -33,13 +33,8 @@ impl<'a> RangeCollector<'a> {
     }
 
     fn has_filter(&self) -> bool {
-        let request = self.request;
-        [
-            request.min_mod_revision,
-            request.max_mod_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        ] != [0; 4]
+        (self.request.min_mod_revision, self.request.max_mod_revision) != (0, 0)
+            || (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
     }
 
     pub fn is_in_key_order(&self) -> bool {
@@ -84,10 +79,8 @@ impl<'a> RangeCollector<'a> {
             return;
         }
         self.matching += 1;
-        let kv = KeyValue {
-            value: if self.needs_values() { kv.value.clone() } else { Bytes::new() },
-            ..kv.clone()
-        };
+        let value = if self.needs_values() { kv.value.clone() } else { Bytes::new() };
+        let kv = KeyValue { value, ..kv.clone() };
         if self.is_in_key_order() {
             if self.matching <= self.limit() {
                 self.size_bytes += memory_bytes(&kv);
@@ -136,9 +129,8 @@ struct SortedKey {
 
 impl Ord for SortedKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let order = compare(self.target, &self.kv, &other.kv);
-        (if self.is_descending { order.reverse() } else { order })
-            .then_with(|| self.kv.key.cmp(&other.kv.key))
+        let (a, b) = if self.is_descending { (&other.kv, &self.kv) } else { (&self.kv, &other.kv) };
+        compare(self.target, a, b).then_with(|| self.kv.key.cmp(&other.kv.key))
     }
 }
 

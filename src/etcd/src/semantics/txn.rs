@@ -20,9 +20,7 @@ use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::range_request::SortTarget;
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
-use crate::pb::{
-    self, Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
-};
+use crate::pb::{self, Compare, KeyValue, RangeRequest, RangeResponse, ResponseHeader, TxnRequest};
 use crate::range_set::RangeSet;
 use kvorum_types::KeyRange;
 
@@ -79,22 +77,14 @@ fn within<'a>(kvs: &'a KeyValues, range: &KeyRange) -> impl Iterator<Item = &'a 
     kvs.range::<Bytes, _>((Bound::Included(&range.start), end)).map(|(_, kv)| kv)
 }
 
-fn requests(operations: &[RequestOp]) -> impl Iterator<Item = &Request> {
-    operations.iter().filter_map(|operation| operation.request.as_ref())
-}
-
 /// Returns the keys of all comparisons.
 pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
     let needed = |compare: &Compare| NeededRange {
         range: selected(&compare.key, &compare.range_end),
         with_values: compare.target() == CompareTarget::Value,
     };
-    let mut ranges: Vec<_> = txn.compare.iter().map(needed).collect();
-    for request in requests(&txn.success).chain(requests(&txn.failure)) {
-        if let Request::RequestTxn(nested) = request {
-            ranges.extend(compared_ranges(nested));
-        }
-    }
+    let mut ranges = Vec::new();
+    txn.visit(&mut |txn| ranges.extend(txn.compare.iter().map(needed)));
     ranges
 }
 
@@ -189,7 +179,8 @@ impl ChosenBranch {
             })
         };
         let branch = if succeeded { &txn.success } else { &txn.failure };
-        Ok(Self { succeeded, operations: requests(branch).map(chosen).collect::<Result<_, Status>>()? })
+        let requests = branch.iter().filter_map(|operation| operation.request.as_ref());
+        Ok(Self { succeeded, operations: requests.map(chosen).collect::<Result<_, Status>>()? })
     }
 
     fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a ChosenOperation)) {
@@ -281,16 +272,8 @@ impl ChosenBranch {
         cost: &mut TxnCost,
     ) -> Result<TxnEffects, Status> {
         let (kvs, historical) = (kvs.clone(), historical.iter());
-        let mut draft = TxnDraft {
-            kvs,
-            omitted,
-            operation: 0,
-            historical,
-            revision,
-            writes: Vec::new(),
-            cost,
-            unchanged: revision - 1,
-        };
+        let mut draft =
+            TxnDraft { kvs, omitted, operation: 0, historical, revision, writes: Vec::new(), cost };
         let mut response = draft.run(self)?;
         if draft.writes.is_empty() {
             // Without writes, all operations have the revision of the transaction.
@@ -323,15 +306,14 @@ struct TxnDraft<'a> {
     operation: usize,
     historical: std::slice::Iter<'a, RangeResponse>,
     revision: i64,
-    /// The revision of the operations before the first write.
-    unchanged: i64,
     writes: Vec<(Bytes, Option<KeyValue>)>,
     cost: &'a mut TxnCost,
 }
 
 impl TxnDraft<'_> {
+    /// The operations before the first write have the previous revision.
     fn header(&self) -> Option<ResponseHeader> {
-        header_at(if self.writes.is_empty() { self.unchanged } else { self.revision })
+        header_at(if self.writes.is_empty() { self.revision - 1 } else { self.revision })
     }
 
     fn omitted(&self) -> u64 {

@@ -48,7 +48,7 @@ pub async fn run(
     let (unique, until, mut backoff) = (rand::random(), Instant::now() + RETRY_TIME, Backoff::URGENT);
     let mut claims = None;
     loop {
-        let start = call.client().timestamp().await.or_status()?;
+        let start = call.now().await?;
         let (evaluated, commit) =
             evaluate(call, request.clone(), TxnSnapshot::new(call, operations, start)).await?;
         if commit.writes.is_empty() {
@@ -57,7 +57,7 @@ pub async fn run(
         }
         let leases = commit.writes.iter().filter_map(lease_of).collect();
         let id = RequestId { seen_ts: start, unique };
-        let conflict = match call.client().connection().forward(Request::Commit(commit), Some(id)).await {
+        let conflict = match call.client.connection().forward(Request::Commit(commit), Some(id)).await {
             Ok(Reply::Commit(reply)) => {
                 drop(claims);
                 let response = evaluated.respond(call, Timestamp(reply.commit_ts)).await;
@@ -91,7 +91,7 @@ pub async fn run_serializable(
     let read = |times: Option<RangeTimes>| async move {
         let at = match times {
             Some((at, _)) => at,
-            None => call.client().timestamp().await.or_status()?,
+            None => call.now().await?,
         };
         let (evaluated, _) = evaluate(call, request.clone(), TxnSnapshot::new(call, operations, at)).await?;
         evaluated.respond(call, at).await
@@ -160,13 +160,8 @@ fn commit_request(
         deleted = deleted.iter().flat_map(|range| range.without(&kept)).collect();
         writes.retain(|(key, _)| KeyRange::single(key.clone()).overlapping(&deleted).is_empty());
     }
-    let advice = "split it into several transactions";
-    semantics::check_budget(
-        "single keys that a transaction changes",
-        writes.len(),
-        limits::MAX_TXN_KEYS,
-        advice,
-    )?;
+    let (budget, advice) = ("single keys that a transaction changes", "split it into several transactions");
+    semantics::check_budget(budget, writes.len(), limits::MAX_TXN_KEYS, advice)?;
     let write = |(key, kv): (Bytes, Option<KeyValue>)| {
         let key = prefix.stored(&key);
         let write = match kv {
@@ -199,8 +194,8 @@ fn lease_of(write: &v1::Write) -> Option<u64> {
 async fn explain(call: &EtcdCall, error: Error, leases: BTreeSet<u64>) -> Status {
     for lease in leases {
         let exists = async {
-            let now = call.client().timestamp().await?;
-            call.client().connection().lease_request(lease, What::ExistsAtTs(now.0)).await
+            let now = call.client.timestamp().await?;
+            call.client.connection().lease_request(lease, What::ExistsAtTs(now.0)).await
         };
         if exists.await.is_ok_and(|reply| reply.leases.is_empty()) {
             return errors::lease_not_found();

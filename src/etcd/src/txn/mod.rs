@@ -22,7 +22,8 @@ use tonic::Status;
 
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
-use crate::keys::{KeyPrefix, is_single};
+use crate::guard;
+use crate::keys::{KeyPrefix, is_get, is_single};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
@@ -44,9 +45,11 @@ impl From<Request> for RequestOp {
 }
 
 pub async fn put(call: &EtcdCall, put: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+    let elevated = guard::check_write(call, true, || Request::RequestPut(put.clone())).await?;
+    let call = elevated.as_ref().unwrap_or(call);
     semantics::check_put(&put)?;
     if is_plain(&put) && !put.prev_kv {
-        let written = call.client().put(call.prefix().stored(&put.key), put.value).await.or_status()?;
+        let written = call.client.put(call.prefix().stored(&put.key), put.value).await.or_status()?;
         return Ok(pb::PutResponse { header: call.header(written.commit_ts), prev_kv: None });
     }
     match Box::pin(alone(call, Request::RequestPut(put))).await? {
@@ -59,9 +62,11 @@ pub async fn delete_range(
     call: &EtcdCall,
     delete: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
-    semantics::check_delete(&delete)?;
+    let elevated = guard::check_write(call, false, || Request::RequestDeleteRange(delete.clone())).await?;
+    let call = elevated.as_ref().unwrap_or(call);
+    semantics::check_key(&delete.key)?;
     if delete.range_end.is_empty() && !delete.prev_kv {
-        let done = call.client().delete(call.prefix().stored(&delete.key)).await.or_status()?;
+        let done = call.client.delete(call.prefix().stored(&delete.key)).await.or_status()?;
         let (header, deleted) = (call.header(done.commit_ts), done.existed.into());
         return Ok(pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
     }
@@ -78,12 +83,18 @@ async fn alone(
     request: Request,
 ) -> Result<(Option<pb::ResponseHeader>, Option<Response>), Status> {
     let mut response =
-        txn(call, TxnRequest { success: vec![request.into()], ..TxnRequest::default() }).await?;
+        execute(call, TxnRequest { success: vec![request.into()], ..TxnRequest::default() }).await?;
     Ok((response.header, response.responses.pop().and_then(|operation| operation.response)))
 }
 
 pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let (operations, request) = (operation_count(&request), Arc::new(request));
+    let elevated = guard::check_txn(call, &request).await?;
+    execute(elevated.as_ref().unwrap_or(call), request).await
+}
+
+async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, Status> {
+    let (mut operations, request) = (0, Arc::new(request));
+    request.visit(&mut |txn| operations += txn.compare.len() + txn.success.len() + txn.failure.len());
     let (checked, prefix) = (request.clone(), call.prefix().clone());
     let [reads, writes] = call.work(work_bytes(operations, 0), move || check(&prefix, &checked)).await?;
     call.check_keys(&reads, &writes).await?;
@@ -93,7 +104,7 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
         run_swap(call, &request, swap).await?
     } else if let Some(batch) = as_batch(call.prefix(), &request).filter(|_| is_in_one_shard(call, &accessed))
     {
-        let outcome = Box::pin(call.client().batch(batch)).await.or_status()?;
+        let outcome = Box::pin(call.client.batch(batch)).await.or_status()?;
         respond(call, &request, outcome.succeeded, outcome.commit_ts, KeyValues::new()).await?
     } else if is_serializable(&request) {
         Box::pin(attempts::run_serializable(call, (&request, operations), &accessed)).await?
@@ -105,20 +116,9 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
 
 /// Whether a transaction has operations, and all of them are serializable reads of the newest revision.
 fn is_serializable(txn: &TxnRequest) -> bool {
-    let mut operations =
-        txn.success.iter().chain(&txn.failure).map(|operation| &operation.request).peekable();
-    operations.peek().is_some()
-        && operations.all(
-            |one| matches!(one, Some(Request::RequestRange(read)) if read.serializable && read.revision <= 0),
-        )
-}
-
-fn operation_count(txn: &TxnRequest) -> usize {
-    let count = |operation: &RequestOp| match &operation.request {
-        Some(Request::RequestTxn(nested)) => 1 + operation_count(nested),
-        _ => 1,
-    };
-    txn.compare.len() + txn.success.iter().chain(&txn.failure).map(count).sum::<usize>()
+    let is_stale_read =
+        |one: &Request| matches!(one, Request::RequestRange(read) if read.serializable && read.revision <= 0);
+    txn.operations().next().is_some() && txn.operations().all(is_stale_read)
 }
 
 /// Checks a transaction, and returns the stored keys that any of its branches may read and write.
@@ -147,7 +147,7 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
         let mut reads = 0;
         for operation in operations {
             batch = match operation.request.as_ref()? {
-                Request::RequestRange(read) if read.range_end.is_empty() && read.revision <= 0 => {
+                Request::RequestRange(read) if is_get(read) => {
                     reads += 1;
                     continue;
                 }
@@ -196,7 +196,7 @@ fn expectation(compare: &Compare) -> Option<Expect> {
 }
 
 fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
-    let mut shards = keys.iter().map(|key| call.client().connection().cached_shard(&key.start));
+    let mut shards = keys.iter().map(|key| call.client.connection().cached_shard(&key.start));
     shards.next().is_none_or(|first| shards.all(|shard| shard == first))
 }
 
@@ -213,8 +213,8 @@ fn as_swap(request: &TxnRequest) -> Option<KeySwap<'_>> {
         }
         _ => return None,
     };
-    let is_get = |operation: &RequestOp| matches!(&operation.request, Some(Request::RequestRange(read)) if read.range_end.is_empty() && read.revision <= 0);
-    let only_reads = request.failure.len() <= MAX_BATCH_READS && request.failure.iter().all(is_get);
+    let is_read = |one: &RequestOp| matches!(&one.request, Some(Request::RequestRange(read)) if is_get(read));
+    let only_reads = request.failure.len() <= MAX_BATCH_READS && request.failure.iter().all(is_read);
     (*key == compare.key && only_reads).then_some((key, expectation(compare)?, value))
 }
 
@@ -224,8 +224,7 @@ async fn run_swap(
     (key, expect, value): KeySwap<'_>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
     let (must_exist, mut known) = (expect != Expect::Absent, KeyValues::new());
-    let result =
-        call.client().compare_and_swap(call.prefix().stored(key), expect, value).await.or_status()?;
+    let result = call.client.compare_and_swap(call.prefix().stored(key), expect, value).await.or_status()?;
     if must_exist && matches!(result, CasResult::Deleted { .. }) {
         known.insert(key.clone(), pb::KeyValue { key: key.clone(), ..pb::KeyValue::default() });
     }
@@ -250,13 +249,11 @@ async fn respond(
         needed.retain(|one| !kvs.contains_key(&one.range.start));
         let keys: Vec<Bytes> = needed.iter().map(|one| call.prefix().stored(&one.range.start)).collect();
         if !keys.is_empty() {
-            let records = Box::pin(call.client().get_many_at(&keys, at.prev())).await.or_status()?.records;
-            let found = keys.iter().zip(records).filter_map(|(key, record)| Some((key, record?)));
-            kvs.extend(
-                found
-                    .map(|(key, record)| call.prefix().key_value(key, record))
-                    .map(|kv| (kv.key.clone(), kv)),
-            );
+            let records = Box::pin(call.client.get_many_at(&keys, at.prev())).await.or_status()?.records;
+            for (key, record) in keys.iter().zip(records) {
+                let found = record.map(|record| call.prefix().key_value(key, record));
+                kvs.extend(found.map(|kv| (kv.key.clone(), kv)));
+            }
         }
         let response =
             branch.execute(&kvs, &OmittedKeys::new(), &[], at.0.cast_signed(), &mut cost)?.response;

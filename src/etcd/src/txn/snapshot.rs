@@ -14,7 +14,6 @@ use crate::semantics::{
     ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeCollector, RangeScan, TxnCost, TxnEffects,
     check_budget,
 };
-use kvorum_client::ScanOptions;
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{KeyRange, Timestamp};
@@ -60,7 +59,6 @@ pub struct TxnSnapshot {
     historical_bytes: usize,
     /// The size of `kvs`.
     held_bytes: usize,
-    max_held_bytes: usize,
     memory: Reservation,
     savepoint: Option<SnapshotSavepoint>,
 }
@@ -81,7 +79,6 @@ impl TxnSnapshot {
             historical: Vec::new(),
             historical_bytes: 0,
             held_bytes: 0,
-            max_held_bytes: call.api.max_response_bytes,
             memory: call.memory.reservation(Purpose::Results),
             savepoint: None,
         }
@@ -99,14 +96,8 @@ impl TxnSnapshot {
 
     /// Returns the effects of a branch at a revision, and the size of its response.
     pub fn execute(&self, branch: &ChosenBranch, revision: Timestamp) -> Result<(TxnEffects, usize), Status> {
-        let mut cost = self.cost;
-        let effects = branch.execute(
-            &self.kvs,
-            &self.omitted,
-            &self.historical,
-            revision.0.cast_signed(),
-            &mut cost,
-        )?;
+        let (mut cost, revision) = (self.cost, revision.0.cast_signed());
+        let effects = branch.execute(&self.kvs, &self.omitted, &self.historical, revision, &mut cost)?;
         Ok((effects, cost.response_bytes))
     }
 
@@ -130,7 +121,7 @@ impl TxnSnapshot {
     fn reserve(&mut self, other_bytes: usize) -> Result<(), Status> {
         let size_bytes = self.held_bytes + other_bytes;
         let advice = "set a limit, compare smaller ranges, omit prev_kv, or read outside of a transaction";
-        check_budget("bytes that a transaction reads", size_bytes, self.max_held_bytes, advice)?;
+        check_budget("bytes that a transaction reads", size_bytes, self.cost.max_response_bytes, advice)?;
         self.memory.grow(size_bytes.saturating_sub(self.memory.size_bytes())).or_status()
     }
 
@@ -185,12 +176,8 @@ impl TxnSnapshot {
         }
         // Read each key at most twice: with its value, and without.
         for keys_only in [false, true] {
-            let wanted: Vec<_> = ranges
-                .iter()
-                .filter(|one| one.with_values != keys_only)
-                .map(|one| one.range.clone())
-                .collect();
-            for range in KeyRange::merge(wanted) {
+            let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
+            for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
                 self.scan(call, &range, &RangeRequest { keys_only, ..RangeRequest::default() }).await?;
             }
         }
@@ -199,7 +186,7 @@ impl TxnSnapshot {
 
     async fn get(&mut self, call: &EtcdCall, keys: Vec<(Bytes, bool)>) -> Result<(), Status> {
         let stored: Vec<Bytes> = keys.iter().map(|(key, _)| call.prefix().stored(key)).collect();
-        let records = call.client().get_many_at(&stored, self.at).await.or_status()?.records;
+        let records = call.client.get_many_at(&stored, self.at).await.or_status()?.records;
         for ((key, record), (_, with_value)) in stored.iter().zip(records).zip(keys) {
             let Some(record) = record else { continue };
             self.cost.examine(1, key.len() + record.value.len())?;
@@ -219,10 +206,7 @@ impl TxnSnapshot {
             return Ok(None);
         }
         let (mut collector, stored) = (RangeCollector::new(selection), call.prefix().stored_range(range));
-        let mut options = ScanOptions::within(stored);
-        (options.limit_rows, options.keys_only) =
-            (collector.max_needed().map(|max| max as u64), !collector.needs_values());
-        let mut rows = call.client().scan(options.at(self.at));
+        let mut rows = range::scan(call, stored, &collector, self.at);
         let keep: fn(&KeyValue) -> KeyValue =
             if collector.is_in_key_order() { KeyValue::clone } else { detached };
         while collector.needs_more() {

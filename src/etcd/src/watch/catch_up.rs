@@ -29,21 +29,17 @@ pub async fn step(
 ) -> Result<ReservedRevisions> {
     let mut memory = call.memory.reservation(Purpose::Streams);
     loop {
-        let accept = |found: CaughtUp| {
-            let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
-            memory.resize(needed_bytes).map(|()| found).map_err(|_| needed_bytes)
-        };
-        match call.api.hub.catch_up(&call.memory, &feed, (&keys, after, max_revisions), accept).await {
-            Ok(Ok(found)) => return Ok(ReservedRevisions { found, memory }),
-            Ok(Err(needed_bytes)) => {
-                memory.shrink_to(0);
-                memory.grow_within(needed_bytes, MEMORY_PATIENCE).await?;
-            }
-            Err(error) if error.kind == ErrorKind::Unavailable => {
-                tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
-                return Err(error);
-            }
-            Err(error) => return Err(error),
+        let read = call.api.hub.catch_up(&call.memory, &feed, (&keys, after, max_revisions)).await;
+        if read.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
+            tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
         }
+        let (found, turn) = read?;
+        let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
+        if memory.resize(needed_bytes).is_ok() {
+            return Ok(ReservedRevisions { found, memory });
+        }
+        drop((found, turn));
+        memory.shrink_to(0);
+        memory.grow_within(needed_bytes, MEMORY_PATIENCE).await?;
     }
 }

@@ -125,16 +125,12 @@ impl WatcherGroup {
         let lists = self.feed.window().take_lists(self.stream);
         for (prefix, revision) in lists {
             let is_listed = |one: &EtcdWatcher| one.request.progress_notify && one.range.start == prefix;
-            self.index.search(
-                std::slice::from_ref(&prefix),
-                |key| key,
-                |id| {
-                    if self.by_id.get(&id).is_some_and(is_listed) {
-                        let target = self.notifications.entry(id).or_default();
-                        *target = revision.max(*target);
-                    }
-                },
-            );
+            self.index.containing(&prefix, |id| {
+                if self.by_id.get(&id).is_some_and(is_listed) {
+                    let target = self.notifications.entry(id).or_default();
+                    *target = revision.max(*target);
+                }
+            });
         }
     }
 

@@ -50,7 +50,7 @@ impl<'a> EventChunks<'a> {
             if let Some(mut unsent) = self.unsent.take().filter(|unsent| !unsent.is_empty()) {
                 let events = unsent.next_response(self.call, true).await?;
                 self.unsent = (!unsent.is_empty()).then_some(unsent);
-                return events.map_err(|_| errors::too_many_requests());
+                return events.ok_or_else(errors::too_many_requests);
             }
             let Some(range) = self.rest.take() else { return Ok(Vec::new()) };
             self.read(range).await?;

@@ -25,8 +25,7 @@ use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kvorum_client::Client;
-use kvorum_gateway::LIGHT_WORK_BYTES;
-use kvorum_gateway::MessageStream;
+use kvorum_gateway::{LIGHT_WORK_BYTES, MessageStream};
 use kvorum_memory::Purpose;
 use kvorum_types::{Error, ErrorKind, KeyRange};
 
@@ -226,7 +225,7 @@ impl WatchStream {
                 self.cancel(cancel.watch_id, WatchResponse { header, ..WatchResponse::default() });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                let now = now(&self.call).await?;
+                let now = self.call.now().await?.0.cast_signed();
                 self.requested_progress.get_or_insert(RequestedProgress::new(now)).newest = now;
             }
             None => {}
@@ -244,7 +243,7 @@ impl WatchStream {
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
         let (range, mut memory) = (selected(&key, &end), self.call.memory.reservation(Purpose::Streams));
         let (compacted, now) = match request.start_revision {
-            ..=0 => (0, now(&self.call).await?),
+            ..=0 => (0, self.call.now().await?.0.cast_signed()),
             _ => {
                 let (record, now) = self.call.api.node.record().await.or_status()?;
                 (record.compacted.unwrap_or_default(), now.0.cast_signed())
@@ -263,7 +262,8 @@ impl WatchStream {
         let id = if request.watch_id == 0 { self.new_id() } else { request.watch_id };
         self.respond(WatchResponse { watch_id: id, ..created });
         let after = if request.start_revision <= 0 { now } else { request.start_revision - 1 };
-        let watcher = EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory };
+        let watcher =
+            EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory.into() };
         self.watchers.insert(id, watcher, now);
         if after + 1 < compacted {
             self.cancel_compacted(id, compacted);
@@ -377,7 +377,7 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get_mut(id) else { return Ok(()) };
         watcher.was_active = true;
         match unsent.next_response(&self.call, watcher.request.fragment).await? {
-            Ok(events) => {
+            Some(events) => {
                 let response =
                     WatchResponse { events, fragment: !unsent.is_empty(), ..self.response(id, revision) };
                 if response.fragment {
@@ -385,21 +385,14 @@ impl WatchStream {
                 }
                 self.outbox.push_front(PendingResponse::Response(response));
             }
-            Err(_) => self.send_large(id, revision),
+            None => self.send_large(id, revision),
         }
         Ok(())
     }
 
     fn send_large(&mut self, id: i64, revision: i64) {
         let Some(watcher) = self.watchers.get(id) else { return };
-        let (range, request) = (watcher.range.clone(), watcher.request.clone());
-        let copy = EtcdWatcher {
-            range,
-            request,
-            _memory: self.call.memory.reservation(Purpose::Streams),
-            ..*watcher
-        };
-        let outputs = large::send(self.call.clone(), (id, copy), revision, self.allows_pieces);
+        let outputs = large::send(self.call.clone(), (id, watcher.clone()), revision, self.allows_pieces);
         self.outbox.push_front(PendingResponse::Large(id, outputs));
     }
 
@@ -536,10 +529,6 @@ fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> 
         }
     }
     (revisions.len(), size_bytes, examined)
-}
-
-async fn now(call: &EtcdCall) -> Result<i64, Status> {
-    Ok(call.client().timestamp().await.or_status()?.0.cast_signed())
 }
 
 /// Returns etcd's reason for cancelling a watcher, if the caller may not read the range.

@@ -1,6 +1,7 @@
 //! One watcher of a stream, and its responses.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -22,6 +23,7 @@ pub const FRAGMENT_BYTES: usize = 1536 * 1024;
 /// The number of previous values that are requested at once. If they are large, the reply has fewer.
 const KEYS_PER_READ: usize = 256;
 
+#[derive(Clone)]
 pub struct EtcdWatcher {
     pub range: KeyRange,
     /// The watcher needs no events up to and including this revision.
@@ -31,7 +33,7 @@ pub struct EtcdWatcher {
     pub compacted: i64,
     /// Whether the watcher has received events since the last periodic progress notification.
     pub was_active: bool,
-    pub _memory: Reservation,
+    pub _memory: Arc<Reservation>,
 }
 
 impl EtcdWatcher {
@@ -71,13 +73,13 @@ impl UnsentEvents {
         self.events.is_empty()
     }
 
-    /// Removes the events of the next response, and passes their memory to the call. Returns their size instead if they
+    /// Removes the events of the next response, and passes their memory to the call. Returns `None` if they
     /// exceed the budget for a response.
     pub async fn next_response(
         &mut self,
         call: &EtcdCall,
         allows_fragments: bool,
-    ) -> Result<Result<Vec<Event>, usize>, Status> {
+    ) -> Result<Option<Vec<Event>>, Status> {
         let (mut count, mut size_bytes, mut encoded_bytes) = (0, 0, 0);
         while count < self.events.len() {
             if lacks_previous(&self.events[count]) {
@@ -89,12 +91,12 @@ impl UnsentEvents {
             }
             (size_bytes, count) = (size_bytes + event_bytes(&self.events[count]), count + 1);
             if size_bytes > call.api.max_response_bytes {
-                return Ok(Err(size_bytes));
+                return Ok(None);
             }
         }
         self.size_bytes -= size_bytes;
         call.add_response_memory(self.memory.split_off(call.encoding_bytes(size_bytes)));
-        Ok(Ok(self.events.drain(..count).collect()))
+        Ok(Some(self.events.drain(..count).collect()))
     }
 
     /// Reads some of the previous values that the changelog has omitted, beginning with that of the event `first`.
@@ -106,12 +108,8 @@ impl UnsentEvents {
         let stored = |event: &&mut Event| call.prefix().stored(&Bytes::copy_from_slice(event_key(event)));
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
         let mark = call.memory.mark();
-        let read = call
-            .client()
-            .connection()
-            .get_first_at(&keys, timestamp(revision - 1), MAX_VALUE_BYTES - 1)
-            .await;
-        let records = match read {
+        let before = timestamp(revision - 1);
+        let records = match call.client.connection().get_first_at(&keys, before, MAX_VALUE_BYTES - 1).await {
             Ok(records) => records,
             // As in etcd, an event has no previous value after a compaction.
             Err(error) if error.kind == ErrorKind::TooOld => vec![None; keys.len()],

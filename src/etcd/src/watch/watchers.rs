@@ -87,7 +87,7 @@ impl StreamWatchers {
     pub fn regroup(&mut self) {
         let mut moved = Vec::new();
         self.groups.retain(|_, group| {
-            if group.feed.is_retired() {
+            if group.feed.window().is_retired {
                 let position = group.feed.window().position;
                 moved.push((group.take_watchers(), position));
             }

@@ -142,10 +142,8 @@ fn sibling(path: &Path, suffix: &str) -> PathBuf {
 
 /// Returns whose budget a denial uses: the user's, or that of the address if there are no valid credentials.
 fn denied_caller(caller: &Caller, action: &str) -> String {
-    match (
-        caller.principal.name().filter(|_| action != "login"),
-        caller.addr.map(|addr| addr.ip().to_canonical()),
-    ) {
+    let user = caller.principal.name().filter(|_| action != "login");
+    match (user, caller.addr.map(|addr| addr.ip().to_canonical())) {
         (Some(user), _) => truncated(user).to_owned(),
         // A single machine can usually use all addresses of a /64 network.
         (None, Some(IpAddr::V6(addr))) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).to_string(),
@@ -189,11 +187,8 @@ struct UnfinishedAction<'a> {
 impl Drop for UnfinishedAction<'_> {
     fn drop(&mut self) {
         if let Some(entry) = self.entry.take() {
-            self.files.push_action(
-                entry,
-                Some(&Error::undetermined("the caller did not wait for the outcome")),
-                None,
-            );
+            let error = Error::undetermined("the caller did not wait for the outcome");
+            self.files.push_action(entry, Some(&error), None);
         }
     }
 }

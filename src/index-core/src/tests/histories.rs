@@ -10,6 +10,7 @@ use super::store::Store;
 use crate::{
     CombinedDeltas, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
 };
+use kvorum_types::codec::keyspace::index_version_range;
 
 /// Generates the value of a field, or `None` for a missing field. Most values come from a short list, so that
 /// several rows belong to the same group.
@@ -106,7 +107,7 @@ proptest! {
         }
         store.apply(batch).expect("a valid batch");
         prop_assert_eq!(&store.index, &store.scanned().expect("no errors"));
-        let range = store.definition.range();
+        let range = index_version_range(store.definition.id(), store.definition.version());
         prop_assert!(store.index.keys().all(|key| range.contains(key)));
     }
 }

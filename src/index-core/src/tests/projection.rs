@@ -82,7 +82,7 @@ struct World {
 
 impl World {
     fn checkpoint(&self) -> IndexCheckpoint {
-        let stored = self.stored.get(&checkpoint_key(self.definition.id(), self.definition.version()));
+        let stored = self.stored.get(&checkpoint_key(self.definition.version_id()));
         stored.map_or_else(IndexCheckpoint::default, |stored| {
             IndexCheckpoint::decode(stored).expect("a checkpoint")
         })
@@ -115,7 +115,7 @@ impl World {
                 }
                 match event {
                     Input::Row(key, value) => step.add_row(key, value, SCANNED_AT),
-                    Input::Changes(changes) => step.add_changes(changes)?,
+                    Input::Changes(changes) => add_changes(&mut step, changes)?,
                     Input::Watermark(ts) => step.advance_watermark(*ts),
                 }
                 if !step.is_halted() {
@@ -153,8 +153,8 @@ impl World {
     /// Separates the dead letters from the entries and groups of the index. Returns the dead letters by the
     /// user keys of their rows.
     fn split(mut self) -> (Rows, BTreeMap<Bytes, DeadLetter>) {
-        self.stored.remove(&checkpoint_key(self.definition.id(), self.definition.version()));
-        let range = dead_letter_range(self.definition.id(), self.definition.version());
+        self.stored.remove(&checkpoint_key(self.definition.version_id()));
+        let range = dead_letter_range(self.definition.version_id());
         let (dead, rows): (Rows, Rows) = self.stored.into_iter().partition(|(key, _)| range.contains(key));
         let dead = dead.into_iter().map(|(key, value)| {
             assert_eq!(key[range.start.len() - 1], INDEX_DEAD_LETTER);
@@ -303,7 +303,7 @@ fn changes_need_previous_values() {
             original_ts: None,
         };
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
-        let error: Error = step.add_changes(&changes).expect_err("no previous value");
+        let error: Error = add_changes(&mut step, &changes).expect_err("no previous value");
         assert!(error.message.contains("previous value"), "{error}");
         assert!(step.is_empty() && *step.checkpoint() == IndexCheckpoint::default(), "the step is unchanged");
     }
@@ -339,14 +339,14 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::default() };
     for halted_at in ["k1", "k3", "k4"] {
         let mut step = ProjectionStep::new(definition.clone(), checkpoint);
-        step.add_changes(&changes).expect("previous values");
+        add_changes(&mut step, &changes).expect("previous values");
         let (_, halted) = step.into_writes(&BTreeMap::new()).expect("only the checkpoint");
         assert!(matches!(&halted.state, IndexState::Halted { key, .. } if key == halted_at), "{halted:?}");
         checkpoint = halted;
         assert!(checkpoint.resume(true));
     }
     let mut step = ProjectionStep::new(definition, checkpoint);
-    step.add_changes(&changes).expect("previous values");
+    add_changes(&mut step, &changes).expect("previous values");
     let (writes, done) = step.into_writes(&BTreeMap::new()).expect("all changes");
     assert_eq!(
         (writes.len(), done.dead_letters, done.watermark),
@@ -377,11 +377,17 @@ fn repeated_changes_of_a_row_are_written_once() {
     let mut states = Vec::new();
     for event in inputs(&rows(0).collect(), &history).0 {
         if let Input::Changes(changes) = event {
-            step.add_changes(&changes).expect("previous values");
+            add_changes(&mut step, &changes).expect("previous values");
             states.push((step.is_coalescing(), step.is_full()));
         }
     }
     assert_eq!(states, [(false, true), (true, false), (true, false)]);
     assert_eq!(step.group_keys(), Ok(Vec::new()), "nothing has to be read");
     assert_eq!(step.into_writes(&BTreeMap::new()).expect("writes").0.len(), 2 * 3_000 + 1);
+}
+
+fn add_changes(step: &mut ProjectionStep, changes: &Changes) -> Result<(), Error> {
+    step.stage_while_room(&changes.changes)?;
+    step.add_staged(changes.commit_ts);
+    Ok(())
 }

@@ -203,7 +203,7 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
     }
     let partial = |done_changes| IndexState::Partial { done_changes, read_ts: Timestamp(101) };
     assert_eq!(states, [IndexState::Ready, partial(3), partial(6), IndexState::Ready]);
-    written.retain(|key, _| *key != checkpoint_key(1, 1) && !key.ends_with(b"bad"));
+    written.retain(|key, _| *key != checkpoint_key((1, 1)) && !key.ends_with(b"bad"));
     assert!(written == store.index);
     assert_eq!((checkpoint.changed_rows, checkpoint.dead_letters), (8, 1));
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{rows, words};
 use crate::query::Query;
-use kvorum_definitions::index::{IndexDefinition, IndexKind};
+use kvorum_definitions::index::{IndexDefinition, IndexKind, check_limit};
 use kvorum_types::limits::{MAX_QUERY_BYTES, MAX_QUERY_CONDITIONS};
 use kvorum_types::{Error, KeyRange, Result};
 
@@ -30,9 +30,9 @@ impl SearchPlan {
         if query.search.is_empty() {
             return Ok(None);
         }
-        check_limit(query.search.len(), MAX_QUERY_BYTES, "bytes")?;
+        check_limit("the search", query.search.len(), "bytes", MAX_QUERY_BYTES)?;
         let patterns = words::patterns(&query.search);
-        check_limit(patterns.len(), MAX_QUERY_CONDITIONS, "terms and phrases")?;
+        check_limit("the search", patterns.len(), "terms and phrases", MAX_QUERY_CONDITIONS)?;
         let mut words: Vec<&str> =
             patterns.iter().flat_map(|pattern| pattern.trim_start().split_inclusive(' ')).collect();
         words.sort_unstable_by_key(|word| (Reverse(word.len()), *word));
@@ -52,13 +52,6 @@ impl SearchPlan {
         let shown: Vec<String> = self.patterns.iter().map(show).collect();
         vec![format!("search: {}", shown.join(" and ")), "range: the entries of the rarest word".into()]
     }
-}
-
-fn check_limit(count: usize, max: usize, unit: &str) -> Result<()> {
-    if count > max {
-        return Err(Error::invalid(format!("the search has {count} {unit}, over the limit of {max}")));
-    }
-    Ok(())
 }
 
 fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {

@@ -18,10 +18,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Datum, IndexDefinition, RowError, RowErrorPolicy, extract, layout};
+use super::{Datum, IndexDefinition, IndexVersionId, RowError, RowErrorPolicy, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::{GuardStage, KeyRange, TxnPart, TxnWrite, WriteGuard};
 
@@ -55,12 +56,12 @@ kvorum_types::stored!(UniqueState);
 
 impl UniqueState {
     /// Returns the key of the state of an index version.
-    pub fn key((id, version): (u64, u32)) -> Bytes {
+    pub fn key((id, version): IndexVersionId) -> Bytes {
         index_prefix(id, version, INDEX_UNIQUE_STATE).freeze()
     }
 
     /// Returns the index version in a [`key`](Self::key).
-    pub fn parse_key(key: &[u8]) -> Option<(u64, u32)> {
+    pub fn parse_key(key: &[u8]) -> Option<IndexVersionId> {
         let (id, rest) = key.get(1..)?.split_first_chunk()?;
         Some((u64::from_be_bytes(*id), u32::from_be_bytes(*rest.first_chunk()?)))
     }
@@ -71,7 +72,7 @@ pub fn unique_guard(definition: &IndexDefinition, stage: GuardStage) -> WriteGua
     let prefix = &definition.spec().prefix;
     let range =
         keyspace::user_range(&KeyRange::prefix(prefix.slice(..prefix.len().min(MAX_GUARD_PREFIX_BYTES))));
-    WriteGuard { rule: UniqueState::key((definition.id(), definition.version())), range, stage }
+    WriteGuard { rule: UniqueState::key(definition.version_id()), range, stage }
 }
 
 /// Two keys with the same value.
@@ -133,12 +134,12 @@ impl<'d> UniqueValue<'d> {
 
     /// Returns a text such as `mail = "ada@example.com"`.
     pub fn describe(&self) -> String {
-        let fields = self.0.spec().on.iter().zip(&self.1).map(|(field, datum)| {
+        let mut fields = self.0.spec().on.iter().zip(&self.1).map(|(field, datum)| {
             let text = datum.to_string();
             let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
             format!("{} = {shown}{}", field.name, if shown.len() < text.len() { "..." } else { "" })
         });
-        fields.collect::<Vec<_>>().join(" and ")
+        fields.join(" and ")
     }
 }
 
@@ -156,14 +157,14 @@ pub struct OwnerAssignment {
 impl OwnerAssignment {
     /// Returns the owner rows of the written values, sorted.
     pub fn owner_rows(&self) -> Vec<Bytes> {
-        self.written.values().flatten().collect::<BTreeSet<_>>().into_iter().cloned().collect()
+        self.written.values().flatten().sorted().dedup().cloned().collect()
     }
 
     /// Returns the owners that the transaction neither writes nor deletes, sorted.
     pub fn other_owners(&self, deletions: &[KeyRange]) -> Vec<Bytes> {
         let is_deleted = |key: &Bytes| !KeyRange::single(key.clone()).overlapping(deletions).is_empty();
         let others = self.owners.values().filter(|key| !self.written.contains_key(*key) && !is_deleted(key));
-        others.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+        others.sorted().dedup().cloned().collect()
     }
 
     /// Returns the reads and writes that make each key the owner of its value, and the keys for which this is

@@ -11,15 +11,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
+use crate::wire::version_ref;
 use kvorum_client::Client;
 use kvorum_core::shard::ScanPage;
 use kvorum_index_core::{
-    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, UniqueState, ValuesByKey,
-    checkpoint_key, unique_guard,
+    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId, UniqueState,
+    ValuesByKey, checkpoint_key, unique_guard,
 };
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::printable_internal;
@@ -41,7 +43,7 @@ pub struct UniqueKeeper {
     store: IndexStore,
     client: Client,
     definition: IndexDefinition,
-    id: (u64, u32),
+    id: IndexVersionId,
     /// The rows for the next step. Smaller steps conflict less often with users' transactions.
     step_rows: usize,
     is_enforced: bool,
@@ -52,17 +54,8 @@ pub struct UniqueKeeper {
 
 impl UniqueKeeper {
     pub fn new(store: IndexStore, client: Client, definition: IndexDefinition) -> Self {
-        let id = (definition.id(), definition.version());
-        Self {
-            store,
-            client,
-            definition,
-            id,
-            step_rows: MAX_STEP_ROWS,
-            is_enforced: false,
-            is_reported: false,
-            sweep: None,
-        }
+        let (id, step_rows) = (definition.version_id(), MAX_STEP_ROWS);
+        Self { store, client, definition, id, step_rows, is_enforced: false, is_reported: false, sweep: None }
     }
 
     /// Runs until the task is aborted.
@@ -92,7 +85,7 @@ impl UniqueKeeper {
     async fn step(&mut self) -> Result<Duration> {
         let (store, definition) = (self.store.clone(), self.definition.clone());
         let snapshot = &latest(&store, &definition).await?;
-        let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id.0, self.id.1)).await? else {
+        let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id)).await? else {
             return Ok(PROJECTOR_WAIT);
         };
         let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
@@ -114,11 +107,8 @@ impl UniqueKeeper {
                 self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
             }
             Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
-                return Ok(if checkpoint.state == IndexState::Building {
-                    PROJECTOR_WAIT
-                } else {
-                    BLOCKED_WAIT
-                });
+                let is_building = checkpoint.state == IndexState::Building;
+                return Ok(if is_building { PROJECTOR_WAIT } else { BLOCKED_WAIT });
             }
             Some(UniqueState::Complete { .. }) if !self.is_reported => self.report_built().await?,
             Some(UniqueState::Complete { sweep_at_changes })
@@ -173,8 +163,7 @@ impl UniqueKeeper {
     }
 
     async fn report_built(&mut self) -> Result<()> {
-        let (name, (id, version)) = (self.definition.name().to_owned(), self.id);
-        let built = What::Built(v1::IndexVersionRef { name, id, version, reason: String::new() });
+        let built = What::Built(version_ref(self.definition.name(), self.id));
         self.client.connection().index_catalogue_request(built).await?;
         self.is_reported = true;
         Ok(())
@@ -186,9 +175,7 @@ impl UniqueKeeper {
         let all = KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, keyspace::INDEX_OWNER));
         let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
         let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
-        let mut owners: Vec<Bytes> = page.rows.iter().map(|(_, record)| record.value.clone()).collect();
-        owners.sort_unstable();
-        owners.dedup();
+        let owners = page.rows.iter().map(|(_, record)| record.value.clone()).sorted().dedup().collect_vec();
         let (values, mut part) = (snapshot.values(&owners).await?, TxnPart::default());
         for (row, record) in page.rows {
             if values.get(&record.value).and_then(Option::as_ref) == Some(&row) {
@@ -200,10 +187,8 @@ impl UniqueKeeper {
         }
         let outdated = part.writes.len() as u64;
         let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
-        match self
-            .commit(snapshot, part, page.next.is_none().then_some(UniqueState::Complete { sweep_at_changes }))
-            .await
-        {
+        let state = page.next.is_none().then_some(UniqueState::Complete { sweep_at_changes });
+        match self.commit(snapshot, part, state).await {
             // Leave the row to the next sweep, because its key changes constantly.
             Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
             Err(error) => return Err(error),
@@ -234,7 +219,7 @@ async fn latest<'a>(store: &'a IndexStore, definition: &'a IndexDefinition) -> R
     Ok(UniqueSnapshot { store, definition, at: store.now().await?, deadline: Instant::now() + STEP_TIMEOUT })
 }
 
-fn put_state(id: (u64, u32), state: &UniqueState) -> TxnWrite {
+fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
     TxnWrite::Put { key: UniqueState::key(id), value: codec::encode(state).into() }
 }
 
@@ -254,7 +239,7 @@ async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Re
 
 async fn unique_definition(
     store: &IndexStore,
-    id: (u64, u32),
+    id: IndexVersionId,
     deadline: Instant,
 ) -> Result<Option<IndexDefinition>> {
     let found = store.definition(id, ReadAt::Latest, deadline).await?;
@@ -264,7 +249,7 @@ async fn unique_definition(
 /// Corrects the progress of a projector if its index is unique, and may still have duplicates.
 pub async fn add_progress(
     store: &IndexStore,
-    id: (u64, u32),
+    id: IndexVersionId,
     progress: &mut v1::IndexProgress,
     deadline: Instant,
 ) -> Result<()> {
@@ -290,7 +275,7 @@ pub async fn add_progress(
 }
 
 /// Stops checking writes for a version that is being deleted. Afterwards, no transaction writes its owner rows.
-pub async fn end(store: &IndexStore, id: (u64, u32)) -> Result<()> {
+pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
     store.commit(store.now().await?, Vec::new(), vec![put_state(id, &UniqueState::Ended)], deadline).await?;

@@ -8,13 +8,14 @@ use tokio::time::Instant;
 use crate::extraction::parse;
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, OwnerAssignment, RowError, UniqueState, UniqueValue, ValuesByKey,
+    DuplicateKeys, IndexDefinition, IndexVersionId, OwnerAssignment, RowError, UniqueState, UniqueValue,
+    ValuesByKey,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 
 pub async fn read_state(
     store: &IndexStore,
-    id: (u64, u32),
+    id: IndexVersionId,
     at: Timestamp,
     deadline: Instant,
 ) -> Result<Option<UniqueState>> {
@@ -80,12 +81,10 @@ impl UniqueSnapshot<'_> {
         const ROWS_PER_READ: usize = 500;
         let mut assignment = OwnerAssignment { written, owners: BTreeMap::new() };
         for rows in assignment.owner_rows().chunks(ROWS_PER_READ) {
-            let (_, records) = self.store.read(rows, ReadAt::Snapshot(self.at), self.deadline).await?;
+            let owners = self.store.values(rows, self.at, self.deadline).await?;
             // The owners' keys can be much larger than the request.
-            kvorum_memory::charge(records.iter().flatten().map(|record| record.value.len()).sum())?;
-            assignment.owners.extend(
-                rows.iter().zip(records).filter_map(|(row, record)| Some((row.clone(), record?.value))),
-            );
+            kvorum_memory::charge(owners.values().map(Bytes::len).sum())?;
+            assignment.owners.extend(owners);
         }
         let others = self.values(&assignment.other_owners(deletions)).await?;
         Ok(assignment.assign(&others))
