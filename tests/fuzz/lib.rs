@@ -243,12 +243,12 @@ fn etcd(data: &[u8]) -> bool {
 /// workflow task.
 fn temporal(data: &[u8]) -> bool {
     use kvorum_visibility::ListQuery;
-    use kvorum_workflow::{api, calendar, namespace::Namespace, token::WorkerToken};
+    use kvorum_workflow::{ExecutionKind, api, calendar, namespace::Namespace, token::WorkerToken};
     let Some((kind, data)) = data.split_first() else { return false };
     let text = String::from_utf8_lossy(data);
     match kind % 5 {
-        0 => ListQuery::for_runs(&text, &Namespace::default_namespace())
-            .map(|it| it.matches_run(&Default::default()))
+        0 => ListQuery::for_kind(ExecutionKind::Workflow, &text, &Namespace::default_namespace())
+            .map(|it| it.matches(&api::workflow::WorkflowExecutionInfo::default()))
             .is_ok(),
         1 => calendar::check_cron(&text).map(|()| calendar::next_cron_ms(&text, 1_800_000_000_000)).is_ok(),
         2 => {

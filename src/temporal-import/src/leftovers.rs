@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::report::ImportFinding;
+use crate::report::ImportedNamespace;
 use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
 use kvorum_workflow::api::enums::{BatchOperationState, TaskQueueType};
 use kvorum_workflow::api::{normal_queue, operator, service as rpc};
@@ -12,22 +12,13 @@ use kvorum_workflow::{ApiCode, ApiResult};
 /// A worker that is still running repeats its poll within this time.
 const POLL_INTERVAL_MS: u64 = 70_000;
 
-#[derive(Default)]
-pub struct SourceLeftovers {
-    pub obstacles: Vec<ImportFinding>,
-    pub warnings: Vec<ImportFinding>,
-}
-
 /// Evaluates `$body` for each entry of a list, unless the server doesn't offer the list.
 macro_rules! for_each_listed {
     ($self:ident, $source:ident, $request:expr, $response:ty, $entry:ident in $field:ident => $body:expr) => {
         let (mut pages, mut request) = (SourcePages::default(), $request);
         while let Some(token) = pages.advance() {
             request.next_page_token = token;
-            let Some(page) = $self.optional::<$response>($source, $source.call(request.clone()).await)?
-            else {
-                break;
-            };
+            let Some(page) = $self.optional::<$response>($source.call(request.clone()).await)? else { break };
             pages.token = page.next_page_token;
             for $entry in page.$field {
                 $body;
@@ -36,42 +27,28 @@ macro_rules! for_each_listed {
     };
 }
 
-impl SourceLeftovers {
+impl ImportedNamespace {
     /// Returns `None` if the server lacks a call. If it refuses the call, also adds a warning.
-    pub fn optional<T>(&mut self, source: &TemporalSource, response: ApiResult<T>) -> ApiResult<Option<T>> {
+    pub(crate) fn optional<T>(&mut self, response: ApiResult<T>) -> ApiResult<Option<T>> {
         match response {
             Err(error) if error.code == ApiCode::Unimplemented => Ok(None),
             Err(error) if !error.is_temporary() => {
-                self.warn(
-                    "namespace",
-                    &source.namespace,
-                    format!("the check is incomplete, because {}", error.message),
-                );
+                let reason = format!("the check is incomplete, because {}", error.message);
+                self.warn("namespace", &self.namespace.clone(), reason);
                 Ok(None)
             }
             response => response.map(Some),
         }
     }
 
-    pub fn warn(&mut self, kind: &'static str, id: &str, reason: impl Into<String>) {
-        self.warnings.push(ImportFinding::new(kind, id, reason));
-    }
-
-    fn refuse(&mut self, kind: &'static str, id: &str) {
-        self.obstacles.push(ImportFinding::new(
-            kind,
-            id,
-            "it is running: wait until it has finished, or stop it",
-        ));
-    }
-
     /// Adds the work that doesn't belong to a workflow.
-    pub async fn add_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
+    pub(crate) async fn add_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
+        const RUNNING: &str = "it is running: wait until it has finished, or stop it";
         let (name, page_size, mut closed) = (&source.namespace, PAGE_ENTRIES, 0_u64);
         let request =
             rpc::ListActivityExecutionsRequest { namespace: name.clone(), page_size, ..Default::default() };
         for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, it in executions => {
-            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("standalone activity", &it.activity_id) }
+            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("standalone activity", &it.activity_id, RUNNING) }
         });
         let request = rpc::ListNexusOperationExecutionsRequest {
             namespace: name.clone(),
@@ -79,12 +56,12 @@ impl SourceLeftovers {
             ..Default::default()
         };
         for_each_listed!(self, source, request, rpc::ListNexusOperationExecutionsResponse, it in operations => {
-            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("Nexus operation", &it.operation_id) }
+            if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("Nexus operation", &it.operation_id, RUNNING) }
         });
         let request =
             rpc::ListBatchOperationsRequest { namespace: name.clone(), page_size, ..Default::default() };
         for_each_listed!(self, source, request, rpc::ListBatchOperationsResponse, it in operation_info => {
-            if it.state() != BatchOperationState::Running { closed += 1 } else { self.refuse("batch operation", &it.job_id) }
+            if it.state() != BatchOperationState::Running { closed += 1 } else { self.refuse("batch operation", &it.job_id, RUNNING) }
         });
         if closed > 0 {
             let what = "finished standalone activities, standalone Nexus operations and batch operations";
@@ -94,7 +71,7 @@ impl SourceLeftovers {
     }
 
     /// Adds the work that clients have started since the last call of [`add_work`](Self::add_work).
-    pub async fn add_new_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
+    pub(crate) async fn add_new_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
         self.add_work(source).await?;
         for findings in [&mut self.obstacles, &mut self.warnings] {
             let mut seen = BTreeSet::new();
@@ -104,7 +81,7 @@ impl SourceLeftovers {
     }
 
     /// Adds the settings that an operator has to repeat.
-    pub async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
+    pub(crate) async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
         let (name, page_size) = (&source.namespace, PAGE_ENTRIES);
         let request =
             rpc::ListWorkerDeploymentsRequest { namespace: name.clone(), page_size, ..Default::default() };
@@ -123,7 +100,12 @@ impl SourceLeftovers {
     }
 
     /// Adds the settings and the recent workers of a task queue.
-    pub async fn add_queue(&mut self, source: &TemporalSource, name: &str, now_ms: u64) -> ApiResult<()> {
+    pub(crate) async fn add_queue(
+        &mut self,
+        source: &TemporalSource,
+        name: &str,
+        now_ms: u64,
+    ) -> ApiResult<()> {
         let mut workers = BTreeSet::new();
         for kind in [TaskQueueType::Workflow, TaskQueueType::Activity] {
             let request = rpc::DescribeTaskQueueRequest {
@@ -133,15 +115,11 @@ impl SourceLeftovers {
                 report_config: true,
                 ..Default::default()
             };
-            let queue =
-                self.optional::<rpc::DescribeTaskQueueResponse>(source, source.call(request).await)?;
+            let queue = self.optional::<rpc::DescribeTaskQueueResponse>(source.call(request).await)?;
             let queue = queue.unwrap_or_default();
             if queue.config.is_some_and(|config| config != Default::default()) {
-                self.warn(
-                    "task queue",
-                    name,
-                    "its rate limits and fairness weights are not copied: set them again",
-                );
+                let reason = "its rate limits and fairness weights are not copied: set them again";
+                self.warn("task queue", name, reason);
             }
             let recent = queue
                 .pollers
@@ -150,11 +128,8 @@ impl SourceLeftovers {
             workers.extend(recent.map(|it| it.identity));
         }
         if let Some(worker) = workers.first() {
-            self.warn(
-                "task queue",
-                name,
-                format!("the worker {worker:?} has polled recently: make sure that it has stopped"),
-            );
+            let reason = format!("the worker {worker:?} has polled recently: make sure that it has stopped");
+            self.warn("task queue", name, reason);
         }
         Ok(())
     }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::leftovers::SourceLeftovers;
-use crate::report::{ImportFinding, ImportedNamespace, MoveResult, StepProgress};
+use crate::report::{ImportedNamespace, MoveResult, StepProgress};
 use crate::runs::{KnownWorkflow, RunCopier};
 use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
 use crate::source::TemporalSource;
@@ -19,7 +18,7 @@ use kvorum_workflow::api::namespace::{NamespaceConfig, UpdateNamespaceInfo};
 use kvorum_workflow::api::{operator, service as rpc};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::{duration, duration_ms};
-use kvorum_workflow::{ApiError, Proto};
+use kvorum_workflow::{ApiError, Proto, require};
 
 /// In the data of a namespace, this prefix and the id of the original form the key for the phase of the import.
 const PHASE_PREFIX: &str = "kvorum.import.";
@@ -47,7 +46,8 @@ pub struct NamespaceImport<'p> {
     workflows: BTreeMap<String, KnownWorkflow>,
     /// The number of buffered starts of each schedule, or its obstacle.
     schedules: BTreeMap<String, Result<i64, String>>,
-    leftovers: SourceLeftovers,
+    /// The report without the workflows and the schedules.
+    leftovers: ImportedNamespace,
 }
 
 impl<'p> NamespaceImport<'p> {
@@ -61,10 +61,10 @@ impl<'p> NamespaceImport<'p> {
         let request = rpc::DescribeNamespaceRequest { namespace: name.clone(), ..Default::default() };
         let original: rpc::DescribeNamespaceResponse = source.call(request).await?;
         let phase_key = format!("{PHASE_PREFIX}{}", original.namespace_info.as_ref().map_or("", |it| &it.id));
-        let mut leftovers = SourceLeftovers::default();
+        let mut leftovers = ImportedNamespace { namespace: name.clone(), ..Default::default() };
         let request = operator::ListSearchAttributesRequest { namespace: name.clone() };
-        let attributes = leftovers
-            .optional::<operator::ListSearchAttributesResponse>(&source, source.call(request).await)?;
+        let attributes =
+            leftovers.optional::<operator::ListSearchAttributesResponse>(source.call(request).await)?;
         let attributes = attributes.unwrap_or_default().custom_attributes;
         let settings = merged_settings(original, &attributes, target.settings().await?, &mut leftovers)
             .map_err(|error| {
@@ -196,12 +196,9 @@ impl<'p> NamespaceImport<'p> {
     async fn visit_schedules(&mut self) -> MoveResult<()> {
         self.schedules.clear();
         let ids = schedule_ids(&self.copier.source).await?;
+        let label = format!("{}: reading schedules", self.copier.settings.name);
         for (done, id) in ids.iter().enumerate() {
-            (self.progress)(
-                &format!("{}: reading schedules", self.copier.settings.name),
-                done,
-                Some(ids.len()),
-            );
+            (self.progress)(&label, done, Some(ids.len()));
             let outcome = match visit_schedule(&self.copier, id, &mut self.workflows).await {
                 Ok(None) => continue,
                 Ok(Some(buffered)) => Ok(buffered),
@@ -251,29 +248,23 @@ impl<'p> NamespaceImport<'p> {
         if self.is_copied() {
             return ImportedNamespace { namespace, copied_earlier: true, ..Default::default() };
         }
-        let (mut obstacles, mut warnings) =
-            (self.leftovers.obstacles.clone(), self.leftovers.warnings.clone());
+        let mut report = self.leftovers.clone();
         for (id, known) in &self.workflows {
+            let warnings = known.closed_warnings.iter().chain(&known.warnings);
             match &known.obstacle {
-                Some(reason) => obstacles.push(ImportFinding::new("workflow", id, reason)),
-                None => warnings.extend(
-                    known
-                        .closed_warnings
-                        .iter()
-                        .chain(&known.warnings)
-                        .map(|it| ImportFinding::new("workflow", id, it)),
-                ),
+                Some(reason) => report.refuse("workflow", id, reason),
+                None => warnings.for_each(|reason| report.warn("workflow", id, reason)),
             }
         }
         for (id, outcome) in &self.schedules {
             match outcome {
                 Ok(0) => {}
-                Ok(count) => warnings.push(ImportFinding::new(
+                Ok(count) => report.warn(
                     "schedule",
                     id,
                     format!("its buffered starts ({count}) are kept, but their times are inferred. Repeat unfinished backfills"),
-                )),
-                Err(reason) => obstacles.push(ImportFinding::new("schedule", id, reason)),
+                ),
+                Err(reason) => report.refuse("schedule", id, reason),
             }
         }
         let [open_runs, closed_runs] = [false, true].map(|is_closed| {
@@ -281,15 +272,7 @@ impl<'p> NamespaceImport<'p> {
             Some(movable.map(|known| known.count_runs(is_closed)).sum::<usize>())
         });
         let schedules = Some(self.schedules.values().flatten().count());
-        ImportedNamespace {
-            namespace,
-            copied_earlier: false,
-            open_runs,
-            closed_runs,
-            schedules,
-            obstacles,
-            warnings,
-        }
+        ImportedNamespace { open_runs, closed_runs, schedules, ..report }
     }
 }
 
@@ -332,7 +315,7 @@ fn merged_settings(
     original: rpc::DescribeNamespaceResponse,
     attributes: &HashMap<String, i32>,
     existing: Option<Namespace>,
-    leftovers: &mut SourceLeftovers,
+    leftovers: &mut ImportedNamespace,
 ) -> Result<Namespace, ApiError> {
     let (mut info, config) =
         (original.namespace_info.unwrap_or_default(), original.config.unwrap_or_default());
@@ -369,11 +352,8 @@ fn merged_settings(
         settings = existing.updated(&update_to(&settings))?;
     }
     for (name, value_type) in attributes {
-        if settings.attribute_type(name).is_some_and(|own| own as i32 != *value_type) {
-            return Err(ApiError::invalid(format!(
-                "the search attribute {name} has another type in kvorum: remove it there"
-            )));
-        }
+        let has_same_type = settings.attribute_type(name).is_none_or(|own| own as i32 == *value_type);
+        require!(has_same_type, "the search attribute {name} has another type in kvorum: remove it there")?;
     }
     if attributes.is_empty() { Ok(settings) } else { settings.with_search_attributes(attributes) }
 }

@@ -30,9 +30,13 @@ pub struct ImportFinding {
     pub reason: String,
 }
 
-impl ImportFinding {
-    pub(crate) fn new(kind: &'static str, id: &str, reason: impl Into<String>) -> Self {
-        Self { kind, id: id.to_owned(), reason: reason.into() }
+impl ImportedNamespace {
+    pub(crate) fn warn(&mut self, kind: &'static str, id: &str, reason: impl Into<String>) {
+        self.warnings.push(ImportFinding { kind, id: id.to_owned(), reason: reason.into() });
+    }
+
+    pub(crate) fn refuse(&mut self, kind: &'static str, id: &str, reason: &str) {
+        self.obstacles.push(ImportFinding { kind, id: id.to_owned(), reason: reason.to_owned() });
     }
 }
 

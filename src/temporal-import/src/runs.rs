@@ -207,10 +207,11 @@ impl RunCopier {
             if progress.is_held && !is_latest {
                 return Err(MoveError::Unsettled("its runs have changed during the copy".to_owned()));
             }
+            let is_closed = !progress.is_held;
             known
                 .runs
                 .entry(run_id)
-                .and_modify(|run| (run.is_closed, run.is_finished) = (!progress.is_held, !progress.is_held));
+                .and_modify(|run| (run.is_closed, run.is_finished) = (is_closed, is_closed));
         }
         Ok(())
     }
@@ -246,8 +247,9 @@ impl RunCopier {
             }
         }
         known.warnings = if is_open { inspection.finish(run)? } else { Vec::new() };
-        if !is_open {
-            known.closed_warnings.extend(callback_warnings(run));
+        if !is_open && has_pending_callback(run) {
+            let warning = "Temporal is still delivering a completion callback, and kvorum won't";
+            known.closed_warnings.insert(warning.to_owned());
         }
         part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
         let progress = self.send(&mut trial, part).await?;
@@ -285,11 +287,7 @@ impl RunCopier {
     }
 }
 
-fn callback_warnings(closed: &SourceRun) -> Vec<String> {
+fn has_pending_callback(closed: &SourceRun) -> bool {
     use kvorum_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
-    let is_pending =
-        closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked));
-    Vec::from_iter(
-        is_pending.then(|| "Temporal is still delivering a completion callback, and kvorum won't".to_owned()),
-    )
+    closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
 }

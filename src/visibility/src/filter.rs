@@ -117,18 +117,16 @@ impl ListFilter {
 
 impl AttributeTest {
     fn check_operator(&self, is_negated: bool) -> Result<(), String> {
-        let (symbol, is_supported) = match (self.operator, self.value_type) {
-            (QueryOperator::Equal | QueryOperator::IsNull, _) => return Ok(()),
-            (QueryOperator::In, value_type) => ("IN", value_type != Text),
-            (QueryOperator::StartsWith, value_type) => ("STARTS_WITH", value_type == Keyword),
-            (QueryOperator::Like, _) => ("LIKE", false),
-            (QueryOperator::Between, value_type) => {
-                ("BETWEEN", !matches!(value_type, Text | KeywordList | Bool))
-            }
-            (QueryOperator::Less, _) => ("<", self.is_ordered()),
-            (QueryOperator::LessOrEqual, _) => ("<=", self.is_ordered()),
-            (QueryOperator::Greater, _) => (">", self.is_ordered()),
-            (QueryOperator::GreaterOrEqual, _) => (">=", self.is_ordered()),
+        let (symbol, is_supported) = match self.operator {
+            QueryOperator::Equal | QueryOperator::IsNull => return Ok(()),
+            QueryOperator::In => ("IN", self.value_type != Text),
+            QueryOperator::StartsWith => ("STARTS_WITH", self.value_type == Keyword),
+            QueryOperator::Like => ("LIKE", false),
+            QueryOperator::Between => ("BETWEEN", self.is_ordered() && self.value_type != Bool),
+            QueryOperator::Less => ("<", self.is_ordered()),
+            QueryOperator::LessOrEqual => ("<=", self.is_ordered()),
+            QueryOperator::Greater => (">", self.is_ordered()),
+            QueryOperator::GreaterOrEqual => (">=", self.is_ordered()),
         };
         if is_supported {
             return Ok(());
@@ -220,9 +218,8 @@ fn operand(
         (QueryLiteral::Float(number), Int | Double) => Ok(AttributeValue::Float(number)),
         (QueryLiteral::Boolean(value), Bool) => Ok(AttributeValue::Boolean(value)),
         (literal, _) => Err(format!(
-            "invalid value type for search attribute {name} of type {}: {}",
-            type_name(value_type),
-            literal_text(&literal)
+            "invalid value type for search attribute {name} of type {}: {literal}",
+            type_name(value_type)
         )),
     }
 }
@@ -233,8 +230,7 @@ fn status_operand(literal: &QueryLiteral) -> Result<AttributeValue, String> {
         QueryLiteral::Integer(number) => *number == *status as i64,
         _ => false,
     });
-    let status =
-        status.ok_or_else(|| format!("invalid ExecutionStatus value '{}'", literal_text(literal)))?;
+    let status = status.ok_or_else(|| format!("invalid ExecutionStatus value '{literal}'"))?;
     Ok(AttributeValue::String(status_name(status).to_owned()))
 }
 
@@ -242,13 +238,4 @@ fn status_operand(literal: &QueryLiteral) -> Result<AttributeValue, String> {
 fn clock_duration_ns(text: &str) -> Option<i64> {
     let [hours, minutes, seconds] = text.split(':').collect::<Vec<_>>().try_into().ok()?;
     duration_ns(&format!("{hours}h{minutes}m{seconds}s"))
-}
-
-fn literal_text(literal: &QueryLiteral) -> String {
-    match literal {
-        QueryLiteral::String(text) | QueryLiteral::Name(text) => text.clone(),
-        QueryLiteral::Integer(number) => number.to_string(),
-        QueryLiteral::Float(number) => number.to_string(),
-        QueryLiteral::Boolean(value) => value.to_string(),
-    }
 }

@@ -9,10 +9,8 @@ use crate::filter::{AttributeTypes, ListFilter};
 use crate::syntax;
 use kvorum_types::codec::keyspace::saga_partition;
 use kvorum_workflow::api::enums::IndexedValueType;
-use kvorum_workflow::api::schedule::ScheduleListEntry;
 use kvorum_workflow::api::service::CountWorkflowExecutionsResponse;
 use kvorum_workflow::api::service::count_workflow_executions_response::AggregationGroup;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::attributes::attribute_payload;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::{ApiError, ApiResult, ExecutionKind};
@@ -26,12 +24,7 @@ pub struct ListQuery {
 }
 
 impl ListQuery {
-    /// Parses a query for runs. The empty text matches all runs.
-    pub fn for_runs(text: &str, namespace: &Namespace) -> ApiResult<Self> {
-        Self::for_kind(ExecutionKind::Workflow, text, namespace)
-    }
-
-    /// Parses a query for workflows, standalone activities or standalone Nexus operations.
+    /// Parses a query for workflows, standalone activities or standalone Nexus operations. The empty text matches all.
     pub fn for_kind(kind: ExecutionKind, text: &str, namespace: &Namespace) -> ApiResult<Self> {
         // Further keywords, and their names in the listing rows.
         let aliases: &[(&str, &str)] = match kind {
@@ -75,14 +68,6 @@ impl ListQuery {
             [name] => unsupported(&format!("'GROUP BY' clause is not supported for search attribute {name}")),
             _ => unsupported("'GROUP BY' clause supports only a single field"),
         }
-    }
-
-    pub fn matches_run(&self, run: &WorkflowExecutionInfo) -> bool {
-        self.matches(run)
-    }
-
-    pub fn matches_schedule(&self, schedule: &ScheduleListEntry) -> bool {
-        self.matches(schedule)
     }
 
     pub fn matches(&self, entry: &impl Searchable) -> bool {

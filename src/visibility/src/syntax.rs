@@ -1,5 +1,6 @@
 //! Parses a query into a tree. The meaning of names and values is not checked here.
 
+use derive_more::Display;
 use winnow::ascii::{Caseless, digit0, digit1, multispace0};
 use winnow::combinator::{alt, cut_err, delimited, fail, not, opt, preceded, repeat, separated, terminated};
 use winnow::error::{ContextError, ErrMode};
@@ -14,7 +15,6 @@ const MAX_DEPTH: usize = 32;
 /// The maximum number of characters that an error message quotes from the query.
 const SHOWN_CHARS: usize = 20;
 
-#[derive(Default)]
 pub(crate) struct QuerySyntax {
     pub(crate) condition: Option<ConditionSyntax>,
     pub(crate) group_by: Vec<String>,
@@ -42,7 +42,7 @@ pub(crate) enum QueryOperator {
     IsNull,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Display)]
 pub(crate) enum QueryLiteral {
     String(String),
     Integer(i64),

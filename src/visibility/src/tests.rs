@@ -3,7 +3,6 @@
 use serde_json::json;
 
 use crate::*;
-use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::common::SearchAttributes;
 use kvorum_workflow::api::enums::IndexedValueType::{Bool, Double, Int, Keyword, KeywordList, Text};
 use kvorum_workflow::api::enums::WorkflowExecutionStatus;
@@ -13,11 +12,16 @@ use kvorum_workflow::attributes::attribute_payload;
 use kvorum_workflow::keys::ObjectName;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::{duration, timestamp};
+use kvorum_workflow::{ApiResult, ExecutionKind};
 
 fn query(text: &str) -> ApiResult<ListQuery> {
     let types = [("T", Text), ("my-k", Keyword), ("I", Int), ("D", Double), ("B", Bool), ("L", KeywordList)];
     let types = types.into_iter().map(|(name, value_type)| (name.to_owned(), value_type.into())).collect();
-    ListQuery::for_runs(text, &Namespace::default_namespace().with_search_attributes(&types).unwrap())
+    ListQuery::for_kind(
+        ExecutionKind::Workflow,
+        text,
+        &Namespace::default_namespace().with_search_attributes(&types).unwrap(),
+    )
 }
 
 /// The run `a` is open and has all custom attributes. The run `b` is closed and has none.
@@ -73,7 +77,7 @@ fn queries_select_the_expected_runs() {
         ("ExecutionDuration > '1s' and ExecutionDuration <= '00:00:02' and ExecutionDuration > 100", "b"),
     ] {
         let query = query(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        let matching = runs().into_iter().filter(|run| query.matches_run(run));
+        let matching = runs().into_iter().filter(|run| query.matches(run));
         assert_eq!(
             matching.map(|run| run.execution.unwrap().workflow_id).collect::<String>(),
             expected,

@@ -2,12 +2,11 @@
 
 use crate::entries::Searchable;
 use crate::query::ListQuery;
-use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::Timestamp;
 use kvorum_workflow::api::enums::IndexedValueType;
 use kvorum_workflow::api::worker::WorkerHeartbeat;
 use kvorum_workflow::attributes::AttributeValue;
-use kvorum_workflow::checks::require;
+use kvorum_workflow::{ApiResult, require};
 
 /// A query is evaluated for every worker of the namespace.
 const MAX_QUERY_BYTES: usize = 4 * 1024;
@@ -15,8 +14,11 @@ const MAX_QUERY_BYTES: usize = 4 * 1024;
 impl ListQuery {
     /// Parses a query for workers. As in Temporal, an unknown field is not an error: no worker has it.
     pub fn for_workers(text: &str) -> ApiResult<Self> {
-        let message = format!("the query has {} bytes, over the limit of {MAX_QUERY_BYTES}", text.len());
-        require(text.len() <= MAX_QUERY_BYTES, &message)?;
+        let bytes = text.len();
+        require!(
+            bytes <= MAX_QUERY_BYTES,
+            "the query has {bytes} bytes, over the limit of {MAX_QUERY_BYTES}"
+        )?;
         Self::new(text, &|name| match name {
             "StartTime" | "HeartbeatTime" => Some(IndexedValueType::Datetime),
             _ => Some(IndexedValueType::Keyword),

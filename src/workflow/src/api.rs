@@ -32,6 +32,11 @@ pub fn execution(workflow_id: &str, run_id: &str) -> Option<common::WorkflowExec
     Some(common::WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() })
 }
 
+pub fn json_payload(value: impl Into<serde_json::Value>) -> common::Payload {
+    let metadata = [("encoding".to_owned(), b"json/plain".to_vec())].into();
+    common::Payload { metadata, data: value.into().to_string().into_bytes(), ..Default::default() }
+}
+
 /// Returns the message for a queue that is not sticky.
 pub fn normal_queue(name: &str) -> Option<queue::TaskQueue> {
     let kind = enums::TaskQueueKind::Normal.into();

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::api::common::Payload;
 use crate::api::enums::IndexedValueType::{self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text};
+use crate::api::json_payload;
 use kvorum_types::json::parse_json;
 
 pub const SCHEDULED_BY_ID: &str = "TemporalScheduledById";
@@ -75,12 +76,9 @@ pub fn type_name(value_type: IndexedValueType) -> &'static str {
 
 /// Returns the payload for the value of a search attribute.
 pub fn attribute_payload(value_type: IndexedValueType, value: impl Into<Value>) -> Payload {
-    let metadata = [("encoding", "json/plain"), ("type", type_name(value_type))];
-    Payload {
-        metadata: metadata.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect(),
-        data: value.into().to_string().into_bytes(),
-        ..Payload::default()
-    }
+    let mut payload = json_payload(value);
+    payload.metadata.insert("type".to_owned(), type_name(value_type).into());
+    payload
 }
 
 /// Formats a time as in `2026-12-17T19:24:30Z`, without fractions of a second.

@@ -3,7 +3,7 @@
 use prost::Message;
 
 use crate::api::Duration;
-use crate::api::common::{Payloads, Priority, RetryPolicy};
+use crate::api::common::{Payloads, Priority, RetryPolicy, WorkflowType};
 use crate::api::enums::{WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse};
 use crate::api::queue::TaskQueue;
 use crate::api::service::{
@@ -16,34 +16,28 @@ use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use crate::nexus::callback::check_callbacks;
 use crate::time::{duration, duration_ms, is_negative};
 
-/// Fails with `InvalidArgument` unless the condition holds.
-pub fn require(condition: bool, message: &str) -> ApiResult<()> {
-    if condition { Ok(()) } else { Err(ApiError::invalid(message)) }
-}
-
 /// Checks a required id or name.
 pub fn id(what: &str, id: &str) -> ApiResult<()> {
-    if id.is_empty() {
-        return Err(ApiError::invalid(format!("{what} is not set on request.")));
-    }
-    if ExecutionKind::split(id).0 != ExecutionKind::Workflow {
-        return Err(ApiError::invalid(format!("{what} begins with a reserved prefix.")));
-    }
+    require!(!id.is_empty(), "{what} is not set on request.")?;
+    require!(ExecutionKind::split(id).0 == ExecutionKind::Workflow, "{what} begins with a reserved prefix.")?;
     length(what, id)
 }
 
 pub fn length(what: &str, text: &str) -> ApiResult<()> {
-    match text.len() {
-        0..=MAX_ID_BYTES => Ok(()),
-        bytes => {
-            Err(ApiError::invalid(format!("{what} exceeds maximum allowed length ({bytes}/{MAX_ID_BYTES})")))
-        }
-    }
+    size(what, text.len(), MAX_ID_BYTES)
+}
+
+pub fn size(what: &str, bytes: usize, max_bytes: usize) -> ApiResult<()> {
+    require!(bytes <= max_bytes, "{what} exceeds maximum allowed length ({bytes}/{max_bytes})")
+}
+
+pub fn workflow_type(kind: &Option<WorkflowType>) -> ApiResult<()> {
+    id("WorkflowType", kind.as_ref().map_or("", |kind| &kind.name))
 }
 
 /// An empty run id stands for the current run.
 pub fn run_id(run_id: &str) -> ApiResult<()> {
-    require(run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok(), "Invalid RunId.")
+    require!(run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok(), "Invalid RunId.")
 }
 
 pub fn is_oversized(payload: Option<&impl Message>) -> bool {
@@ -51,42 +45,38 @@ pub fn is_oversized(payload: Option<&impl Message>) -> bool {
 }
 
 pub fn payloads(payloads: &Option<Payloads>) -> ApiResult<()> {
-    require(!is_oversized(payloads.as_ref()), "Blob data size exceeds limit.")
+    require!(!is_oversized(payloads.as_ref()), "Blob data size exceeds limit.")
 }
 
 /// Returns the name of the queue.
 pub fn queue(queue: &Option<TaskQueue>) -> ApiResult<&str> {
     let name = &queue.as_ref().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?.name;
-    require(!name.is_empty(), "missing task queue name")?;
-    require(name.len() <= MAX_ID_BYTES, "taskQueue length exceeds limit")?;
-    require(!name.contains('\0'), "task queue name cannot contain a zero byte")?;
-    require(!name.starts_with("/_sys/"), "task queue name cannot start with reserved prefix /_sys/")?;
+    require!(!name.is_empty(), "missing task queue name")?;
+    require!(name.len() <= MAX_ID_BYTES, "taskQueue length exceeds limit")?;
+    require!(!name.contains('\0'), "task queue name cannot contain a zero byte")?;
+    require!(!name.starts_with("/_sys/"), "task queue name cannot start with reserved prefix /_sys/")?;
     Ok(name)
 }
 
 pub fn not_negative(what: &str, duration: &Option<Duration>) -> ApiResult<()> {
-    if is_negative(duration) {
-        Err(ApiError::invalid(format!("An invalid {what} is set on request: negative duration")))
-    } else {
-        Ok(())
-    }
+    require!(!is_negative(duration), "An invalid {what} is set on request: negative duration")
 }
 
 pub fn priority(priority: &Option<Priority>) -> ApiResult<()> {
     let Some(priority) = priority else { return Ok(()) };
-    require(priority.priority_key >= 0, "priority key can't be negative")?;
-    require(priority.fairness_weight >= 0.0, "fairness weight must be greater than zero")?;
+    require!(priority.priority_key >= 0, "priority key can't be negative")?;
+    require!(priority.fairness_weight >= 0.0, "fairness weight must be greater than zero")?;
     fairness_key(&priority.fairness_key)
 }
 
 pub fn fairness_key(key: &str) -> ApiResult<()> {
-    require(key.len() <= 64, "fairness key length exceeds limit")
+    require!(key.len() <= 64, "fairness key length exceeds limit")
 }
 
 /// Fills in the defaults of a retry policy, and checks it.
 pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
-    require(!is_negative(&policy.initial_interval), "InitialInterval cannot be negative on retry policy.")?;
-    require(!is_negative(&policy.maximum_interval), "MaximumInterval cannot be negative on retry policy.")?;
+    require!(!is_negative(&policy.initial_interval), "InitialInterval cannot be negative on retry policy.")?;
+    require!(!is_negative(&policy.maximum_interval), "MaximumInterval cannot be negative on retry policy.")?;
     if duration_ms(&policy.initial_interval) == 0 {
         policy.initial_interval = duration(1_000);
     }
@@ -100,17 +90,17 @@ pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
     if policy.maximum_attempts == 1 {
         return Ok(());
     }
-    require(policy.backoff_coefficient >= 1.0, "BackoffCoefficient cannot be less than 1 on retry policy.")?;
-    require(policy.maximum_attempts >= 0, "MaximumAttempts cannot be negative on retry policy.")?;
+    require!(policy.backoff_coefficient >= 1.0, "BackoffCoefficient cannot be less than 1 on retry policy.")?;
+    require!(policy.maximum_attempts >= 0, "MaximumAttempts cannot be negative on retry policy.")?;
     let is_ordered = duration_ms(&policy.maximum_interval) >= initial_ms;
-    require(is_ordered, "MaximumInterval cannot be less than InitialInterval on retry policy.")
+    require!(is_ordered, "MaximumInterval cannot be less than InitialInterval on retry policy.")
 }
 
 /// Checks a request to start a workflow, and fills in its defaults. Search attributes are checked by the namespace.
 #[expect(deprecated, reason = "old SDKs still send the policy TERMINATE_IF_RUNNING")]
 pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     id("WorkflowId", &request.workflow_id)?;
-    id("WorkflowType", request.workflow_type.as_ref().map_or("", |kind| &kind.name))?;
+    workflow_type(&request.workflow_type)?;
     queue(&request.task_queue)?;
     length("RequestId", &request.request_id)?;
     length("Identity", &request.identity)?;
@@ -121,14 +111,14 @@ pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     request.retry_policy.iter_mut().try_for_each(retry_policy)?;
     priority(&request.priority)?;
     payloads(&request.input)?;
-    require(!is_oversized(request.memo.as_ref()), "Memo size exceeds limit.")?;
+    require!(!is_oversized(request.memo.as_ref()), "Memo size exceeds limit.")?;
     if !request.cron_schedule.is_empty() {
         calendar::check_cron(&request.cron_schedule)?;
         let has_delay = duration_ms(&request.workflow_start_delay) > 0;
-        require(!has_delay, "CronSchedule and WorkflowStartDelay may not be used together.")?;
+        require!(!has_delay, "CronSchedule and WorkflowStartDelay may not be used together.")?;
     }
     check_callbacks(&mut request.completion_callbacks, &request.links)?;
-    require(
+    require!(
         request.on_conflict_options.is_none_or(|it| it.attach_request_id || !it.attach_completion_callbacks),
         "attaching request ID is required for attaching completion callbacks",
     )?;
@@ -188,7 +178,7 @@ pub fn signal_with_start(
     };
     self::start(&mut start)?;
     let message = "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.";
-    require(start.workflow_id_conflict_policy() != Conflict::Fail, message)?;
+    require!(start.workflow_id_conflict_policy() != Conflict::Fail, "{message}")?;
     if start.workflow_id_conflict_policy() == Conflict::Unspecified {
         start.set_workflow_id_conflict_policy(Conflict::UseExisting);
     }

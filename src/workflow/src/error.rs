@@ -33,6 +33,14 @@ pub struct ApiError {
 
 pub type ApiResult<T> = Result<T, ApiError>;
 
+/// Evaluates to an `InvalidArgument` error unless the condition holds. Formats the message only in that case.
+#[macro_export]
+macro_rules! require {
+    ($condition:expr, $($message:tt)+) => {
+        if $condition { Ok(()) } else { Err($crate::ApiError::invalid(format!($($message)+))) }
+    };
+}
+
 pub fn ignore_not_found<T>(result: ApiResult<T>) -> ApiResult<Option<T>> {
     result.map(Some).or_else(|error| if error.code == ApiCode::NotFound { Ok(None) } else { Err(error) })
 }
@@ -52,6 +60,10 @@ impl ApiError {
 
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ApiCode::NotFound, message).with_detail(&details::NotFoundFailure::default())
+    }
+
+    pub fn already_exists(message: impl Into<String>, detail: &impl prost::Name) -> Self {
+        Self::new(ApiCode::AlreadyExists, message).with_detail(detail)
     }
 
     pub fn completed() -> Self {

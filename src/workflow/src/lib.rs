@@ -10,6 +10,7 @@ pub mod api;
 mod proto;
 pub mod time;
 
+#[macro_use]
 mod error;
 pub mod keys;
 

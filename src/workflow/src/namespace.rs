@@ -10,7 +10,6 @@ use crate::api::enums::{ArchivalState, IndexedValueType, NamespaceState, Replica
 use crate::api::namespace::{NamespaceConfig, NamespaceInfo, namespace_info};
 use crate::api::{Duration, common, details, operator, replication, service};
 use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, type_name};
-use crate::checks::require;
 use crate::deployment::Deployments;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::{MAX_PAYLOAD_BYTES, WorkflowLimits};
@@ -98,9 +97,9 @@ pub fn derived_uuid(text: &str) -> String {
 
 /// Checks that a namespace can have this name.
 pub fn check_namespace_name(name: &str) -> ApiResult<()> {
-    require(!name.is_empty(), "Namespace is empty.")?;
-    require(name.len() <= MAX_NAME_BYTES, "Namespace length exceeds limit.")?;
-    require(!name.contains(['\0', '/']), "The name of a namespace must not contain a slash or a zero byte.")
+    require!(!name.is_empty(), "Namespace is empty.")?;
+    require!(name.len() <= MAX_NAME_BYTES, "Namespace length exceeds limit.")?;
+    require!(!name.contains(['\0', '/']), "The name of a namespace must not contain a slash or a zero byte.")
 }
 
 pub fn namespace_not_found(name: &str) -> ApiError {
@@ -109,8 +108,8 @@ pub fn namespace_not_found(name: &str) -> ApiError {
 }
 
 pub fn namespace_already_exists(name: &str) -> ApiError {
-    ApiError::new(ApiCode::AlreadyExists, format!("Namespace {name:?} already exists"))
-        .with_detail(&details::NamespaceAlreadyExistsFailure {})
+    let detail = details::NamespaceAlreadyExistsFailure {};
+    ApiError::already_exists(format!("Namespace {name:?} already exists"), &detail)
 }
 
 impl Namespace {
@@ -174,12 +173,11 @@ impl Namespace {
     fn check_data(&self) -> ApiResult<()> {
         let data_bytes: usize = self.data.iter().map(|(key, value)| key.len() + value.len()).sum();
         let bytes = self.description.len() + self.owner.len() + data_bytes;
-        if bytes > MAX_SETTINGS_BYTES {
-            return Err(ApiError::invalid(format!(
-                "the description, owner and data of the namespace have {bytes} bytes, over the limit of \
-                 {MAX_SETTINGS_BYTES}"
-            )));
-        }
+        require!(
+            bytes <= MAX_SETTINGS_BYTES,
+            "the description, owner and data of the namespace have {bytes} bytes, over the limit of \
+             {MAX_SETTINGS_BYTES}"
+        )?;
         WorkflowLimits::parse(&self.data).map(drop)
     }
 
@@ -241,45 +239,38 @@ impl Namespace {
 
     /// Returns the type of a built-in or custom search attribute.
     pub fn attribute_type(&self, name: &str) -> Option<IndexedValueType> {
-        let built_in =
-            built_in_attributes().find(|(known, _)| *known == name).map(|(_, value_type)| value_type);
-        built_in.or_else(|| IndexedValueType::try_from(*self.custom_attributes.get(name)?).ok())
+        built_in_type(name).or_else(|| IndexedValueType::try_from(*self.custom_attributes.get(name)?).ok())
     }
 
     /// Returns the settings with more search attributes. Existing attributes keep their type.
     pub fn with_search_attributes(mut self, attributes: &HashMap<String, i32>) -> ApiResult<Self> {
-        require(!attributes.is_empty(), "SearchAttributes are not set on request.")?;
+        require!(!attributes.is_empty(), "SearchAttributes are not set on request.")?;
         for (name, value_type) in attributes.iter().collect::<BTreeMap<_, _>>() {
-            if name.is_empty() || name.len() > MAX_NAME_BYTES {
-                let message =
-                    format!("The name of a search attribute must have 1 to {MAX_NAME_BYTES} bytes.");
-                return Err(ApiError::invalid(message));
-            }
-            if name.starts_with("Temporal") || built_in_attributes().any(|(known, _)| known == name) {
-                return Err(ApiError::invalid(format!("Search attribute {name} is reserved by system.")));
-            }
-            if matches!(IndexedValueType::try_from(*value_type), Err(_) | Ok(IndexedValueType::Unspecified)) {
-                return Err(ApiError::invalid(format!("Unknown search attribute type: {value_type}.")));
-            }
+            let has_valid_length = (1..=MAX_NAME_BYTES).contains(&name.len());
+            require!(
+                has_valid_length,
+                "The name of a search attribute must have 1 to {MAX_NAME_BYTES} bytes."
+            )?;
+            let is_reserved = name.starts_with("Temporal") || built_in_type(name).is_some();
+            require!(!is_reserved, "Search attribute {name} is reserved by system.")?;
+            let is_known =
+                IndexedValueType::try_from(*value_type).is_ok_and(|it| it != IndexedValueType::Unspecified);
+            require!(is_known, "Unknown search attribute type: {value_type}.")?;
             self.custom_attributes.entry(name.clone()).or_insert(*value_type);
         }
-        if self.custom_attributes.len() > MAX_CUSTOM_ATTRIBUTES {
-            let message =
-                format!("A namespace can have at most {MAX_CUSTOM_ATTRIBUTES} custom search attributes.");
-            return Err(ApiError::invalid(message));
-        }
+        let has_room = self.custom_attributes.len() <= MAX_CUSTOM_ATTRIBUTES;
+        require!(has_room, "A namespace can have at most {MAX_CUSTOM_ATTRIBUTES} custom search attributes.")?;
         Ok(self)
     }
 
     /// Returns the settings without some search attributes. Runs keep their values.
     pub fn without_search_attributes(mut self, names: &[String]) -> ApiResult<Self> {
-        require(!names.is_empty(), "SearchAttributes are not set on request.")?;
+        require!(!names.is_empty(), "SearchAttributes are not set on request.")?;
         for name in names {
-            if built_in_attributes().any(|(known, _)| known == name) {
-                return Err(ApiError::invalid(format!(
-                    "Unable to remove non-custom search attributes: {name}."
-                )));
-            }
+            require!(
+                built_in_type(name).is_none(),
+                "Unable to remove non-custom search attributes: {name}."
+            )?;
             self.custom_attributes.remove(name);
         }
         Ok(self)
@@ -302,44 +293,44 @@ impl Namespace {
     ) -> ApiResult<()> {
         let Some(attributes) = attributes else { return Ok(()) };
         let (count, bytes) = (attributes.indexed_fields.len(), attributes.encoded_len());
-        if count > MAX_ATTRIBUTES {
-            let message = format!("number of search attributes {count} exceeds limit {MAX_ATTRIBUTES}");
-            return Err(ApiError::invalid(message));
-        }
+        require!(
+            count <= MAX_ATTRIBUTES,
+            "number of search attributes {count} exceeds limit {MAX_ATTRIBUTES}"
+        )?;
         // Sorted, so that the same request always gets the same error.
         for (name, payload) in attributes.indexed_fields.iter_mut().collect::<BTreeMap<_, _>>() {
-            self.check_attribute(name, payload).map_err(ApiError::invalid)?;
+            self.check_attribute(name, payload)?;
         }
-        if bytes > MAX_TOTAL_ATTRIBUTE_BYTES {
-            return Err(ApiError::invalid(format!(
-                "total size of search attributes {bytes} exceeds size limit {MAX_TOTAL_ATTRIBUTE_BYTES}"
-            )));
-        }
-        Ok(())
+        require!(
+            bytes <= MAX_TOTAL_ATTRIBUTE_BYTES,
+            "total size of search attributes {bytes} exceeds size limit {MAX_TOTAL_ATTRIBUTE_BYTES}"
+        )
     }
 
-    fn check_attribute(&self, name: &str, payload: &mut common::Payload) -> Result<(), String> {
-        if SYSTEM_ATTRIBUTES.iter().any(|(system, _)| *system == name) {
-            return Err(format!("{name} attribute can't be set in SearchAttributes"));
-        }
-        let value_type = self.attribute_type(name).ok_or_else(|| {
-            format!("Namespace {} has no mapping defined for search attribute {name}", self.name)
-        })?;
+    fn check_attribute(&self, name: &str, payload: &mut common::Payload) -> ApiResult<()> {
+        let is_system = SYSTEM_ATTRIBUTES.iter().any(|(system, _)| *system == name);
+        require!(!is_system, "{name} attribute can't be set in SearchAttributes")?;
+        let unknown =
+            || format!("Namespace {} has no mapping defined for search attribute {name}", self.name);
+        let value_type = self.attribute_type(name).ok_or_else(|| ApiError::invalid(unknown()))?;
         let bytes = payload.data.len();
-        if bytes > MAX_ATTRIBUTE_BYTES {
-            return Err(format!(
-                "search attribute {name} value size {bytes} exceeds size limit {MAX_ATTRIBUTE_BYTES}"
-            ));
-        }
+        require!(
+            bytes <= MAX_ATTRIBUTE_BYTES,
+            "search attribute {name} value size {bytes} exceeds size limit {MAX_ATTRIBUTE_BYTES}"
+        )?;
         let type_name = type_name(value_type);
-        if AttributeValue::decode(payload, value_type).is_none() {
-            let value = String::from_utf8_lossy(&payload.data);
-            let value = value.trim_matches('"');
-            return Err(format!("invalid value for search attribute {name} of type {type_name}: {value}"));
-        }
+        require!(
+            AttributeValue::decode(payload, value_type).is_some(),
+            "invalid value for search attribute {name} of type {type_name}: {}",
+            String::from_utf8_lossy(&payload.data).trim_matches('"')
+        )?;
         payload.metadata.insert("type".to_owned(), type_name.into());
         Ok(())
     }
+}
+
+fn built_in_type(name: &str) -> Option<IndexedValueType> {
+    built_in_attributes().find(|(known, _)| *known == name).map(|(_, value_type)| value_type)
 }
 
 fn checked_retention_ms(retention: &Option<Duration>) -> ApiResult<u64> {

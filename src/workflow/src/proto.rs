@@ -1,13 +1,12 @@
 //! Protobuf messages inside values that kvorum's codec stores.
 
-use std::ops::{Deref, DerefMut};
-
 use bytes::Bytes;
+use derive_more::{Deref, DerefMut};
 use prost::Message;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Serializes a message in protobuf's encoding, so that stored values survive updates of Temporal's API.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default, Deref, DerefMut)]
 pub struct Proto<T>(pub T);
 
 impl<T: Message> Serialize for Proto<T> {
@@ -19,20 +18,6 @@ impl<T: Message> Serialize for Proto<T> {
 impl<'de, T: Message + Default> Deserialize<'de> for Proto<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         T::decode(&Bytes::deserialize(deserializer)?[..]).map(Self).map_err(de::Error::custom)
-    }
-}
-
-impl<T> Deref for Proto<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
-    }
-}
-
-impl<T> DerefMut for Proto<T> {
-    fn deref_mut(&mut self) -> &mut T {
-        &mut self.0
     }
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::enums::TaskQueueType;
 use crate::api::queue::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
 use crate::api::service::UpdateTaskQueueConfigRequest;
-use crate::checks::{self, require};
+use crate::checks;
 use crate::error::{ApiError, ApiResult};
 use crate::proto::Proto;
 use crate::time::timestamp;
@@ -70,13 +70,12 @@ impl QueueSettings {
                 !types.is_empty()
             });
         }
-        match self.size_bytes() {
-            ..=MAX_SETTINGS_BYTES => Ok(()),
-            bytes => Err(ApiError::invalid(format!(
-                "the settings of the namespace's task queues would have {bytes} bytes, over the limit of \
-                 {MAX_SETTINGS_BYTES}. Nothing was changed: remove unused rate limits or weights"
-            ))),
-        }
+        let bytes = self.size_bytes();
+        require!(
+            bytes <= MAX_SETTINGS_BYTES,
+            "the settings of the namespace's task queues would have {bytes} bytes, over the limit of \
+             {MAX_SETTINGS_BYTES}. Nothing was changed: remove unused rate limits or weights"
+        )
     }
 
     fn size_bytes(&self) -> usize {
@@ -87,10 +86,7 @@ impl QueueSettings {
 }
 
 fn check_weight_count(count: usize) -> ApiResult<()> {
-    require(
-        count <= MAX_WEIGHTS,
-        &format!("too many fairness weight overrides: got {count}, maximum {MAX_WEIGHTS}"),
-    )
+    require!(count <= MAX_WEIGHTS, "too many fairness weight overrides: got {count}, maximum {MAX_WEIGHTS}")
 }
 
 pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<()> {
@@ -100,9 +96,12 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
         checks::length("Reason", &update.reason)?;
         if let Some(limit) = update.rate_limit {
             let is_allowed = request.task_queue_type() > TaskQueueType::Workflow;
-            require(is_allowed, "Setting rate limit on workflow task queues is not allowed.")?;
+            require!(is_allowed, "Setting rate limit on workflow task queues is not allowed.")?;
             let is_valid = (0.0..=f32::MAX).contains(&limit.requests_per_second);
-            require(is_valid, "RequestsPerSecond for UpdateQueueRateLimit rate limit must be non-negative.")?;
+            require!(
+                is_valid,
+                "RequestsPerSecond for UpdateQueueRateLimit rate limit must be non-negative."
+            )?;
         }
     }
     if request.update_fairness_key_rate_limit_default.as_ref().is_some_and(|it| it.rate_limit.is_some()) {
@@ -114,16 +113,13 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
     let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
     check_weight_count(set.len() + unset.len())?;
     for key in set.keys().chain(unset) {
-        require(!key.is_empty(), "fairness weight override key must not be empty")?;
+        require!(!key.is_empty(), "fairness weight override key must not be empty")?;
         checks::fairness_key(key)?;
     }
     for (key, weight) in set.iter().collect::<BTreeMap<_, _>>() {
-        require(
-            *weight > 0.0,
-            &format!("invalid fairness weight for key {key:?}: must be greater than zero"),
-        )?;
-        let message = format!("fairness weight override key {key:?} present in both set and unset lists");
-        require(!unset.contains(key), &message)?;
+        require!(*weight > 0.0, "invalid fairness weight for key {key:?}: must be greater than zero")?;
+        let is_unset = unset.contains(key);
+        require!(!is_unset, "fairness weight override key {key:?} present in both set and unset lists")?;
     }
     Ok(())
 }

@@ -32,6 +32,16 @@ pub fn duration_ms(duration: &Option<Duration>) -> u64 {
     ms.max(0).cast_unsigned().min(MAX_DURATION_MS)
 }
 
+/// Like [`duration`], but returns `None` for 0.
+pub fn optional_duration(ms: u64) -> Option<Duration> {
+    duration(ms).filter(|_| ms > 0)
+}
+
+/// Like [`duration_ms`], but returns `None` instead of 0.
+pub fn optional_ms(duration: &Option<Duration>) -> Option<u64> {
+    Some(duration_ms(duration)).filter(|ms| *ms > 0)
+}
+
 pub fn is_negative(duration: &Option<Duration>) -> bool {
     duration.is_some_and(|duration| duration.seconds < 0 || duration.nanos < 0)
 }

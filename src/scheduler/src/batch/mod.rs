@@ -9,8 +9,6 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use kvorum_visibility::ListQuery;
-use kvorum_workflow::ExecutionKind;
-use kvorum_workflow::Proto;
 use kvorum_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
 use kvorum_workflow::api::common::reset_options::Target;
 use kvorum_workflow::api::common::{Execution, WorkflowExecution};
@@ -21,19 +19,17 @@ use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::api::service::start_batch_operation_request::Operation;
 use kvorum_workflow::api::workflow::{ResetPointInfo, WorkflowExecutionInfo};
 use kvorum_workflow::api::{details, service};
-use kvorum_workflow::checks;
-use kvorum_workflow::keys::ObjectName;
 use kvorum_workflow::machine::{
     ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, check_options,
 };
 use kvorum_workflow::namespace::{Namespace, derived_uuid};
 use kvorum_workflow::time::{duration_ms, timestamp, unix_ms};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require};
 
 const MAX_LISTED_TARGETS: usize = 1000;
 const MAX_PAGE_TARGETS: usize = 100;
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct BatchOperationRecord {
     pub name: ObjectName,
     /// Its workflows are always in `target_executions`.
@@ -61,7 +57,7 @@ pub enum BatchOperationEffect {
     Terminate(service::TerminateWorkflowExecutionRequest),
     Cancel(service::RequestCancelWorkflowExecutionRequest),
     Signal(service::SignalWorkflowExecutionRequest),
-    Delete(service::DeleteWorkflowExecutionRequest),
+    Delete,
     /// The driver must find the id of the event in the run's history, and add it to the request.
     Reset(service::ResetWorkflowExecutionRequest, BatchOperationResetPoint),
     ControlActivities(ActivityControl),
@@ -120,27 +116,22 @@ impl BatchOperationRecord {
         let sources =
             [request.visibility_query.len(), request.executions.len(), request.target_executions.len()];
         let sources = sources.iter().filter(|length| **length > 0).count();
-        if sources == 0 || request.reason.is_empty() || request.operation.is_none() {
-            return Err(ApiError::invalid(
-                "must provide required parameters: BatchType,Reason,Namespace, AND one of (Query OR Executions OR \
-                 TargetExecutions)",
-            ));
-        }
-        checks::require(
-            sources == 1,
-            "visibility query, executions, and target executions are mutually exclusive",
+        require!(
+            sources > 0 && !request.reason.is_empty() && request.operation.is_some(),
+            "must provide required parameters: BatchType,Reason,Namespace, AND one of (Query OR Executions OR \
+             TargetExecutions)",
         )?;
+        require!(sources == 1, "visibility query, executions, and target executions are mutually exclusive")?;
         request.target_executions.extend(request.executions.drain(..).map(|run| Execution {
             r#type: ExecutionType::Workflow.into(),
             business_id: run.workflow_id,
             run_id: run.run_id,
         }));
         let listed = request.target_executions.len();
-        if listed > MAX_LISTED_TARGETS {
-            return Err(ApiError::invalid(format!(
-                "the batch operation lists {listed} workflows, over the limit of {MAX_LISTED_TARGETS}"
-            )));
-        }
+        require!(
+            listed <= MAX_LISTED_TARGETS,
+            "the batch operation lists {listed} workflows, over the limit of {MAX_LISTED_TARGETS}"
+        )?;
         for target in &request.target_executions {
             checks::id("WorkflowId", &target.business_id)?;
             checks::run_id(&target.run_id)?;
@@ -151,12 +142,8 @@ impl BatchOperationRecord {
             started_ms: now_ms,
             call_id,
             resume_ms: now_ms,
-            closed_ms: None,
-            has_failed: false,
             total: (listed > 0).then_some(listed as u64),
-            succeeded: 0,
-            failed: 0,
-            page_token: Vec::new(),
+            ..Self::default()
         };
         let query = &record.request.visibility_query;
         if !query.is_empty() {
@@ -182,11 +169,8 @@ impl BatchOperationRecord {
             return Ok(());
         }
         let state = if self.closed_ms.is_some() { "already finished" } else { "is already running" };
-        Err(ApiError::new(
-            ApiCode::AlreadyExists,
-            format!("Workflow execution {state}. WorkflowId: {}.", self.name.id),
-        )
-        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default()))
+        let message = format!("Workflow execution {state}. WorkflowId: {}.", self.name.id);
+        Err(ApiError::already_exists(message, &details::WorkflowExecutionAlreadyStartedFailure::default()))
     }
 
     pub fn target_kind(&self) -> ExecutionKind {
@@ -199,19 +183,11 @@ impl BatchOperationRecord {
 
     /// Returns the query that selects the workflows, or `None` if the request lists them.
     pub fn query(&self) -> Option<String> {
+        use BatchOperationType::{DeleteActivity, DeleteWorkflow, ResetWorkflow};
         let query = Some(&self.request.visibility_query).filter(|query| !query.is_empty())?;
-        let applies_to_closed = matches!(
-            self.request.operation,
-            Some(
-                Operation::DeletionOperation(_)
-                    | Operation::DeleteActivitiesOperation(_)
-                    | Operation::ResetOperation(_)
-            )
-        );
-        Some(if applies_to_closed {
-            query.clone()
-        } else {
-            format!("({query}) AND ExecutionStatus IN ('Running', 'Paused')")
+        Some(match self.kind().0 {
+            DeleteWorkflow | DeleteActivity | ResetWorkflow => query.clone(),
+            _ => format!("({query}) AND ExecutionStatus IN ('Running', 'Paused')"),
         })
     }
 
@@ -292,10 +268,7 @@ impl BatchOperationRecord {
                 })
             }
             Some(Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_)) => {
-                BatchOperationEffect::Delete(service::DeleteWorkflowExecutionRequest {
-                    namespace,
-                    workflow_execution,
-                })
+                BatchOperationEffect::Delete
             }
             Some(Operation::ResetOperation(reset)) => {
                 let request = service::ResetWorkflowExecutionRequest {
@@ -451,6 +424,8 @@ impl BatchOperationRecord {
 
 /// Completes `base` for an operation that changes activities.
 fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> ApiResult<ActivityControl> {
+    let unselected =
+        || ApiError::invalid("Either activity type must be set, or match all should be set to true");
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
         ($it:ident, $module:ident) => {{
@@ -458,11 +433,7 @@ fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> 
             match $it.activity {
                 Some(Activity::Type(name)) if !name.is_empty() => ActivitySelector::Type(name),
                 Some(Activity::MatchAll(true)) => ActivitySelector::All,
-                _ => {
-                    return Err(ApiError::invalid(
-                        "Either activity type must be set, or match all should be set to true",
-                    ));
-                }
+                _ => return Err(unselected()),
             }
         }};
     }

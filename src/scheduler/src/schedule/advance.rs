@@ -36,7 +36,8 @@ impl ScheduleRecord {
     /// workflow closes first.
     pub fn wake_ms(&self) -> Option<u64> {
         let can_start = |action| self.running.is_none() || self.overlap_policy(action) == AllowAll;
-        if self.backfill_room() > 0 || !self.starting.is_empty() || self.eligible_actions().any(can_start) {
+        let can_backfill = !self.backfills.is_empty() && self.waiting.len() < MAX_WAITING_FOR_BACKFILLS;
+        if can_backfill || !self.starting.is_empty() || self.eligible_actions().any(can_start) {
             return Some(0);
         }
         self.next_due_ms().filter(|_| self.is_active())
@@ -112,35 +113,21 @@ impl ScheduleRecord {
         }
     }
 
-    /// Returns how many actions a backfill may add now.
-    fn backfill_room(&self) -> usize {
-        if self.backfills.is_empty() {
-            0
-        } else {
-            MAX_WAITING_FOR_BACKFILLS.saturating_sub(self.waiting.len())
-        }
-    }
-
     fn enqueue_backfill(&mut self) {
-        let room = self.backfill_room();
         let Some(mut backfill) = self.backfills.pop_front() else { return };
         let timetable = self.timetable();
         let mut times = timetable.after(backfill.handled_until_ms);
-        for _ in 0..room {
-            match times.next() {
-                Some(time) if time.due_ms <= backfill.end_ms => {
+        for _ in self.waiting.len()..MAX_WAITING_FOR_BACKFILLS {
+            match (times.next(), times.interrupted_at_ms()) {
+                (Some(time), _) if time.due_ms <= backfill.end_ms => {
                     backfill.handled_until_ms = time.nominal_ms;
                     self.enqueue(WaitingAction::manual(time, backfill.overlap_policy));
                 }
-                Some(_) => return,
-                None => {
-                    let Some(searched_ms) = times.interrupted_at_ms().filter(|ms| *ms < backfill.end_ms)
-                    else {
-                        return;
-                    };
+                (None, Some(searched_ms)) if searched_ms < backfill.end_ms => {
                     backfill.handled_until_ms = searched_ms;
                     break;
                 }
+                _ => return,
             }
         }
         self.backfills.push_front(backfill);
@@ -189,15 +176,9 @@ impl ScheduleRecord {
         }
         self.planned_count += 1;
         let Self { name, created_ms, planned_count, .. } = &*self;
-        self.starting.push_back(PlannedStart {
-            action,
-            workflow_id: format!(
-                "{}-{}",
-                self.definition.workflow.workflow_id,
-                format_second(action.nominal_ms)
-            ),
-            request_id: derived_uuid(&format!("schedule {} {created_ms} {planned_count}", name.id)),
-            is_tracked,
-        });
+        let request_id = derived_uuid(&format!("schedule {} {created_ms} {planned_count}", name.id));
+        let workflow_id =
+            format!("{}-{}", self.definition.workflow.workflow_id, format_second(action.nominal_ms));
+        self.starting.push_back(PlannedStart { action, workflow_id, request_id, is_tracked });
     }
 }

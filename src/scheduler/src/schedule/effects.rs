@@ -170,12 +170,7 @@ impl ScheduleRecord {
             start_workflow_status: WorkflowExecutionStatus::Running.into(),
         }));
         if start.is_tracked {
-            self.running = Some(TrackedWorkflow {
-                workflow_id: start.workflow_id,
-                first_run_id: run_id.to_owned(),
-                run_id: run_id.to_owned(),
-                stopped_for: None,
-            });
+            self.running = Some(TrackedWorkflow::new(start.workflow_id, run_id.to_owned()));
         }
     }
 

@@ -8,7 +8,7 @@ use kvorum_workflow::api::service::{CreateScheduleRequest, DescribeScheduleRespo
 use kvorum_workflow::calendar::ActionTime;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::{duration_ms, unix_ms};
-use kvorum_workflow::{ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiResult, Proto, require};
 
 impl ScheduleRecord {
     /// Returns a held schedule. `now_ms` is the time of the description.
@@ -18,15 +18,13 @@ impl ScheduleRecord {
         namespace: &Namespace,
         now_ms: u64,
     ) -> ApiResult<Self> {
-        let DescribeScheduleResponse { schedule, info, memo, search_attributes, .. } = original;
-        let (schedule_id, request_id, mut info) =
-            (id.to_owned(), "import".to_owned(), info.unwrap_or_default());
+        let mut info = original.info.unwrap_or_default();
         let request = CreateScheduleRequest {
-            schedule_id,
-            request_id,
-            schedule,
-            memo,
-            search_attributes,
+            schedule_id: id.to_owned(),
+            request_id: "import".to_owned(),
+            schedule: original.schedule,
+            memo: original.memo,
+            search_attributes: original.search_attributes,
             ..Default::default()
         };
         let mut record = Self::create(request, namespace, now_ms)?;
@@ -44,12 +42,8 @@ impl ScheduleRecord {
         }
         let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
         record.recent_actions = info.recent_actions.into_iter().skip(older).map(Proto).collect();
-        record.running = info.running_workflows.pop().map(|run| TrackedWorkflow {
-            workflow_id: run.workflow_id,
-            first_run_id: run.run_id.clone(),
-            run_id: run.run_id,
-            stopped_for: None,
-        });
+        record.running =
+            info.running_workflows.pop().map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
         record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0))?;
         Ok(record)
     }
@@ -64,11 +58,10 @@ impl ScheduleRecord {
     /// A description has only the number of buffered starts. They get the times that follow the last action. If there are too
     /// few of these, the other starts come from triggers or backfills, and get the time of the last action.
     fn restore_buffer(&mut self, count: usize) -> ApiResult<()> {
-        if count > MAX_WAITING_ACTIONS {
-            return Err(ApiError::invalid(format!(
-                "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
-            )));
-        }
+        require!(
+            count <= MAX_WAITING_ACTIONS,
+            "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
+        )?;
         let times_ms = self.recent_actions.iter().map(|action| unix_ms(&action.schedule_time));
         let last_ms = times_ms.fold(self.created_ms, u64::max);
         let buffers = !matches!(self.definition.policies.overlap_policy(), Skip | AllowAll);

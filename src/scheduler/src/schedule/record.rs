@@ -107,6 +107,12 @@ pub(super) struct TrackedWorkflow {
     pub(super) stopped_for: Option<i32>,
 }
 
+impl TrackedWorkflow {
+    pub(super) fn new(workflow_id: String, run_id: String) -> Self {
+        Self { workflow_id, first_run_id: run_id.clone(), run_id, stopped_for: None }
+    }
+}
+
 impl ScheduleRecord {
     pub fn conflict_token(&self) -> Vec<u8> {
         self.revision.to_be_bytes().to_vec()

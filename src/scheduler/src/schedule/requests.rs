@@ -3,7 +3,6 @@
 use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
-use kvorum_workflow::Proto;
 use kvorum_workflow::api::common::{Memo, SearchAttributes};
 use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
 use kvorum_workflow::api::schedule::{Schedule, SchedulePatch, schedule_action};
@@ -11,13 +10,11 @@ use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
 use kvorum_workflow::api::{details, service};
 use kvorum_workflow::attributes::AttributeValue;
 use kvorum_workflow::calendar::{ActionTime, canonical_spec};
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::deployment::check_override;
-use kvorum_workflow::keys::ObjectName;
 use kvorum_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::{duration, duration_ms, unix_ms};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
 const ID_PREFIX: &str = "temporal-sys-scheduler:";
@@ -39,8 +36,8 @@ pub fn schedule_not_found(id: &str) -> ApiError {
 }
 
 pub fn check_schedule_id(id: &str) -> ApiResult<()> {
-    require(!id.is_empty(), "ScheduleId is not set on request.")?;
-    check_length("WorkflowId", ID_PREFIX.len() + id.len(), MAX_ID_BYTES)
+    require!(!id.is_empty(), "ScheduleId is not set on request.")?;
+    checks::size("WorkflowId", ID_PREFIX.len() + id.len(), MAX_ID_BYTES)
 }
 
 impl ScheduleRecord {
@@ -72,11 +69,8 @@ impl ScheduleRecord {
         if request_id == self.create_request_id {
             return Ok(());
         }
-        Err(ApiError::new(
-            ApiCode::AlreadyExists,
-            format!("schedule {:?} is already registered", self.name.id),
-        )
-        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default()))
+        let message = format!("schedule {:?} is already registered", self.name.id);
+        Err(ApiError::already_exists(message, &details::WorkflowExecutionAlreadyStartedFailure::default()))
     }
 
     pub fn update(
@@ -114,7 +108,7 @@ impl ScheduleRecord {
         if self.is_repeated(request_id)? {
             return Ok(());
         }
-        check_length("Notes", patch.pause.len().max(patch.unpause.len()), MAX_NOTE_BYTES)?;
+        checks::size("Notes", patch.pause.len().max(patch.unpause.len()), MAX_NOTE_BYTES)?;
         if self.backfills.len() + patch.backfill_request.len() > MAX_BACKFILLS {
             return Err(ApiError::precondition(format!(
                 "a schedule can have at most {MAX_BACKFILLS} unfinished backfills"
@@ -170,7 +164,7 @@ fn check_labels(
     attributes: &mut Option<SearchAttributes>,
     namespace: &Namespace,
 ) -> ApiResult<()> {
-    check_length("Memo", memo.as_ref().map_or(0, Memo::encoded_len), MAX_MEMO_BYTES)?;
+    checks::size("Memo", memo.as_ref().map_or(0, Memo::encoded_len), MAX_MEMO_BYTES)?;
     namespace.check_search_attributes(attributes)?;
     if let Some(attributes) = attributes {
         attributes.indexed_fields.retain(|name, payload| {
@@ -184,10 +178,10 @@ fn check_labels(
 }
 
 fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDefinition> {
-    check_length("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
+    checks::size("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
     let spec = canonical_spec(schedule.spec.unwrap_or_default())?;
     // The structured form of a cron string is larger than its text.
-    check_length("ScheduleSpec", spec.encoded_len(), MAX_SPEC_BYTES)?;
+    checks::size("ScheduleSpec", spec.encoded_len(), MAX_SPEC_BYTES)?;
     let Some(schedule_action::Action::StartWorkflow(mut workflow)) =
         schedule.action.and_then(|action| action.action)
     else {
@@ -209,29 +203,17 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
 
 fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
     use WorkflowIdReusePolicy::{AllowDuplicate, Unspecified};
-    check_length("WorkflowId", workflow.workflow_id.len() + ID_SUFFIX_BYTES, MAX_ID_BYTES)?;
-    checks::id(
-        "WorkflowType",
-        workflow.workflow_type.as_ref().map_or("", |workflow_type| &workflow_type.name),
-    )?;
+    checks::size("WorkflowId", workflow.workflow_id.len() + ID_SUFFIX_BYTES, MAX_ID_BYTES)?;
+    checks::workflow_type(&workflow.workflow_type)?;
     checks::queue(&workflow.task_queue)?;
     workflow.task_queue.iter_mut().for_each(|queue| queue.set_kind(TaskQueueKind::Normal));
     checks::not_negative("WorkflowExecutionTimeoutSeconds", &workflow.workflow_execution_timeout)?;
     checks::not_negative("WorkflowRunTimeoutSeconds", &workflow.workflow_run_timeout)?;
     checks::not_negative("WorkflowTaskTimeoutSeconds", &workflow.workflow_task_timeout)?;
     checks::priority(&workflow.priority)?;
-    require(workflow.cron_schedule.is_empty(), "Scheduled workflow must not contain CronSchedule")?;
+    require!(workflow.cron_schedule.is_empty(), "Scheduled workflow must not contain CronSchedule")?;
     let has_default_policy = matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate);
-    require(has_default_policy, "Scheduled workflow must not contain WorkflowIDReusePolicy")?;
+    require!(has_default_policy, "Scheduled workflow must not contain WorkflowIDReusePolicy")?;
     workflow.versioning_override.iter_mut().try_for_each(check_override)?;
     workflow.retry_policy.iter_mut().try_for_each(checks::retry_policy)
-}
-
-fn check_length(what: &str, bytes: usize, max_bytes: usize) -> ApiResult<()> {
-    if bytes > max_bytes {
-        return Err(ApiError::invalid(format!(
-            "{what} exceeds maximum allowed length ({bytes}/{max_bytes})"
-        )));
-    }
-    Ok(())
 }

@@ -150,11 +150,8 @@ impl<'q> ListPlan<'q> {
                 "CloseTime" if is_closed => 0,
                 _ => return evaluate_for_status(test, status),
             };
-            Some(
-                test.accepts(&AttributeValue::Integer(
-                    (i128::from(time_ms) - i128::from(age_ms)) * NS_PER_MS,
-                )),
-            )
+            let time_ns = (i128::from(time_ms) - i128::from(age_ms)) * NS_PER_MS;
+            Some(test.accepts(&AttributeValue::Integer(time_ns)))
         })
     }
 }

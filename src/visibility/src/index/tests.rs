@@ -89,7 +89,7 @@ impl ModelRows {
         }
         while walk.position().is_some_and(|position| page.covers(&position)) {
             for (position, row) in ready(walk.step()).rows {
-                if query.matches_run(&decode_listing(&row).unwrap()) {
+                if query.matches(&decode_listing(&row).unwrap()) {
                     page.insert(position, row);
                 }
             }
@@ -114,7 +114,7 @@ impl ModelRows {
                 counts.merge(found.counted);
                 for (position, row) in found.rows {
                     let run = decode_listing(&row).unwrap();
-                    counts.add(run.status, query.matches_run(&run).into());
+                    counts.add(run.status, query.matches(&run).into());
                     last = position;
                 }
             }
@@ -226,7 +226,7 @@ proptest! {
             let (mut expected, mut counts) = (BTreeMap::new(), RunCounts::default());
             for (key, row) in store.live().filter(|it| ListPart::of_listing(it.0).is_some_and(|it| it.0.kind == query.kind)) {
                 let run = decode_listing(row).unwrap();
-                if query.matches_run(&run) {
+                if query.matches(&run) {
                     expected.insert(key.slice(3..), row.clone());
                     counts.add(run.status, 1);
                 }

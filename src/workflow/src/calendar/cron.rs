@@ -50,10 +50,7 @@ pub fn check_cron(expression: &str) -> ApiResult<()> {
         return Ok(());
     }
     let cron = WorkflowCron::parse(expression).ok_or_else(|| ApiError::invalid("invalid CronSchedule."))?;
-    match cron.next_ms(0) {
-        Some(_) => Ok(()),
-        None => Err(ApiError::invalid("invalid CronSchedule, no time can be found to satisfy the schedule")),
-    }
+    require!(cron.next_ms(0).is_some(), "invalid CronSchedule, no time can be found to satisfy the schedule")
 }
 
 /// Returns the first time after `after_ms` at which a cron workflow runs. It is always a whole second.

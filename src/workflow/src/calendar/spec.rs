@@ -21,15 +21,9 @@ pub fn canonical_spec(mut spec: ScheduleSpec) -> ApiResult<ScheduleSpec> {
 
 #[expect(deprecated, reason = "old clients still send `exclude_calendar`")]
 fn convert_texts(spec: &mut ScheduleSpec) -> Result<(), String> {
-    let entries = [
-        spec.structured_calendar.len(),
-        spec.calendar.len(),
-        spec.cron_string.len(),
-        spec.interval.len(),
-        spec.exclude_structured_calendar.len(),
-        spec.exclude_calendar.len(),
-    ];
-    let entries: usize = entries.iter().sum();
+    let calendars = spec.structured_calendar.len() + spec.calendar.len() + spec.cron_string.len();
+    let exclusions = spec.exclude_structured_calendar.len() + spec.exclude_calendar.len();
+    let entries = calendars + spec.interval.len() + exclusions;
     if entries > MAX_SPEC_ENTRIES {
         return Err(format!(
             "it has {entries} calendars and intervals, over the limit of {MAX_SPEC_ENTRIES}"

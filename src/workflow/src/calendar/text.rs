@@ -37,15 +37,14 @@ pub(super) fn expand_shorthand(text: &str) -> &str {
 
 /// Converts the 5, 6 or 7 fields of a cron string.
 pub(super) fn cron_calendar(fields: &[&str]) -> Result<StructuredCalendarSpec, String> {
-    let fields = match *fields {
-        [minute, hour, day, month, weekday] => ["", minute, hour, day, month, weekday, ""],
-        [minute, hour, day, month, weekday, year] => ["", minute, hour, day, month, weekday, year],
-        [second, minute, hour, day, month, weekday, year] => {
-            [second, minute, hour, day, month, weekday, year]
-        }
+    // The year is optional. So is the second, which comes first.
+    let mut all = [""; 7];
+    match fields.len() {
+        count @ (5 | 6) => all[1..=count].copy_from_slice(fields),
+        7 => all.copy_from_slice(fields),
         _ => return Err("CronString does not have 5-7 fields".to_owned()),
-    };
-    parse_fields(fields, "")
+    }
+    parse_fields(all, "")
 }
 
 pub(super) fn structured_calendar(calendar: &CalendarSpec) -> Result<StructuredCalendarSpec, String> {

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use super::state::{Deployment, Deployments, Drainage, VersionState};
 use super::version::{UNVERSIONED, WorkerVersion};
-use crate::checks::require;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use kvorum_types::codec;
 
@@ -189,26 +188,20 @@ impl Deployment {
         let DeploymentRequest { deployment, build_id, identity, change } = request;
         match change {
             DeploymentChange::Create { request_id } => {
-                check_repeated(
-                    &self.request_id,
-                    request_id,
-                    &format!("Worker Deployment with name {deployment:?}"),
-                )?;
+                let what = format!("Worker Deployment with name {deployment:?}");
+                check_repeated(&self.request_id, request_id, &what)?;
             }
             DeploymentChange::CreateVersion { request_id } => {
                 let what = format!("Worker Deployment Version \"{deployment}.{build_id}\"");
-                check_repeated(
-                    &self.add_version(build_id, request_id, now_ms).request_id,
-                    request_id,
-                    &what,
-                )?;
+                let version = self.add_version(build_id, request_id, now_ms);
+                check_repeated(&version.request_id, request_id, &what)?;
             }
             DeploymentChange::AddQueue { name, kind } => {
                 let queues = &mut self.add_version(build_id, "", now_ms).queues;
                 queues.entry(name.clone()).or_default().insert(*kind);
                 check_limit("number of the version's task queues", queues.len(), MAX_ENTRIES)?;
             }
-            DeploymentChange::Route(routing) => self.route(build_id, identity, routing, now_ms)?,
+            DeploymentChange::Route(routing) => self.route(request, routing, now_ms)?,
             DeploymentChange::SetManager { manager, conflict_token } if *manager != self.manager => {
                 self.use_token(conflict_token, identity)?;
                 self.manager.clone_from(manager);
@@ -221,10 +214,10 @@ impl Deployment {
                 }
                 version.modifier.clone_from(identity);
                 let size_bytes = codec::encode_message(&version.metadata).len();
-                let message = format!(
+                require!(
+                    size_bytes <= MAX_METADATA_BYTES,
                     "the metadata would have {size_bytes} bytes, over the limit of {MAX_METADATA_BYTES}"
-                );
-                require(size_bytes <= MAX_METADATA_BYTES, &message)?;
+                )?;
             }
             DeploymentChange::NoteRuns { has_runs, at_ms } => {
                 let drainage = self.versions.get_mut(build_id).and_then(|it| it.drainage.as_mut());
@@ -273,13 +266,8 @@ impl Deployment {
         )))
     }
 
-    fn route(
-        &mut self,
-        build_id: &str,
-        identity: &str,
-        change: &RoutingChange,
-        now_ms: u64,
-    ) -> ApiResult<()> {
+    fn route(&mut self, request: &DeploymentRequest, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
+        let (build_id, identity) = (&*request.build_id, &*request.identity);
         let (old_current, old_ramping) = (self.current.clone(), self.ramping.clone());
         let (current, ramping, percent) = match change.ramp_percent {
             None if self.is_ramping(build_id) => (build_id, None, 0.0),
@@ -303,12 +291,9 @@ impl Deployment {
         if !build_id.is_empty() {
             self.activate(build_id, change, now_ms)?;
         }
-        for old in old_ramping
-            .iter()
-            .chain([&old_current])
-            .filter(|old| *old != current && Some(old.as_str()) != ramping)
-        {
-            if let Some(version) = self.versions.get_mut(old) {
+        for old in old_ramping.iter().chain([&old_current]) {
+            let is_routed = old == current || Some(old.as_str()) == ramping;
+            if !is_routed && let Some(version) = self.versions.get_mut(old) {
                 (version.routed_ms, version.deactivated_ms) = (Some(now_ms), Some(now_ms));
                 version.drainage =
                     Some(Drainage { is_drained: false, changed_ms: now_ms, checked_ms: now_ms });

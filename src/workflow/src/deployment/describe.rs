@@ -67,6 +67,7 @@ impl Deployment {
             None if state.queues.is_empty() => (Status::Created, 0),
             None => (Status::Inactive, 0),
         };
+        let since = |role, changed_ms: Option<u64>| changed_ms.filter(|_| status == role).and_then(timestamp);
         WorkerDeploymentVersionSummary {
             version: version.dotted(),
             deployment_version: Some(version.message()),
@@ -78,14 +79,8 @@ impl Deployment {
                 last_changed_time: timestamp(drainage.changed_ms),
                 last_checked_time: timestamp(drainage.checked_ms),
             }),
-            current_since_time: self
-                .current_changed_ms
-                .filter(|_| status == Status::Current)
-                .and_then(timestamp),
-            ramping_since_time: self
-                .ramping_changed_ms
-                .filter(|_| status == Status::Ramping)
-                .and_then(timestamp),
+            current_since_time: since(Status::Current, self.current_changed_ms),
+            ramping_since_time: since(Status::Ramping, self.ramping_changed_ms),
             routing_update_time: state.routed_ms.and_then(timestamp),
             first_activation_time: state.activated_ms.and_then(timestamp),
             last_current_time: state.last_current_ms.and_then(timestamp),

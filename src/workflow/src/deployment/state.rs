@@ -150,10 +150,8 @@ impl Deployment {
 
     fn routing(&self, queue: &str, kind: TaskQueueType) -> Option<QueueRouting> {
         let member = |build_id: &str| {
-            self.versions
-                .get(build_id)
-                .filter(|it| it.has_queue(queue, kind))
-                .and_then(|_| self.named(build_id))
+            self.versions.get(build_id).filter(|it| it.has_queue(queue, kind))?;
+            self.named(build_id)
         };
         let (current, ramping) = (member(&self.current), self.ramping.as_deref().and_then(member));
         (current.is_some() || ramping.is_some()).then_some(QueueRouting {

@@ -1,20 +1,21 @@
 //! The name of a version, and its spellings in requests.
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::api::deployment::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use crate::api::enums::{VersioningBehavior, WorkerVersioningMode};
 use crate::api::workflow::VersioningOverride;
 use crate::api::workflow::versioning_override::{Override, PinnedOverride, PinnedOverrideBehavior};
-use crate::checks::require;
 use crate::error::{ApiError, ApiResult};
 
 /// Stands for workers without versioning in the API's older fields.
 pub const UNVERSIONED: &str = "__unversioned__";
 const MAX_NAME_BYTES: usize = 255;
 
-/// A deployment and a build id. Displayed as `DEPLOYMENT:BUILD`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+/// A deployment and a build id.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Display, Serialize, Deserialize)]
+#[display("{deployment}:{build_id}")]
 pub struct WorkerVersion {
     pub deployment: String,
     pub build_id: String,
@@ -65,24 +66,16 @@ impl From<&WorkerDeploymentVersion> for WorkerVersion {
     }
 }
 
-impl std::fmt::Display for WorkerVersion {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}:{}", self.deployment, self.build_id)
-    }
-}
-
 fn check_name(what: &str, name: &str) -> ApiResult<()> {
-    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with("__") || name.contains('\0') {
-        return Err(ApiError::invalid(format!(
-            "the {what} must have 1 to {MAX_NAME_BYTES} bytes, contain no zero byte, and not start with '__'"
-        )));
-    }
-    Ok(())
+    require!(
+        (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.starts_with("__") && !name.contains('\0'),
+        "the {what} must have 1 to {MAX_NAME_BYTES} bytes, contain no zero byte, and not start with '__'"
+    )
 }
 
 pub fn check_deployment_name(name: &str) -> ApiResult<()> {
-    require(!name.contains('.'), "worker deployment name cannot contain '.'")?;
-    require(!name.contains(':'), "worker deployment name cannot contain ':'")?;
+    require!(!name.contains('.'), "worker deployment name cannot contain '.'")?;
+    require!(!name.contains(':'), "worker deployment name cannot contain ':'")?;
     check_name("worker deployment name", name)
 }
 
@@ -101,8 +94,8 @@ pub fn base_queue(name: &str) -> &str {
 pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
     let checked = match (it.r#override.take(), it.behavior()) {
         (Some(Override::Pinned(pinned)), _) => {
-            require(pinned.version.is_some(), "must provide version if override is pinned.")?;
-            require(pinned.behavior != 0, "must specify pinned override behavior if override is pinned.")?;
+            require!(pinned.version.is_some(), "must provide version if override is pinned.")?;
+            require!(pinned.behavior != 0, "must specify pinned override behavior if override is pinned.")?;
             WorkerVersion::requested(pinned.version.as_ref(), "")?;
             Override::Pinned(pinned)
         }

@@ -5,31 +5,31 @@
 
 use super::retry;
 use super::rows::ClosedRun;
-use super::state::{MessageBody, UpdateProgress, WorkflowRun, WorkflowTaskId};
+use super::state::{MessageBody, ParentRun, UpdateProgress, WorkflowRun, WorkflowTaskId};
 use super::tasks::SERVER_IDENTITY;
 use super::transition::WorkflowTransition;
-use crate::api::common::Payloads;
+use crate::api::Duration;
+use crate::api::common::{Payload, Payloads};
 use crate::api::enums::{
     ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade, ParentClosePolicy,
     RetryState, TimeoutType, WorkflowExecutionStatus as Status,
 };
 use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes};
-use crate::api::{Duration, execution};
 use crate::calendar::next_cron_ms;
 use crate::error::ApiError;
 use crate::limits::{DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_TASK_TIMEOUT_MS};
 use crate::namespace::namespace_id;
 use crate::observation::WorkObservation;
 use crate::proto::{Proto, unwrapped};
-use crate::time::{duration, timestamp};
+use crate::time::{duration, optional_duration, timestamp};
 use kvorum_types::codec;
 
 /// Returns the timeouts of a run and of its workflow tasks. Each is capped by its enclosing timeout.
 pub fn run_timeouts(execution_ms: u64, run_ms: u64, task_ms: u64) -> (Option<Duration>, Option<Duration>) {
     let run_ms = capped(run_ms, execution_ms);
     let task_ms = if task_ms == 0 { DEFAULT_TASK_TIMEOUT_MS } else { task_ms.min(MAX_TASK_TIMEOUT_MS) };
-    (duration(run_ms).filter(|_| run_ms > 0), duration(capped(task_ms, run_ms)))
+    (optional_duration(run_ms), duration(capped(task_ms, run_ms)))
 }
 
 /// Returns the shorter of two timeouts, where 0 means that there is none.
@@ -38,25 +38,38 @@ pub fn capped(timeout_ms: u64, limit_ms: u64) -> u64 {
 }
 
 impl WorkflowTransition<'_> {
-    /// Replaces the latest run, which must be closed, with one that has no events yet.
-    pub(super) fn replace_run(&mut self, id: String, request_id: String) {
-        self.store_events();
+    /// Sets the fields of a run's first event that name its parent.
+    pub(super) fn set_parent(&self, started: &mut StartedAttributes, parent: Option<&ParentRun>) {
+        let namespace = parent.map(|_| self.workflow.name.namespace.clone());
+        started.parent_workflow_namespace_id = namespace.as_deref().map(namespace_id).unwrap_or_default();
+        started.parent_workflow_namespace = namespace.unwrap_or_default();
+        started.parent_workflow_execution = parent.and_then(ParentRun::execution);
+        started.parent_initiated_event_id = parent.map_or(0, |parent| parent.initiated_id);
+    }
+
+    pub(super) fn terminated_event(&self, reason: &str, identity: &str) -> HistoryEvent {
+        let (reason, identity) = (reason.to_owned(), identity.to_owned());
+        self.event(history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None })
+    }
+
+    /// Removes the latest run, and the state that it has kept after closing.
+    fn take_run(&mut self) -> ClosedRun {
         let workflow = &mut *self.workflow;
-        let run = std::mem::replace(
-            &mut workflow.head.run,
-            WorkflowRun { id, request_id, ..WorkflowRun::default() },
-        );
-        let details = workflow.details.remove(&());
-        if !run.id.is_empty() {
-            self.rows.insert(
-                workflow.name.run_key(&run.id),
-                Some(codec::encode(&ClosedRun { run, details }).into()),
-            );
-        }
         workflow.updates.clear();
         workflow.callbacks.clear();
         workflow.request_events.clear();
-        workflow.head.runs += 1;
+        ClosedRun { run: std::mem::take(&mut workflow.head.run), details: workflow.details.remove(&()) }
+    }
+
+    /// Replaces the latest run, which must be closed, with one that has no events yet.
+    pub(super) fn replace_run(&mut self, id: String, request_id: String) {
+        self.store_events();
+        let closed = self.take_run();
+        if !closed.run.id.is_empty() {
+            self.rows.insert(self.workflow.name.run_key(&closed.run.id), Some(codec::encode(&closed).into()));
+        }
+        self.workflow.head.run = WorkflowRun { id, request_id, ..WorkflowRun::default() };
+        self.workflow.head.runs += 1;
     }
 
     /// Closes the run with the event `event`. If `successor` is given, the next run of the chain begins.
@@ -84,17 +97,20 @@ impl WorkflowTransition<'_> {
         self.schedule_task();
     }
 
+    /// Closes the run of a standalone activity or operation. A marker keeps its encoded `description`.
+    pub(super) fn close_standalone(&mut self, status: Status, event: HistoryEvent, description: Vec<u8>) {
+        let details = [(String::new(), Payload { data: description, ..Payload::default() }.into())].into();
+        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
+        self.close(status, event, None);
+    }
+
     /// Closes the run without informing its parent. Applies the close policy to all children, except for those whose first
     /// run is in `kept_runs`.
     pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_runs: &[&str]) {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
-        let children: Vec<_> = workflow
-            .children
-            .iter()
-            .filter(|(_, child)| !kept_runs.contains(&&*child.run_id))
-            .map(|(id, child)| (*id, child.clone()))
-            .collect();
+        let children = workflow.children.iter().filter(|(_, child)| !kept_runs.contains(&&*child.run_id));
+        let children = Vec::from_iter(children.map(|(id, child)| (*id, child.clone())));
         for (position, (initiated_id, child)) in (close_id + 1..).zip(children) {
             if child.close_policy != ParentClosePolicy::Abandon as i32 {
                 let terminates = child.close_policy != ParentClosePolicy::RequestCancel as i32;
@@ -116,7 +132,7 @@ impl WorkflowTransition<'_> {
         let run = &mut workflow.head.run;
         (run.status, run.closed_ms, run.task, run.is_delayed) = (status.into(), self.now_ms, None, false);
         self.store_listing();
-        self.has_closed_run = true;
+        self.change.has_closed_run = true;
     }
 
     /// Completes `base` with the fields that a run inherits from its predecessor.
@@ -129,7 +145,6 @@ impl WorkflowTransition<'_> {
     ) -> StartedAttributes {
         let original_execution_run_id = self.new_uuid();
         let (run, name) = (self.run(), &self.workflow.name);
-        let namespace = run.parent.as_ref().map(|_| name.namespace.clone());
         let mut next = StartedAttributes {
             workflow_id: name.id.clone(),
             original_execution_run_id,
@@ -140,20 +155,13 @@ impl WorkflowTransition<'_> {
             completion_callbacks: self.inherited_callbacks(),
             eager_execution_accepted: false,
             first_workflow_task_backoff: duration(delay_ms),
-            workflow_execution_timeout: duration(run.execution_timeout_ms)
-                .filter(|_| run.execution_timeout_ms > 0),
+            workflow_execution_timeout: optional_duration(run.execution_timeout_ms),
             workflow_execution_expiration_time: run.expires_ms.and_then(timestamp),
-            parent_workflow_namespace_id: namespace.as_deref().map(namespace_id).unwrap_or_default(),
-            parent_workflow_namespace: namespace.unwrap_or_default(),
-            parent_workflow_execution: run
-                .parent
-                .as_ref()
-                .and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
-            parent_initiated_event_id: run.parent.as_ref().map_or(0, |parent| parent.initiated_id),
             root_workflow_execution: unwrapped(&run.root),
             priority: unwrapped(&run.priority),
             ..base
         };
+        self.set_parent(&mut next, run.parent.as_ref());
         self.workflow.pass_on_versions(&mut next, upgrade, self.now_ms);
         next
     }
@@ -170,12 +178,8 @@ impl WorkflowTransition<'_> {
             Ok(result) => (base.last_completion_result, base.continued_failure) = (result.clone(), None),
             Err(failure) => base.continued_failure.clone_from(failure),
         }
-        Some(self.successor(
-            Initiator::CronSchedule,
-            Upgrade::Unspecified,
-            delay_ms,
-            StartedAttributes { attempt: 1, ..base },
-        ))
+        base.attempt = 1;
+        Some(self.successor(Initiator::CronSchedule, Upgrade::Unspecified, delay_ms, base))
     }
 
     /// Returns the run that follows a failure: another attempt, or else the next run of the cron schedule.
@@ -188,10 +192,8 @@ impl WorkflowTransition<'_> {
             Ok(delay_ms) => {
                 let attempt = base.attempt.saturating_add(1);
                 let base = StartedAttributes { attempt, continued_failure: failure.clone(), ..base };
-                (
-                    RetryState::InProgress,
-                    Some(self.successor(Initiator::Retry, Upgrade::Unspecified, delay_ms, base)),
-                )
+                let next = self.successor(Initiator::Retry, Upgrade::Unspecified, delay_ms, base);
+                (RetryState::InProgress, Some(next))
             }
             Err(state) => (state, self.cron_successor(Err(failure))),
         }
@@ -234,10 +236,7 @@ impl WorkflowTransition<'_> {
     /// Terminates the run on behalf of the server.
     pub(super) fn force_terminate(&mut self, reason: &str) {
         self.interrupt_task();
-        let (reason, identity) = (reason.to_owned(), SERVER_IDENTITY.to_owned());
-        let terminated =
-            history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
-        self.close(Status::Terminated, self.event(terminated), None);
+        self.close(Status::Terminated, self.terminated_event(reason, SERVER_IDENTITY), None);
     }
 
     /// Applies the limits of the history and of the buffered events. Call this after each request.
@@ -257,7 +256,7 @@ impl WorkflowTransition<'_> {
             return None;
         };
         if self.workflow.is_standalone_activity() {
-            self.terminate_standalone_activity(SERVER_IDENTITY.to_owned(), reason.to_owned());
+            self.terminate_standalone_activity(SERVER_IDENTITY, reason);
         } else {
             self.force_terminate(reason);
         }
@@ -271,12 +270,8 @@ impl WorkflowTransition<'_> {
         let is_latest = workflow.run().id == run_id && !workflow.run().is_running();
         if is_latest {
             self.rows.insert(workflow.run().listing_key(&workflow.name), None);
-            workflow.head.run = WorkflowRun::default();
-            workflow.details.clear();
-            workflow.updates.clear();
             workflow.request_ids.clear();
-            workflow.callbacks.clear();
-            workflow.request_events.clear();
+            self.take_run();
         }
         is_latest
     }

@@ -9,21 +9,20 @@ use super::tracking::closed_activity;
 use super::transition::WorkflowTransition;
 use crate::api::activity::ActivityOptions;
 use crate::api::command::{self, command::Attributes as Command};
-use crate::api::common::{Payload, Payloads};
 use crate::api::enums::{
     ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status,
     WorkflowTaskFailedCause as Cause,
 };
 use crate::api::history::{self, history_event::Attributes as Event};
 use crate::api::queue::TaskQueue;
-use crate::api::{execution, normal_queue};
+use crate::api::{execution, json_payload, normal_queue};
 use crate::calendar::check_cron;
-use crate::checks::{self, require};
+use crate::checks;
 use crate::deployment::check_override;
 use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_OUTBOX, MAX_PAYLOAD_BYTES, MAX_PENDING_TIMERS, MIN_RUN_MS};
 use crate::namespace::namespace_id;
-use crate::time::{duration, duration_ms};
+use crate::time::{duration, duration_ms, optional_ms};
 
 /// Why a command makes its workflow task fail.
 #[derive(Debug)]
@@ -34,10 +33,16 @@ pub struct BadCommand {
     pub is_fatal: bool,
 }
 
+impl BadCommand {
+    pub fn new(cause: Cause, message: impl Into<String>) -> Self {
+        Self { cause, message: message.into(), is_fatal: false }
+    }
+}
+
 type CommandCheck<T> = Result<T, BadCommand>;
 
 pub fn bad(cause: Cause) -> impl Fn(ApiError) -> BadCommand {
-    move |error| BadCommand { cause, message: error.message, is_fatal: false }
+    move |error| BadCommand::new(cause, error.message)
 }
 
 fn check_size(cause: Cause, field: &str, size_bytes: usize) -> CommandCheck<()> {
@@ -47,8 +52,8 @@ fn check_size(cause: Cause, field: &str, size_bytes: usize) -> CommandCheck<()> 
     Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true })
 }
 
-fn size_of(message: &Option<impl Message>) -> usize {
-    message.as_ref().map_or(0, Message::encoded_len)
+fn check_field(cause: Cause, field: &str, value: &Option<impl Message>) -> CommandCheck<()> {
+    check_size(cause, field, value.as_ref().map_or(0, Message::encoded_len))
 }
 
 fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandCheck<()> {
@@ -57,7 +62,7 @@ fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandC
     }
     let message =
         format!("the number of pending {what}, {count}, has reached the per-workflow limit of {limit}");
-    Err(BadCommand { cause, message, is_fatal: false })
+    Err(BadCommand::new(cause, message))
 }
 
 pub fn closes_run(command: &Command) -> bool {
@@ -78,19 +83,16 @@ impl WorkflowTransition<'_> {
         task_id: i64,
         identity: &str,
     ) -> CommandCheck<Event> {
+        let limits = &self.workflow.limits;
         let check_outbox = |cause| check_count(cause, "messages", self.workflow.outbox.len(), MAX_OUTBOX);
         match command {
             Command::ScheduleActivityTaskCommandAttributes(it) => {
                 let cause = Cause::BadScheduleActivityAttributes;
-                check_size(cause, "ScheduleActivityTaskCommandAttributes.Input", size_of(&it.input))?;
-                check_count(
-                    Cause::PendingActivitiesLimitExceeded,
-                    "activities",
-                    self.workflow.activities.len(),
-                    self.workflow.limits.pending_activities,
-                )?;
+                check_field(cause, "ScheduleActivityTaskCommandAttributes.Input", &it.input)?;
+                let (count, limit) = (self.workflow.activities.len(), limits.pending_activities);
+                check_count(Cause::PendingActivitiesLimitExceeded, "activities", count, limit)?;
                 let is_new = self.workflow.activities.values().all(|activity| activity.id != it.activity_id);
-                require(is_new, "an activity with this id is pending")
+                require!(is_new, "an activity with this id is pending")
                     .map_err(bad(Cause::ScheduleActivityDuplicateId))?;
                 self.schedule_activity(it, task_id).map_err(bad(cause))
             }
@@ -104,24 +106,16 @@ impl WorkflowTransition<'_> {
             Command::RecordMarkerCommandAttributes(it) => marker(it, task_id),
             Command::StartChildWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadStartChildExecutionAttributes;
-                check_size(cause, "StartChildWorkflowExecutionCommandAttributes.Input", size_of(&it.input))?;
-                check_size(cause, "StartChildWorkflowExecutionCommandAttributes.Memo", size_of(&it.memo))?;
-                let children = self.workflow.children.len();
-                check_count(
-                    Cause::PendingChildWorkflowsLimitExceeded,
-                    "child workflow executions",
-                    children,
-                    self.workflow.limits.pending_children,
-                )?;
+                check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Input", &it.input)?;
+                check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Memo", &it.memo)?;
+                let (count, limit) = (self.workflow.children.len(), limits.pending_children);
+                let what = "child workflow executions";
+                check_count(Cause::PendingChildWorkflowsLimitExceeded, what, count, limit)?;
                 self.start_child(it, task_id).map_err(bad(cause))
             }
             Command::SignalExternalWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadSignalWorkflowExecutionAttributes;
-                check_size(
-                    cause,
-                    "SignalExternalWorkflowExecutionCommandAttributes.Input",
-                    size_of(&it.input),
-                )?;
+                check_field(cause, "SignalExternalWorkflowExecutionCommandAttributes.Input", &it.input)?;
                 check_outbox(Cause::PendingSignalsLimitExceeded)?;
                 self.signal_external(it, task_id).map_err(bad(cause))
             }
@@ -146,9 +140,8 @@ impl WorkflowTransition<'_> {
             }
             Command::ScheduleNexusOperationCommandAttributes(it) => {
                 let cause = Cause::BadScheduleNexusOperationAttributes;
-                check_size(cause, "ScheduleNexusOperationCommandAttributes.Input", size_of(&it.input))?;
-                let (count, limit) =
-                    (self.workflow.operations.len(), self.workflow.limits.pending_nexus_operations);
+                check_field(cause, "ScheduleNexusOperationCommandAttributes.Input", &it.input)?;
+                let (count, limit) = (self.workflow.operations.len(), limits.pending_nexus_operations);
                 check_count(Cause::PendingNexusOperationsLimitExceeded, "nexus operations", count, limit)?;
                 self.schedule_operation(it, task_id).map_err(bad(cause))
             }
@@ -175,7 +168,7 @@ impl WorkflowTransition<'_> {
     /// Returns the name and the id of the workflow's namespace. Commands can't reach other namespaces.
     fn own_namespace(&self, requested: &str) -> ApiResult<(String, String)> {
         let own = &self.workflow.name.namespace;
-        require(requested.is_empty() || requested == own, "cross namespace commands are not allowed")?;
+        require!(requested.is_empty() || requested == own, "cross namespace commands are not allowed")?;
         Ok((own.clone(), namespace_id(own)))
     }
 
@@ -208,14 +201,8 @@ impl WorkflowTransition<'_> {
             Some(ActivityPhase::Running(_)) => {}
             // No worker has the activity, so it is cancelled at once.
             Some(ActivityPhase::Ready | ActivityPhase::BackingOff) => {
-                let metadata = [("encoding".to_owned(), b"json/plain".to_vec())].into();
-                let details = Payload {
-                    metadata,
-                    data: br#""ACTIVITY_ID_NOT_STARTED""#.to_vec(),
-                    ..Payload::default()
-                };
                 self.buffer(self.event(history::ActivityTaskCanceledEventAttributes {
-                    details: Some(Payloads { payloads: vec![details] }),
+                    details: Some(json_payload("ACTIVITY_ID_NOT_STARTED").into()),
                     latest_cancel_requested_event_id: self.run().last_event_id + 1,
                     scheduled_event_id,
                     identity: identity.to_owned(),
@@ -223,11 +210,9 @@ impl WorkflowTransition<'_> {
                 }));
             }
             None => {
-                let mut buffered =
-                    self.workflow.buffered.values().filter_map(|event| event.attributes.as_ref());
-                let has_just_closed =
-                    buffered.any(|event| closed_activity(event) == Some(scheduled_event_id));
-                require(
+                let mut closed = self.workflow.buffered_events().filter_map(closed_activity);
+                let has_just_closed = closed.any(|id| id == scheduled_event_id);
+                require!(
                     has_just_closed,
                     "invalid history builder state for action: add-activitytask-cancel-requested-event",
                 )?;
@@ -245,7 +230,7 @@ impl WorkflowTransition<'_> {
         checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
         checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout).map_err(bad(cause))?;
         check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
-        require(!timers.contains_key(&it.timer_id), "a timer with this id is pending")
+        require!(!timers.contains_key(&it.timer_id), "a timer with this id is pending")
             .map_err(bad(Cause::StartTimerDuplicateId))?;
         Ok(history::TimerStartedEventAttributes {
             timer_id: it.timer_id,
@@ -286,7 +271,7 @@ impl WorkflowTransition<'_> {
         task_id: i64,
     ) -> ApiResult<Event> {
         checks::id("WorkflowId", &it.workflow_id)?;
-        checks::id("WorkflowType", it.workflow_type.as_ref().map_or("", |kind| &kind.name))?;
+        checks::workflow_type(&it.workflow_type)?;
         checks::priority(&it.priority)?;
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
@@ -374,14 +359,14 @@ impl WorkflowTransition<'_> {
             Command::CompleteWorkflowExecutionCommandAttributes(it) => {
                 // Temporal reports this cause too, although no activity is involved.
                 let cause = Cause::BadScheduleActivityAttributes;
-                check_size(cause, "CompleteWorkflowExecutionCommandAttributes.Result", size_of(&it.result))?;
+                check_field(cause, "CompleteWorkflowExecutionCommandAttributes.Result", &it.result)?;
                 self.complete_run(it.result, task_id);
             }
             Command::FailWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadFailWorkflowExecutionAttributes;
-                require(it.failure.is_some(), "Failure is not set on FailWorkflowExecutionCommand.")
+                require!(it.failure.is_some(), "Failure is not set on FailWorkflowExecutionCommand.")
                     .map_err(bad(cause))?;
-                check_size(cause, "FailWorkflowExecutionCommandAttributes.Failure", size_of(&it.failure))?;
+                check_field(cause, "FailWorkflowExecutionCommandAttributes.Failure", &it.failure)?;
                 self.fail_run(it.failure, task_id);
             }
             Command::CancelWorkflowExecutionCommandAttributes(it) => {
@@ -393,12 +378,8 @@ impl WorkflowTransition<'_> {
             }
             Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadContinueAsNewAttributes;
-                check_size(
-                    cause,
-                    "ContinueAsNewWorkflowExecutionCommandAttributes.Input",
-                    size_of(&it.input),
-                )?;
-                check_size(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Memo", size_of(&it.memo))?;
+                check_field(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Input", &it.input)?;
+                check_field(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Memo", &it.memo)?;
                 self.continue_as_new(it, task_id).map_err(bad(cause))?;
             }
             _ => {}
@@ -417,12 +398,10 @@ impl WorkflowTransition<'_> {
         checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
-        let or_current =
-            |timeout, current_ms| Some(duration_ms(timeout)).filter(|ms| *ms > 0).unwrap_or(current_ms);
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             run.execution_timeout_ms,
-            or_current(&it.workflow_run_timeout, run.run_timeout_ms),
-            or_current(&it.workflow_task_timeout, run.task_timeout_ms),
+            optional_ms(&it.workflow_run_timeout).unwrap_or(run.run_timeout_ms),
+            optional_ms(&it.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
         );
         let delay_ms = duration_ms(&it.backoff_start_interval)
             .max((run.started_ms + MIN_RUN_MS).saturating_sub(self.now_ms));
@@ -465,21 +444,17 @@ impl WorkflowTransition<'_> {
     }
 }
 
-fn marker(
-    it: command::RecordMarkerCommandAttributes,
-    workflow_task_completed_event_id: i64,
-) -> CommandCheck<Event> {
+fn marker(it: command::RecordMarkerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
     let cause = Cause::BadRecordMarkerAttributes;
     checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
     let details_bytes = it.details.values().map(Message::encoded_len).sum();
     check_size(cause, "RecordMarkerCommandAttributes.Details", details_bytes)?;
-    let command::RecordMarkerCommandAttributes { marker_name, details, header, failure } = it;
     Ok(history::MarkerRecordedEventAttributes {
-        marker_name,
-        details,
-        workflow_task_completed_event_id,
-        header,
-        failure,
+        marker_name: it.marker_name,
+        details: it.details,
+        workflow_task_completed_event_id: task_id,
+        header: it.header,
+        failure: it.failure,
     }
     .into())
 }

@@ -11,18 +11,17 @@ use super::transition::WorkflowTransition;
 use crate::api::command::{self, command::Attributes as Command};
 use crate::api::common::WorkerVersionStamp;
 use crate::api::enums::WorkflowTaskFailedCause as Cause;
-use crate::api::history::{
-    HistoryEvent, WorkflowTaskCompletedEventAttributes, WorkflowTaskFailedEventAttributes,
-};
+use crate::api::history::{HistoryEvent, WorkflowTaskCompletedEventAttributes};
 use crate::api::service::{
     RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskCompletedResponse,
     RespondWorkflowTaskFailedRequest,
 };
 use crate::api::{unpack, update};
-use crate::checks::{self, is_oversized, require};
+use crate::checks;
 use crate::deployment::WorkerVersion;
 use crate::error::{ApiError, ApiResult};
-use crate::time::duration_ms;
+use crate::limits::MAX_PAYLOAD_BYTES;
+use crate::time::optional_ms;
 use crate::token::WorkerToken;
 
 /// The maximum number of activities that a worker receives in the response.
@@ -50,27 +49,19 @@ impl WorkflowTransition<'_> {
         let (task, start) = self.task_of(token)?;
         let is_early_close = |command: &command::Command| command.attributes.as_ref().is_some_and(closes_run);
         let is_ordered = !request.commands.iter().rev().skip(1).any(is_early_close);
-        require(
+        require!(
             is_ordered,
             "invalid command sequence: a command that closes the workflow must be the last command.",
         )?;
         let completed = match rejection {
-            Some(CommandRejection(message)) => {
-                Err(bad(Cause::BadSearchAttributes)(ApiError::invalid(message)))
-            }
+            Some(CommandRejection(message)) => Err(BadCommand::new(Cause::BadSearchAttributes, message)),
             None => self.apply_result(&task, &start, request),
         };
         Ok(completed.map_err(|BadCommand { cause, message, is_fatal }| {
             self.undo();
             let message =
                 if message.is_empty() { format!("{cause:?}") } else { format!("{cause:?}: {message}") };
-            let (failure, identity) = (Some(server_failure(&message, false)), request.identity.clone());
-            self.fail_task(WorkflowTaskFailedEventAttributes {
-                cause: cause.into(),
-                failure,
-                identity,
-                ..Default::default()
-            });
+            self.fail_task(cause.into(), &request.identity, Some(server_failure(&message, false)));
             if is_fatal {
                 self.force_terminate(&message);
             }
@@ -148,20 +139,17 @@ impl WorkflowTransition<'_> {
     ) -> i64 {
         self.record_task();
         let version = WorkerVersion::of_worker(&request.deployment_options).unwrap_or_default();
+        let options = request.deployment_options.as_ref();
         let id = self.record(WorkflowTaskCompletedEventAttributes {
             versioning_behavior: version.as_ref().map_or(0, |_| request.versioning_behavior().into()),
             deployment_version: version.as_ref().map(WorkerVersion::message),
-            worker_deployment_name: request
-                .deployment_options
-                .as_ref()
-                .map(|it| it.deployment_name.clone())
-                .unwrap_or_default(),
+            worker_deployment_name: options.map(|it| it.deployment_name.clone()).unwrap_or_default(),
             scheduled_event_id: task.scheduled_id,
             started_event_id: start.event_id,
             identity: request.identity.clone(),
             binary_checksum: request.binary_checksum.clone(),
             worker_version: request.worker_version_stamp.clone().or_else(|| {
-                let build_id = request.deployment_options.as_ref()?.build_id.clone();
+                let build_id = options?.build_id.clone();
                 (!build_id.is_empty())
                     .then_some(WorkerVersionStamp { build_id, use_versioning: version.is_some() })
             }),
@@ -186,20 +174,14 @@ impl WorkflowTransition<'_> {
             (Vec::from_iter(&request.messages), Vec::new(), None);
         for command in &request.commands {
             match command.attributes.clone() {
-                None => {
-                    return Err(bad(Cause::Unspecified)(ApiError::invalid("a command has no attributes")));
-                }
+                None => return Err(BadCommand::new(Cause::Unspecified, "a command has no attributes")),
                 Some(Command::ProtocolMessageCommandAttributes(it)) => {
-                    let unknown = || {
-                        bad_message(ApiError::invalid(format!(
-                            "ProtocolMessageCommand referenced absent message ID {}",
-                            it.message_id
-                        )))
+                    let Some(position) = messages.iter().position(|message| message.id == it.message_id)
+                    else {
+                        let message =
+                            format!("ProtocolMessageCommand referenced absent message ID {}", it.message_id);
+                        return Err(bad_message(ApiError::invalid(message)));
                     };
-                    let position = messages
-                        .iter()
-                        .position(|message| message.id == it.message_id)
-                        .ok_or_else(unknown)?;
                     self.apply_update_message(messages.remove(position)).map_err(&bad_message)?;
                 }
                 Some(attributes) if closes_run(&attributes) => closing = Some(attributes),
@@ -214,15 +196,12 @@ impl WorkflowTransition<'_> {
                 }
             }
         }
-        messages
-            .into_iter()
-            .try_for_each(|message| self.apply_update_message(message))
-            .map_err(bad_message)?;
+        for message in messages {
+            self.apply_update_message(message).map_err(&bad_message)?;
+        }
         self.check_details()?;
         match closing {
-            Some(_) if has_unseen_events => {
-                Err(BadCommand { cause: Cause::UnhandledCommand, message: String::new(), is_fatal: false })
-            }
+            Some(_) if has_unseen_events => Err(BadCommand::new(Cause::UnhandledCommand, "")),
             Some(command) => self.close_by_command(command, task_id).map(|()| Vec::new()),
             None => Ok(eager_ids),
         }
@@ -235,12 +214,8 @@ impl WorkflowTransition<'_> {
         request: &RespondWorkflowTaskFailedRequest,
     ) -> ApiResult<()> {
         self.task_of(token)?;
-        let failure = match &request.failure {
-            Some(failure) if is_oversized(Some(failure)) => Some(retry::shortened(failure, false)),
-            failure => failure.clone(),
-        };
-        let (cause, identity) = (request.cause, request.identity.clone());
-        self.fail_task(WorkflowTaskFailedEventAttributes { cause, failure, identity, ..Default::default() });
+        let failure = request.failure.as_ref().map(|failure| retry::limited(failure, MAX_PAYLOAD_BYTES));
+        self.fail_task(request.cause, &request.identity, failure);
         if request.cause() == Cause::GrpcMessageTooLarge {
             self.force_terminate("GrpcMessageTooLarge");
         }
@@ -252,6 +227,6 @@ impl WorkflowTransition<'_> {
 fn sticky_queue(request: &RespondWorkflowTaskCompletedRequest) -> Option<StickyQueue> {
     let sticky = request.sticky_attributes.as_ref()?;
     let name = checks::queue(&sticky.worker_task_queue).ok()?.to_owned();
-    let timeout_ms = Some(duration_ms(&sticky.schedule_to_start_timeout)).filter(|ms| *ms > 0);
+    let timeout_ms = optional_ms(&sticky.schedule_to_start_timeout);
     Some(StickyQueue { name, timeout_ms: timeout_ms.unwrap_or(DEFAULT_STICKY_TIMEOUT_MS) })
 }

@@ -15,7 +15,7 @@ use crate::keys::ObjectName;
 use crate::namespace::namespace_id;
 use crate::nexus::links::event_link;
 use crate::proto::unwrapped;
-use crate::time::{duration, timestamp};
+use crate::time::{duration, optional_duration, timestamp};
 
 impl WorkflowRun {
     pub fn workflow_type(&self) -> Option<WorkflowType> {
@@ -45,7 +45,7 @@ impl WorkflowRun {
             history_size_bytes: self.history_bytes.cast_signed(),
             state_transition_count: self.transitions.cast_signed(),
             parent_namespace_id: parent.map(|_| namespace_id(&name.namespace)).unwrap_or_default(),
-            parent_execution: parent.and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
+            parent_execution: parent.and_then(|parent| parent.execution()),
             root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
             memo: Some(details.map(|details| details.memo.0.clone()).unwrap_or_default()),
             search_attributes: details.map(|details| details.search_attributes.0.clone()),
@@ -65,9 +65,8 @@ impl WorkflowRun {
     ) -> DescribeWorkflowExecutionResponse {
         let config = WorkflowExecutionConfig {
             task_queue: normal_queue(&self.queue),
-            workflow_execution_timeout: duration(self.execution_timeout_ms)
-                .filter(|_| self.execution_timeout_ms > 0),
-            workflow_run_timeout: duration(self.run_timeout_ms).filter(|_| self.run_timeout_ms > 0),
+            workflow_execution_timeout: optional_duration(self.execution_timeout_ms),
+            workflow_run_timeout: optional_duration(self.run_timeout_ms),
             default_workflow_task_timeout: duration(self.task_timeout_ms),
             user_metadata: details.and_then(|details| unwrapped(&details.metadata)),
         };
@@ -124,12 +123,9 @@ impl Workflow {
             initiated_id: *initiated_id,
             parent_close_policy: child.close_policy,
         });
+        let activities = self.activities.iter().map(|(id, activity)| self.activity_info(*id, activity));
         DescribeWorkflowExecutionResponse {
-            pending_activities: self
-                .activities
-                .iter()
-                .map(|(id, activity)| self.activity_info(*id, activity))
-                .collect(),
+            pending_activities: activities.collect(),
             pending_children: children.collect(),
             ..self.with_nexus(self.run().describe(&self.name, self.details.get(&())))
         }
@@ -140,13 +136,12 @@ impl Workflow {
         let version = self
             .activity_version(id)
             .filter(|_| activity.starts > 0 && activity.phase != ActivityPhase::Ready);
-        let (state, last_started_time) = match activity.phase {
-            ActivityPhase::Running(started_ms) if activity.is_paused => {
-                (PendingActivityState::PauseRequested, timestamp(started_ms))
-            }
-            ActivityPhase::BackingOff if activity.is_paused => (PendingActivityState::Paused, None),
-            ActivityPhase::Running(started_ms) => (PendingActivityState::Started, timestamp(started_ms)),
-            ActivityPhase::Ready | ActivityPhase::BackingOff => (PendingActivityState::Scheduled, None),
+        let state = match (activity.started_ms(), activity.is_paused) {
+            _ if activity.cancel_event_id > 0 => PendingActivityState::CancelRequested,
+            (Some(_), true) => PendingActivityState::PauseRequested,
+            (Some(_), false) => PendingActivityState::Started,
+            (None, true) if activity.phase == ActivityPhase::BackingOff => PendingActivityState::Paused,
+            (None, _) => PendingActivityState::Scheduled,
         };
         let (has_failed, is_backing_off) =
             (activity.failed_ms > 0, activity.phase == ActivityPhase::BackingOff && !activity.is_paused);
@@ -154,11 +149,10 @@ impl Workflow {
         PendingActivityInfo {
             activity_id: activity.id.clone(),
             activity_type: Some(ActivityType { name: activity.type_name.clone() }),
-            state: if activity.cancel_event_id > 0 { PendingActivityState::CancelRequested } else { state }
-                .into(),
+            state: state.into(),
             heartbeat_details: unwrapped(&activity.heartbeat_details),
             last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
-            last_started_time,
+            last_started_time: activity.started_ms().and_then(timestamp),
             attempt: activity.attempt,
             paused: activity.is_paused,
             pause_info: self.activity_notes.get(&id).and_then(|notes| unwrapped(&notes.pause)),

@@ -49,14 +49,12 @@ impl OutboxMessage {
 impl WorkflowTransition<'_> {
     pub fn receive(&mut self, message: &OutboxMessage) -> MessageReceipt {
         let from = &message.from;
-        let sender = execution(&from.workflow_id, &from.run_id);
         match &message.body {
             MessageBody::StartChild { request, root }
             | MessageBody::StartVersionedChild { request, root, .. } => {
-                let versions = if let MessageBody::StartVersionedChild { versions, .. } = &message.body {
-                    Some(&**versions)
-                } else {
-                    None
+                let versions = match &message.body {
+                    MessageBody::StartVersionedChild { versions, .. } => Some(&**versions),
+                    _ => None,
                 };
                 if !self.is_repeated_start(request) {
                     self.begin_chain(request, Some((from, root, versions)))?;
@@ -69,7 +67,7 @@ impl WorkflowTransition<'_> {
                 let signal = history::WorkflowExecutionSignaledEventAttributes {
                     identity: SERVER_IDENTITY.to_owned(),
                     request_id: format!("{}/{}", from.run_id, from.initiated_id),
-                    external_workflow_execution: sender,
+                    external_workflow_execution: from.execution(),
                     ..signal.0.clone()
                 };
                 self.add_signal(run_id, signal, Vec::new())?;
@@ -89,7 +87,7 @@ impl WorkflowTransition<'_> {
                 }
             }
             MessageBody::ChildClosed { parent_run_id, first_run_id, event } => {
-                self.close_child(from, (parent_run_id, first_run_id), event);
+                self.close_child(from, parent_run_id, first_run_id, event);
             }
             MessageBody::AskChild { .. } | MessageBody::Nexus(_) => {}
         }
@@ -111,7 +109,7 @@ impl WorkflowTransition<'_> {
         self.event(history::WorkflowExecutionCancelRequestedEventAttributes {
             cause: reason.to_owned(),
             external_initiated_event_id: from.initiated_id,
-            external_workflow_execution: execution(&from.workflow_id, &from.run_id),
+            external_workflow_execution: from.execution(),
             identity: SERVER_IDENTITY.to_owned(),
         })
     }
@@ -137,7 +135,8 @@ impl WorkflowTransition<'_> {
     fn close_child(
         &mut self,
         from: &ParentRun,
-        (parent_run_id, first_run_id): (&str, &str),
+        parent_run_id: &str,
+        first_run_id: &str,
         event: &HistoryEvent,
     ) {
         let initiated_event_id = from.initiated_id;
@@ -152,8 +151,7 @@ impl WorkflowTransition<'_> {
         self.note_child_start(initiated_event_id, first_run_id);
         let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
         let (namespace, started_event_id) = (self.workflow.name.namespace.clone(), child.started_id);
-        let (namespace_id, workflow_execution) =
-            (namespace_id(&namespace), execution(&from.workflow_id, &from.run_id));
+        let (namespace_id, workflow_execution) = (namespace_id(&namespace), from.execution());
         let workflow_type = Some(WorkflowType { name: child.type_name.clone() });
         macro_rules! closed {
             ($kind:ident { $($field:ident: $value:expr),* }) => {
@@ -186,12 +184,8 @@ impl WorkflowTransition<'_> {
 
     /// Removes a delivered message from the outbox, and records its outcome. `message` is what was delivered.
     pub fn confirm(&mut self, key: MessageKey, message: &OutboxMessage, receipt: &MessageReceipt) {
-        if self
-            .workflow
-            .outbox
-            .get(&key)
-            .is_none_or(|stored| stored.from != message.from || stored.nexus().is_some())
-        {
+        let stored = self.workflow.outbox.get(&key);
+        if stored.is_none_or(|stored| stored.from != message.from || stored.nexus().is_some()) {
             return;
         }
         self.workflow.outbox.remove(&key);
@@ -262,12 +256,7 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
                 cause: CancelCause::ExternalWorkflowExecutionNotFound.into()
             })
         }
-        (
-            MessageBody::ParentClosed { .. }
-            | MessageBody::ChildClosed { .. }
-            | MessageBody::AskChild { .. }
-            | MessageBody::Nexus(_),
-            _,
-        ) => None,
+        (MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. }, _) => None,
+        (MessageBody::AskChild { .. } | MessageBody::Nexus(_), _) => None,
     }
 }

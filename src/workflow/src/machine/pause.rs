@@ -29,18 +29,11 @@ impl WorkflowTransition<'_> {
         };
         self.note_request(&unique_id)?;
         if !self.run().is_task_running() {
-            self.fail_task(history::WorkflowTaskFailedEventAttributes {
-                cause: WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted.into(),
-                identity: SERVER_IDENTITY.to_owned(),
-                ..Default::default()
-            });
+            let cause = WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
+            self.fail_task(cause.into(), SERVER_IDENTITY, None);
         }
         self.notify(HistoryEvent { worker_may_ignore: true, ..self.event(event) });
-        // Only activities that count as changed leave or enter their queues.
-        let ready = self.workflow.activities.iter().filter(|(_, it)| it.phase == ActivityPhase::Ready);
-        for id in Vec::from_iter(ready.map(|(id, _)| *id)) {
-            self.change_activity(id, |_| {});
-        }
+        self.workflow.activities.touch(|activity| activity.phase == ActivityPhase::Ready);
         Ok(())
     }
 }

@@ -6,7 +6,6 @@ use super::closing::run_timeouts;
 use super::state::{ParentRun, WorkflowTaskKind};
 use super::transition::WorkflowTransition;
 use crate::api::common::{Link, WorkflowExecution};
-use crate::api::details::WorkflowExecutionAlreadyStartedFailure;
 use crate::api::enums::{
     ContinueAsNewInitiator, EventType, WorkflowExecutionStatus as Status,
     WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse,
@@ -16,12 +15,11 @@ use crate::api::service::{
     RequestCancelWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
     StartWorkflowExecutionResponse, TerminateWorkflowExecutionRequest,
 };
-use crate::api::{execution, normal_queue};
+use crate::api::{details, normal_queue};
 use crate::calendar::next_cron_ms;
-use crate::checks::require;
 use crate::deployment::{InheritedVersions, check_override};
-use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::namespace::namespace_id;
+use crate::error::{ApiError, ApiResult};
+use crate::keys::ExecutionKind;
 use crate::nexus::links::request_link;
 use crate::time::{duration, duration_ms, timestamp};
 
@@ -44,13 +42,9 @@ impl WorkflowTransition<'_> {
             return self.attach(request);
         }
         if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting {
-            match signal {
-                Some(signal) => {
-                    self.signal(signal)?;
-                    self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
-                }
-                None => return self.attach(request),
-            }
+            let Some(signal) = signal else { return self.attach(request) };
+            self.signal(signal)?;
+            self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
             return Ok(self.start_response(false));
         }
         self.begin_chain(request, None)?;
@@ -119,10 +113,8 @@ impl WorkflowTransition<'_> {
         let is_eager = self.workflow.accepts_eager_start(request);
         let (run_id, mut request) = (self.new_uuid(), request.clone());
         request.versioning_override.iter_mut().try_for_each(check_override)?;
-        self.check_overriding_version(
-            &request.versioning_override,
-            request.task_queue.as_ref().map_or("", |queue| &queue.name),
-        )?;
+        let queue = request.task_queue.unwrap_or_default().name;
+        self.check_overriding_version(&request.versioning_override, &queue)?;
         let execution_ms = duration_ms(&request.workflow_execution_timeout);
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             execution_ms,
@@ -131,12 +123,11 @@ impl WorkflowTransition<'_> {
         );
         let delay_ms = next_cron_ms(&request.cron_schedule, self.now_ms)
             .map_or(duration_ms(&request.workflow_start_delay), |next_ms| next_ms - self.now_ms);
-        let namespace = parent.map(|_| self.workflow.name.namespace.clone());
         let has_cron = !request.cron_schedule.is_empty();
         let mut started = history::WorkflowExecutionStartedEventAttributes {
             workflow_id: self.workflow.name.id.clone(),
             workflow_type: request.workflow_type,
-            task_queue: normal_queue(&request.task_queue.unwrap_or_default().name),
+            task_queue: normal_queue(&queue),
             input: request.input,
             header: request.header,
             completion_callbacks: request.completion_callbacks,
@@ -160,14 +151,10 @@ impl WorkflowTransition<'_> {
             priority: request.priority,
             versioning_override: request.versioning_override,
             eager_execution_accepted: is_eager && delay_ms == 0,
-            parent_workflow_namespace_id: namespace.as_deref().map(namespace_id).unwrap_or_default(),
-            parent_workflow_namespace: namespace.unwrap_or_default(),
-            parent_workflow_execution: parent
-                .and_then(|(parent, ..)| execution(&parent.workflow_id, &parent.run_id)),
-            parent_initiated_event_id: parent.map_or(0, |(parent, ..)| parent.initiated_id),
             root_workflow_execution: parent.map(|(_, root, _)| root.clone()),
             ..Default::default()
         };
+        self.set_parent(&mut started, parent.map(|(parent, ..)| parent));
         if let Some((_, _, Some(versions))) = parent {
             versions.add_to(&mut started);
         }
@@ -202,14 +189,25 @@ impl WorkflowTransition<'_> {
             _ => return Ok(()),
         };
         let (run, id) = (self.run(), &self.workflow.name.id);
-        let message = format!("Workflow execution {state}. WorkflowId: {id}, RunId: {}.{policy}", run.id);
-        Err(ApiError::new(ApiCode::AlreadyExists, message).with_detail(
-            &WorkflowExecutionAlreadyStartedFailure {
-                start_request_id: run.request_id.clone(),
-                run_id: run.id.clone(),
-                first_execution_run_id: run.first_id.clone(),
-            },
-        ))
+        let (start_request_id, run_id) = (run.request_id.clone(), run.id.clone());
+        Err(match self.workflow.name.kind() {
+            ExecutionKind::Workflow => ApiError::already_exists(
+                format!("Workflow execution {state}. WorkflowId: {id}, RunId: {run_id}.{policy}"),
+                &details::WorkflowExecutionAlreadyStartedFailure {
+                    start_request_id,
+                    run_id,
+                    first_execution_run_id: run.first_id.clone(),
+                },
+            ),
+            ExecutionKind::Activity => ApiError::already_exists(
+                "activity execution already started",
+                &details::ActivityExecutionAlreadyStartedFailure { start_request_id, run_id },
+            ),
+            ExecutionKind::NexusOperation => ApiError::already_exists(
+                "nexus operation execution already started",
+                &details::NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id },
+            ),
+        })
     }
 
     pub(super) fn knows_request(&self, request_id: &str) -> bool {
@@ -219,7 +217,7 @@ impl WorkflowTransition<'_> {
     pub(super) fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
         let has_room = self.workflow.request_ids.len() < self.workflow.limits.signals + 10_000;
-        require(has_room, "exceeded workflow execution limit for request ids")?;
+        require!(has_room, "exceeded workflow execution limit for request ids")?;
         if !request_id.is_empty() {
             self.workflow.request_ids.insert(xxh3_128(request_id.as_bytes()), self.workflow.head.runs);
         }
@@ -248,7 +246,7 @@ impl WorkflowTransition<'_> {
             return Ok(());
         }
         self.check_running(run_id, "")?;
-        require(
+        require!(
             (self.run().signals as usize) < self.workflow.limits.signals,
             "exceeded workflow execution limit for signal events",
         )?;
@@ -264,11 +262,8 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         };
         let event = HistoryEvent { links: request.links.clone(), ..self.event(cancel) };
-        self.add_cancel_request(
-            run_id_in(&request.workflow_execution),
-            &request.first_execution_run_id,
-            event,
-        )
+        let run_id = run_id_in(&request.workflow_execution);
+        self.add_cancel_request(run_id, &request.first_execution_run_id, event)
     }
 
     pub(super) fn add_cancel_request(
@@ -277,8 +272,7 @@ impl WorkflowTransition<'_> {
         first_run_id: &str,
         event: HistoryEvent,
     ) -> ApiResult<()> {
-        // The first run id selects the latest run of the chain.
-        match self.check_running(if first_run_id.is_empty() { run_id } else { "" }, first_run_id) {
+        match self.check_chain(run_id, first_run_id) {
             Err(error) if error == ApiError::completed() => return Ok(()),
             checked => checked?,
         }
@@ -289,23 +283,21 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
+    /// Like `check_running`, but a first run id selects the latest run of its chain.
+    fn check_chain(&self, run_id: &str, first_run_id: &str) -> ApiResult<()> {
+        self.check_running(if first_run_id.is_empty() { run_id } else { "" }, first_run_id)
+    }
+
     pub fn terminate(&mut self, request: &TerminateWorkflowExecutionRequest) -> ApiResult<()> {
-        let first_run_id = &request.first_execution_run_id;
-        self.check_running(
-            if first_run_id.is_empty() { run_id_in(&request.workflow_execution) } else { "" },
-            first_run_id,
-        )?;
+        self.check_chain(run_id_in(&request.workflow_execution), &request.first_execution_run_id)?;
         self.interrupt_task();
         let terminated = history::WorkflowExecutionTerminatedEventAttributes {
             reason: request.reason.clone(),
             details: request.details.clone(),
             identity: request.identity.clone(),
         };
-        self.close(
-            Status::Terminated,
-            HistoryEvent { links: request.links.clone(), ..self.event(terminated) },
-            None,
-        );
+        let event = HistoryEvent { links: request.links.clone(), ..self.event(terminated) };
+        self.close(Status::Terminated, event, None);
         Ok(())
     }
 }

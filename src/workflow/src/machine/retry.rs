@@ -6,6 +6,7 @@ use crate::api::failure::failure::FailureInfo;
 use crate::api::failure::{Failure, ServerFailureInfo, TimeoutFailureInfo};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::update::outcome;
+use crate::nexus::failures::failure;
 use crate::time::duration_ms;
 
 /// Returns the delay before the next attempt, or the reason why there is none. `left_ms` is the time until the limit
@@ -64,19 +65,22 @@ pub fn timeout_failure(
     last_heartbeat_details: Option<Payloads>,
 ) -> Failure {
     let info = TimeoutFailureInfo { timeout_type: kind.into(), last_heartbeat_details };
-    let failure_info = Some(FailureInfo::TimeoutFailureInfo(info));
-    Failure { message: message.to_owned(), source: "Server".to_owned(), failure_info, ..Failure::default() }
+    Failure { source: "Server".to_owned(), ..failure(message, FailureInfo::TimeoutFailureInfo(info)) }
 }
 
 pub fn server_failure(message: &str, non_retryable: bool) -> Failure {
-    let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable }));
-    Failure { message: message.to_owned(), failure_info, ..Failure::default() }
+    failure(message, FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable }))
 }
 
 /// Replaces an oversized failure with a size-limit failure whose cause is the truncated original message.
 pub fn shortened(failure: &Failure, non_retryable: bool) -> Failure {
     let cause = Failure { message: failure.message.chars().take(512).collect(), ..Failure::default() };
     Failure { cause: Some(Box::new(cause)), ..server_failure("Failure exceeds size limit.", non_retryable) }
+}
+
+/// Returns a copy of a failure, which is [`shortened`] if it has more than `max_bytes`.
+pub fn limited(failure: &Failure, max_bytes: usize) -> Failure {
+    if prost::Message::encoded_len(failure) > max_bytes { shortened(failure, false) } else { failure.clone() }
 }
 
 /// Drops the deepest causes of a failure. Protobuf decoders reject messages that are nested more than 100 levels deep, and an

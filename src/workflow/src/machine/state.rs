@@ -11,11 +11,12 @@ use crate::api::enums::{TimeoutType, WorkflowExecutionStatus};
 use crate::api::failure::Failure;
 use crate::api::history::{
     HistoryEvent, WorkflowExecutionSignaledEventAttributes, WorkflowExecutionStartedEventAttributes,
+    history_event::Attributes as Event,
 };
 use crate::api::sdk::UserMetadata;
 use crate::api::service::StartWorkflowExecutionRequest;
-use crate::api::update;
 use crate::api::workflow::ResetPoints;
+use crate::api::{execution, update};
 use crate::deployment::{InheritedVersions, RunVersions, TaskRoute};
 use crate::keys::{ExecutionKind, ObjectName};
 use crate::limits::WorkflowLimits;
@@ -347,6 +348,12 @@ pub struct ReadyWork<'w> {
     pub ready_ms: u64,
 }
 
+impl ParentRun {
+    pub fn execution(&self) -> Option<WorkflowExecution> {
+        execution(&self.workflow_id, &self.run_id)
+    }
+}
+
 impl WorkflowRun {
     pub fn status(&self) -> WorkflowExecutionStatus {
         self.status.try_into().unwrap_or_default()
@@ -485,6 +492,10 @@ impl Workflow {
         !self.buffered.is_empty()
     }
 
+    pub(super) fn buffered_events(&self) -> impl Iterator<Item = &Event> {
+        self.buffered.values().filter_map(|event| event.attributes.as_ref())
+    }
+
     /// Whether a worker has a task of the workflow, or should take one.
     pub fn is_busy(&self) -> bool {
         self.run().has_task()
@@ -531,11 +542,9 @@ impl Workflow {
                 let task = run.task.as_ref().filter(|task| task.started.is_none())?;
                 (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None, task.scheduled_ms)
             }
+            WorkflowTaskId::Activity(_) if run.is_paused() => return None,
             WorkflowTaskId::Activity(id) => {
-                let activity = self
-                    .activities
-                    .get(&id)
-                    .filter(|it| it.phase == ActivityPhase::Ready && !run.is_paused())?;
+                let activity = self.activities.get(&id).filter(|it| it.phase == ActivityPhase::Ready)?;
                 (&activity.queue, None, key(&activity.priority), activity.ready_ms)
             }
             WorkflowTaskId::Nexus(id) => {

@@ -2,15 +2,16 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::ops::Deref;
 
 use bytes::Bytes;
+use derive_more::Deref;
 
 use kvorum_types::{Result, TxnWrite, codec};
 
 /// Each entry is stored in a row of its own.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Deref)]
 pub struct TrackedMap<K, V> {
+    #[deref]
     entries: BTreeMap<K, V>,
     /// The stored value of each entry that has changed.
     before: BTreeMap<K, Option<V>>,
@@ -19,14 +20,6 @@ pub struct TrackedMap<K, V> {
 impl<K, V> Default for TrackedMap<K, V> {
     fn default() -> Self {
         Self { entries: BTreeMap::new(), before: BTreeMap::new() }
-    }
-}
-
-impl<K, V> Deref for TrackedMap<K, V> {
-    type Target = BTreeMap<K, V>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.entries
     }
 }
 
@@ -40,6 +33,25 @@ impl<K: Ord + Clone, V: Clone> TrackedMap<K, V> {
         let value = self.entries.get_mut(key)?;
         self.before.entry(key.clone()).or_insert_with(|| Some(value.clone()));
         Some(value)
+    }
+
+    /// Changes a value in a map that omits default values.
+    pub fn change(&mut self, key: K, change: impl FnOnce(&mut V))
+    where
+        V: Default + PartialEq,
+    {
+        let mut value = self.remove(&key).unwrap_or_default();
+        change(&mut value);
+        if value != V::default() {
+            self.insert(key, value);
+        }
+    }
+
+    /// Marks the selected entries as changed. Only changed tasks enter, leave or move in their queues.
+    pub fn touch(&mut self, is_selected: impl Fn(&V) -> bool) {
+        for (key, value) in self.entries.iter().filter(|(_, value)| is_selected(value)) {
+            self.before.entry(key.clone()).or_insert_with(|| Some(value.clone()));
+        }
     }
 
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>

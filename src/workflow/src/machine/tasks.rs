@@ -7,6 +7,7 @@ use super::state::{
 };
 use super::transition::{WorkflowTransition, started_event};
 use crate::api::enums::{SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause};
+use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
     History, HistoryEvent, WorkflowTaskFailedEventAttributes, WorkflowTaskTimedOutEventAttributes,
@@ -84,15 +85,14 @@ impl WorkflowTransition<'_> {
         if is_recorded {
             self.append(started_event(self.run(), task.scheduled_id, &start));
         }
-        let (workflow, run_id) = (self.workflow.name.clone(), self.run().id.clone());
-        let token = WorkerToken { workflow, run_id, task: TokenTask::Workflow(start.number) };
+        let task_token = self.token(TokenTask::Workflow(start.number));
         let (attempt, scheduled_time) = (task.attempt, timestamp(task.scheduled_ms));
         task.started = Some(start);
         self.run_mut().task = Some(task);
         let run = self.run();
         Some(PollWorkflowTaskQueueResponse {
-            task_token: token.encode(),
-            workflow_execution: execution(&token.workflow.id, &run.id),
+            task_token,
+            workflow_execution: execution(&self.workflow.name.id, &run.id),
             workflow_type: run.workflow_type(),
             workflow_execution_task_queue: normal_queue(&run.queue),
             previous_started_event_id: run.previous_started_id,
@@ -144,7 +144,9 @@ impl WorkflowTransition<'_> {
     }
 
     /// Ends the pending workflow task without a result. Doesn't schedule the next task.
-    pub(super) fn fail_task(&mut self, failed: WorkflowTaskFailedEventAttributes) {
+    pub(super) fn fail_task(&mut self, cause: i32, identity: &str, failure: Option<Failure>) {
+        let identity = identity.to_owned();
+        let failed = WorkflowTaskFailedEventAttributes { cause, identity, failure, ..Default::default() };
         if failed.identity != SERVER_IDENTITY {
             self.report_problem("WorkflowTaskFailed", failed.cause());
             // With this cause, new events have only arrived while the workflow was about to close.
@@ -160,9 +162,7 @@ impl WorkflowTransition<'_> {
     /// Ends the running workflow task, if there is one, because the run is closing or has too many buffered events.
     pub(super) fn interrupt_task(&mut self) {
         if self.run().is_task_running() {
-            let cause = WorkflowTaskFailedCause::ForceCloseCommand.into();
-            let identity = SERVER_IDENTITY.to_owned();
-            self.fail_task(WorkflowTaskFailedEventAttributes { cause, identity, ..Default::default() });
+            self.fail_task(WorkflowTaskFailedCause::ForceCloseCommand.into(), SERVER_IDENTITY, None);
         }
     }
 
@@ -172,14 +172,10 @@ impl WorkflowTransition<'_> {
         if was_started {
             self.observe(WorkflowTaskId::Workflow, WorkObservation::TaskFailed);
         }
-        let kind = if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart };
+        let timeout_type =
+            if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart }.into();
         self.abort_task(|scheduled_event_id, started_event_id| {
-            WorkflowTaskTimedOutEventAttributes {
-                scheduled_event_id,
-                started_event_id,
-                timeout_type: kind.into(),
-            }
-            .into()
+            WorkflowTaskTimedOutEventAttributes { scheduled_event_id, started_event_id, timeout_type }.into()
         });
         self.schedule_task();
     }
@@ -209,10 +205,8 @@ impl WorkflowTransition<'_> {
         }
         let Some(task) = self.run_mut().task.take() else { return };
         if task.kind == WorkflowTaskKind::Recorded {
-            self.record(event(
-                task.scheduled_id,
-                task.started.as_ref().map_or(0, |started| started.event_id),
-            ));
+            let started_id = task.started.as_ref().map_or(0, |started| started.event_id);
+            self.record(event(task.scheduled_id, started_id));
         }
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
@@ -226,13 +220,6 @@ impl WorkflowTransition<'_> {
     pub(super) fn notify(&mut self, event: HistoryEvent) {
         self.deliver(event);
         self.schedule_task();
-    }
-
-    /// Makes a workflow task ready again, because it didn't reach its worker.
-    pub(super) fn return_workflow_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
-        self.task_of(token)?;
-        self.time_out_task();
-        Ok(())
     }
 
     /// Sends the following workflow tasks to the normal queue.

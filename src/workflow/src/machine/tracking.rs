@@ -4,11 +4,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use serde_json::Value;
+
 use super::state::{
     MessageBody, OutboxMessage, ParentRun, PendingActivity, PendingChild, PendingTimer, RunDetails,
     UpdateProgress, Workflow,
 };
-use crate::api::common::{Payload, WorkflowExecution};
+use crate::api::common::{Payload, SearchAttributes, WorkflowExecution};
 use crate::api::enums::{IndexedValueType, WorkflowExecutionStatus};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{self, HistoryEvent};
@@ -59,28 +61,20 @@ impl Workflow {
                 self.activities.insert(id, activity(scheduled, at_ms))
             }
             Event::ActivityTaskCancelRequestedEventAttributes(request) => {
-                self.activities
-                    .get_mut(&request.scheduled_event_id)
-                    .into_iter()
-                    .for_each(|it| it.cancel_event_id = id);
+                if let Some(activity) = self.activities.get_mut(&request.scheduled_event_id) {
+                    activity.cancel_event_id = id;
+                }
             }
             Event::TimerStartedEventAttributes(timer) => {
                 let due_ms = at_ms + duration_ms(&timer.start_to_fire_timeout);
                 self.timers.insert(timer.timer_id.clone(), PendingTimer { started_id: id, due_ms });
             }
-            Event::TimerFiredEventAttributes(history::TimerFiredEventAttributes { timer_id, .. })
-            | Event::TimerCanceledEventAttributes(history::TimerCanceledEventAttributes {
-                timer_id, ..
-            }) => {
-                self.timers.remove(timer_id);
+            Event::TimerFiredEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
+            Event::TimerCanceledEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
+            Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => {
+                self.details.change((), |details| details.upsert_attributes(&upsert.search_attributes));
             }
-            Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => self.change_details(|details| {
-                merge(
-                    &mut details.search_attributes.indexed_fields,
-                    upsert.search_attributes.iter().flat_map(|it| &it.indexed_fields),
-                );
-            }),
-            Event::WorkflowPropertiesModifiedEventAttributes(upsert) => self.change_details(|details| {
+            Event::WorkflowPropertiesModifiedEventAttributes(upsert) => self.details.change((), |details| {
                 merge(&mut details.memo.fields, upsert.upserted_memo.iter().flat_map(|it| &it.fields));
             }),
             _ => {
@@ -118,22 +112,11 @@ impl Workflow {
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
             self.restart.insert((), Proto(started.clone()));
         }
-        self.change_details(|details| {
+        self.details.change((), |details| {
             details.memo.0 = started.memo.clone().unwrap_or_default();
-            merge(
-                &mut details.search_attributes.indexed_fields,
-                started.search_attributes.iter().flat_map(|it| &it.indexed_fields),
-            );
             details.metadata = event.user_metadata.clone().map(Proto);
+            details.upsert_attributes(&started.search_attributes);
         });
-    }
-
-    pub(super) fn change_details(&mut self, change: impl FnOnce(&mut RunDetails)) {
-        let mut details = self.details.remove(&()).unwrap_or_default();
-        change(&mut details);
-        if details != RunDetails::default() {
-            self.details.insert((), details);
-        }
     }
 
     fn track_pause(&mut self, pause: Option<WorkflowExecutionPauseInfo>) {
@@ -162,25 +145,28 @@ impl Workflow {
 
     /// Copies the totals of a closing run's external payloads to its search attributes.
     pub(super) fn list_external_payloads(&mut self) {
-        let notes = &self.run().notes;
-        if notes.external_payloads > 0 {
-            let totals = [
-                ("TemporalExternalPayloadCount", notes.external_payloads),
-                ("TemporalExternalPayloadSizeBytes", notes.external_bytes),
-            ];
-            let totals = totals
-                .map(|(name, total)| (name.to_owned(), attribute_payload(IndexedValueType::Int, total)));
-            self.change_details(|details| details.search_attributes.indexed_fields.extend(totals));
+        let (count, bytes) = (self.run().notes.external_payloads, self.run().notes.external_bytes);
+        if count > 0 {
+            self.set_attribute("TemporalExternalPayloadCount", IndexedValueType::Int, Some(count.into()));
+            self.set_attribute("TemporalExternalPayloadSizeBytes", IndexedValueType::Int, Some(bytes.into()));
         }
     }
 
-    /// Sets a search attribute that the server maintains. An empty list removes it.
+    pub(super) fn attribute(&self, name: &str) -> Option<&Payload> {
+        self.details.get(&())?.search_attributes.indexed_fields.get(name)
+    }
+
+    /// An empty list removes the search attribute.
     pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
-        let value = (!values.is_empty()).then(|| attribute_payload(IndexedValueType::KeywordList, values));
-        if self.details.get(&()).and_then(|it| it.search_attributes.indexed_fields.get(name))
-            != value.as_ref()
-        {
-            self.change_details(|details| {
+        self.set_attribute(name, IndexedValueType::KeywordList, (!values.is_empty()).then(|| values.into()));
+    }
+
+    /// Sets or removes a search attribute that the server maintains. Writes nothing unless the value changes, because
+    /// each change also rewrites the run's entry in the lists.
+    pub(super) fn set_attribute(&mut self, name: &str, kind: IndexedValueType, value: Option<Value>) {
+        let value = value.map(|value| attribute_payload(kind, value));
+        if self.attribute(name) != value.as_ref() {
+            self.details.change((), |details| {
                 details.search_attributes.indexed_fields.remove(name);
                 details.search_attributes.indexed_fields.extend(value.map(|value| (name.to_owned(), value)));
             });
@@ -290,6 +276,12 @@ impl Workflow {
             _ => return,
         };
         self.updates.insert(id, progress);
+    }
+}
+
+impl RunDetails {
+    fn upsert_attributes(&mut self, upsert: &Option<SearchAttributes>) {
+        merge(&mut self.search_attributes.indexed_fields, upsert.iter().flat_map(|it| &it.indexed_fields));
     }
 }
 

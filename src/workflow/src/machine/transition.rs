@@ -14,7 +14,6 @@ use super::state::{
 };
 use super::tracking::start_reference;
 use crate::api::enums::TaskQueueKind;
-use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
     HistoryEvent, WorkflowTaskScheduledEventAttributes, WorkflowTaskStartedEventAttributes,
@@ -23,9 +22,10 @@ use crate::api::normal_queue;
 use crate::api::queue::TaskQueue;
 use crate::error::{ApiError, ApiResult};
 use crate::keys::{ExecutionKind, ObjectName};
-use crate::observation::{WorkLabels, WorkObservation};
+use crate::observation::WorkObservation;
 use crate::proto::Proto;
 use crate::time::{duration, timestamp};
+use crate::token::{TokenTask, WorkerToken};
 use kvorum_types::{TxnWrite, codec};
 
 /// End a transition with [`finish`](Self::finish). If it is dropped instead, all its changes are undone.
@@ -36,12 +36,9 @@ pub struct WorkflowTransition<'w> {
     ids: u64,
     stored_head: WorkflowHead,
     stored_head_key: Option<Bytes>,
-    /// The events of the latest run that are not in `rows` yet.
-    pub(super) events: Vec<HistoryEvent>,
     pub(super) rows: RowChanges,
-    pub(super) rejections: Vec<(String, Failure)>,
-    pub(super) has_closed_run: bool,
-    observations: Vec<(WorkLabels, WorkObservation)>,
+    /// The result so far. Its events are not in `rows` yet, and it has no writes and tasks until the end.
+    pub(super) change: WorkflowChange,
 }
 
 impl Workflow {
@@ -54,11 +51,8 @@ impl Workflow {
             now_ms,
             seed,
             ids: 0,
-            events: Vec::new(),
             rows: RowChanges::new(),
-            rejections: Vec::new(),
-            has_closed_run: false,
-            observations: Vec::new(),
+            change: WorkflowChange::default(),
         }
     }
 }
@@ -96,8 +90,7 @@ impl WorkflowTransition<'_> {
     pub(super) fn undo(&mut self) {
         self.workflow.head.clone_from(&self.stored_head);
         self.workflow.maps().into_iter().for_each(|map| map.roll_back());
-        (self.events, self.rows, self.rejections, self.has_closed_run, self.observations) =
-            Default::default();
+        (self.rows, self.change) = Default::default();
     }
 
     pub(super) fn has_changes(&mut self) -> bool {
@@ -139,7 +132,7 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
         run.last_event_id = event.event_id;
         run.history_bytes += event.encoded_len() as u64;
-        self.events.push(event);
+        self.change.events.push(event);
         self.run().last_event_id
     }
 
@@ -182,11 +175,9 @@ impl WorkflowTransition<'_> {
                 }
                 Some(Event::ChildWorkflowExecutionStartedEventAttributes(it)) => {
                     started_ids.insert(it.initiated_event_id, id);
-                    self.workflow
-                        .children
-                        .get_mut(&it.initiated_event_id)
-                        .into_iter()
-                        .for_each(|it| it.started_id = id);
+                    if let Some(child) = self.workflow.children.get_mut(&it.initiated_event_id) {
+                        child.started_id = id;
+                    }
                 }
                 other => {
                     if let Some((first_id, started_id)) = other.as_mut().and_then(start_reference) {
@@ -206,9 +197,14 @@ impl WorkflowTransition<'_> {
         self.run_mut().task.iter_mut().for_each(|task| task.kind = WorkflowTaskKind::Recorded);
     }
 
+    /// Returns the token with which a worker reports the result of a task.
+    pub(super) fn token(&self, task: TokenTask) -> Vec<u8> {
+        WorkerToken { workflow: self.workflow.name.clone(), run_id: self.run().id.clone(), task }.encode()
+    }
+
     /// Converts the new events to rows, and returns them.
     pub(super) fn store_events(&mut self) -> Vec<HistoryEvent> {
-        let events = std::mem::take(&mut self.events);
+        let events = std::mem::take(&mut self.change.events);
         add_history(&mut self.rows, &self.workflow.name, &self.workflow.head.run.id, &events);
         events
     }
@@ -236,15 +232,14 @@ impl WorkflowTransition<'_> {
     /// Reports something about a task. Observations about the run itself have the labels of its workflow tasks.
     pub(super) fn observe(&mut self, task: WorkflowTaskId, observation: WorkObservation) {
         if task != WorkflowTaskId::Workflow || self.workflow.name.kind() == ExecutionKind::Workflow {
-            self.observations.extend(self.workflow.labels(task).map(|labels| (labels, observation)));
+            self.change.observations.extend(self.workflow.labels(task).map(|labels| (labels, observation)));
         }
     }
 
     /// Reports how long a task has waited, if it is ready. Call this before it starts.
     pub(super) fn observe_start(&mut self, task: WorkflowTaskId) {
-        if let Some(wait_ms) =
-            self.workflow.ready(task).map(|ready| self.now_ms.saturating_sub(ready.ready_ms))
-        {
+        if let Some(ready) = self.workflow.ready(task) {
+            let wait_ms = self.now_ms.saturating_sub(ready.ready_ms);
             self.observe(task, WorkObservation::TaskStarted { wait_ms });
         }
     }
@@ -279,28 +274,16 @@ impl WorkflowTransition<'_> {
         if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
-        let rejections = std::mem::take(&mut self.rejections);
-        let observations = std::mem::take(&mut self.observations);
-        WorkflowChange {
-            writes,
-            events,
-            tasks,
-            rejections,
-            observations,
-            has_closed_run: self.has_closed_run,
-        }
+        WorkflowChange { writes, events, tasks, ..std::mem::take(&mut self.change) }
     }
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
         let workflow = &mut *self.workflow;
-        workflow.head.run.transitions += u64::from(workflow.run().is_running() || self.has_closed_run);
+        workflow.head.run.transitions += u64::from(workflow.run().is_running() || self.change.has_closed_run);
         let key = workflow.head_key();
-        writes.extend(
-            self.stored_head_key
-                .take()
-                .filter(|old| Some(old) != key.as_ref())
-                .map(|key| TxnWrite::Delete { key }),
-        );
+        if let Some(old) = self.stored_head_key.take().filter(|old| Some(old) != key.as_ref()) {
+            writes.push(TxnWrite::Delete { key: old });
+        }
         writes.extend(key.map(|key| TxnWrite::Put { key, value: codec::encode(&workflow.head).into() }));
         self.stored_head.clone_from(&workflow.head);
     }

@@ -19,21 +19,21 @@ use crate::api::{history, protocol, unpack, update};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::{MAX_PENDING_BYTES, WorkflowLimits};
 use crate::nexus::answer::NexusOutcome;
+use crate::nexus::failures::failure;
 use crate::proto::Proto;
 
 pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
     request.request.as_ref().and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id)
 }
 
-fn failure(kind: &str, message: &str) -> Failure {
+fn update_failure(kind: &str, message: &str) -> Failure {
     let info = ApplicationFailureInfo { r#type: kind.to_owned(), non_retryable: true, ..Default::default() };
-    let failure_info = Some(FailureInfo::ApplicationFailureInfo(info));
-    Failure { message: message.to_owned(), source: "Server".to_owned(), failure_info, ..Failure::default() }
+    Failure { source: "Server".to_owned(), ..failure(message, FailureInfo::ApplicationFailureInfo(info)) }
 }
 
 /// The outcome of an update whose run has closed while the handler was running.
 pub fn abandoned_update() -> Failure {
-    failure(
+    update_failure(
         "AcceptedUpdateCompletedWorkflow",
         "Workflow Update failed because the Workflow completed before the Update completed.",
     )
@@ -70,10 +70,8 @@ impl WorkflowTransition<'_> {
             _ => 0,
         });
         let is_full = waiting_bytes.sum::<usize>() + request.encoded_len() > MAX_PENDING_BYTES;
-        if is_full
-            || updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_))).count()
-                >= pending_updates
-        {
+        let pending = updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_)));
+        if is_full || pending.count() >= pending_updates {
             let message = format!(
                 "limit on number of concurrent in-flight updates has been reached ({pending_updates} updates, or {MAX_PENDING_BYTES} bytes)"
             );
@@ -142,11 +140,11 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    pub(super) fn reject_update(&mut self, id: &str, mut failure: Failure) {
+    fn reject_update(&mut self, id: &str, mut failure: Failure) {
         cut_causes(&mut failure);
         self.end_update_callbacks(id, || NexusOutcome::failed(failure.clone()));
         self.workflow.updates.remove(id);
-        self.rejections.push((id.to_owned(), failure));
+        self.change.rejections.push((id.to_owned(), failure));
     }
 
     /// Rejects each update in `ids` that the worker ignored.
@@ -155,7 +153,7 @@ impl WorkflowTransition<'_> {
             if let Some(UpdateProgress::Admitted { .. }) = self.workflow.updates.get(id) {
                 let message = "Workflow Update is rejected because it wasn't processed by worker. Probably, Workflow Update is \
                                not supported by the worker.";
-                self.reject_update(id, failure("UnprocessedUpdate", message));
+                self.reject_update(id, update_failure("UnprocessedUpdate", message));
             }
         }
     }

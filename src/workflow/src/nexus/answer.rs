@@ -3,12 +3,10 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::failures::{failure, from_nexus, handler_failure};
+use super::failures::{canceled_failure, failure, from_nexus, handler_failure, terminated_failure};
 use super::links::from_urls;
 use crate::api::common::{Link, Payload, Payloads};
-use crate::api::failure::{
-    ApplicationFailureInfo, CanceledFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo,
-};
+use crate::api::failure::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::nexus::{self, response, start_operation_response::Variant};
 use crate::api::service::RespondNexusTaskFailedRequest;
@@ -43,17 +41,13 @@ impl NexusOutcome {
                 Self::failed(it.failure.clone().unwrap_or_default())
             }
             Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
-                let info = CanceledFailureInfo { details: it.details.clone(), identity: String::new() };
-                Self::unsuccessful(failure("operation canceled", FailureInfo::CanceledFailureInfo(info)))
+                Self::unsuccessful(canceled_failure("operation canceled", it.details.clone(), String::new()))
             }
             Some(Event::WorkflowExecutionTimedOutEventAttributes(_)) => Self::failed(failure(
                 "operation exceeded internal timeout",
                 FailureInfo::TimeoutFailureInfo(Default::default()),
             )),
-            _ => Self::failed(failure(
-                "operation terminated",
-                FailureInfo::TerminatedFailureInfo(Default::default()),
-            )),
+            _ => Self::failed(terminated_failure("operation terminated", String::new())),
         }
     }
 

@@ -63,11 +63,10 @@ pub fn lowercase(header: HashMap<String, String>) -> HashMap<String, String> {
 pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<()> {
     for callback in &mut *callbacks {
         let size_bytes = callback.encoded_len();
-        if size_bytes > MAX_CALLBACK_BYTES {
-            return Err(ApiError::invalid(format!(
-                "callback exceeds allowed size of {MAX_CALLBACK_BYTES}, got {size_bytes}"
-            )));
-        }
+        require!(
+            size_bytes <= MAX_CALLBACK_BYTES,
+            "callback exceeds allowed size of {MAX_CALLBACK_BYTES}, got {size_bytes}"
+        )?;
         match &mut callback.variant {
             Some(Variant::Nexus(it)) if it.url == CALLBACK_URL => {
                 it.header = lowercase(std::mem::take(&mut it.header));
@@ -79,16 +78,9 @@ pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<
             }
         }
     }
-    if links.len() > MAX_LINKS {
-        let count = links.len();
-        return Err(ApiError::invalid(format!(
-            "cannot attach more than {MAX_LINKS} links per request, got {count}"
-        )));
-    }
-    match links.iter().map(Message::encoded_len).find(|size_bytes| *size_bytes > MAX_LINK_BYTES) {
-        Some(size_bytes) => {
-            Err(ApiError::invalid(format!("link exceeds allowed size of {MAX_LINK_BYTES}, got {size_bytes}")))
-        }
-        None => Ok(()),
-    }
+    let count = links.len();
+    require!(count <= MAX_LINKS, "cannot attach more than {MAX_LINKS} links per request, got {count}")?;
+    links.iter().map(Message::encoded_len).try_for_each(|bytes| {
+        require!(bytes <= MAX_LINK_BYTES, "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}")
+    })
 }

@@ -36,11 +36,8 @@ pub fn target_of(endpoint: &Endpoint) -> Option<&Worker> {
 }
 
 pub fn check_id(id: &str) -> ApiResult<()> {
-    match uuid::Uuid::try_parse(id) {
-        Ok(_) => Ok(()),
-        Err(_) if id.is_empty() => Err(ApiError::invalid("endpoint ID not set")),
-        Err(_) => Err(ApiError::invalid("malformed endpoint ID: it must be a UUID")),
-    }
+    require!(!id.is_empty(), "endpoint ID not set")?;
+    require!(uuid::Uuid::try_parse(id).is_ok(), "malformed endpoint ID: it must be a UUID")
 }
 
 fn is_valid_name(name: &str) -> bool {
@@ -52,25 +49,19 @@ fn is_valid_name(name: &str) -> bool {
 
 /// Returns the target, whose namespace and queue the caller must check.
 pub fn check_spec(spec: &EndpointSpec) -> ApiResult<&Worker> {
-    let problem = match spec.target.as_ref().and_then(|target| target.variant.as_ref()) {
-        _ if spec.name.is_empty() => "endpoint name not set".to_owned(),
-        _ if spec.name.len() > MAX_NAME_BYTES => {
-            format!("endpoint name exceeds length limit of {MAX_NAME_BYTES}")
+    require!(!spec.name.is_empty(), "endpoint name not set")?;
+    require!(spec.name.len() <= MAX_NAME_BYTES, "endpoint name exceeds length limit of {MAX_NAME_BYTES}")?;
+    let regex = r#""^[a-zA-Z][a-zA-Z0-9\\-]*[a-zA-Z0-9]$""#;
+    require!(is_valid_name(&spec.name), "endpoint name must match the regex: {regex}")?;
+    let bytes = spec.description.as_ref().map_or(0, Message::encoded_len);
+    require!(bytes <= MAX_DESCRIPTION_BYTES, "description size exceeds limit of {MAX_DESCRIPTION_BYTES}")?;
+    match spec.target.as_ref().and_then(|target| target.variant.as_ref()) {
+        None => Err(ApiError::invalid("empty target variant")),
+        Some(Variant::External(_)) => Err(ApiError::unimplemented("Nexus endpoints with a target URL")),
+        Some(Variant::Worker(it)) => {
+            require!(!it.namespace.is_empty(), "target namespace not set").map(|()| it)
         }
-        _ if !is_valid_name(&spec.name) => {
-            r#"endpoint name must match the regex: "^[a-zA-Z][a-zA-Z0-9\\-]*[a-zA-Z0-9]$""#.to_owned()
-        }
-        _ if spec.description.as_ref().map_or(0, Message::encoded_len) > MAX_DESCRIPTION_BYTES => {
-            format!("description size exceeds limit of {MAX_DESCRIPTION_BYTES}")
-        }
-        None => "empty target variant".to_owned(),
-        Some(Variant::External(_)) => {
-            return Err(ApiError::unimplemented("Nexus endpoints with a target URL"));
-        }
-        Some(Variant::Worker(worker)) if worker.namespace.is_empty() => "target namespace not set".to_owned(),
-        Some(Variant::Worker(worker)) => return Ok(worker),
-    };
-    Err(ApiError::invalid(problem))
+    }
 }
 
 pub fn created(id: &str, spec: EndpointSpec, now_ms: u64) -> Endpoint {

@@ -5,8 +5,11 @@ use serde_json::{Value, json};
 
 use crate::api::common::{Payload, Payloads};
 use crate::api::enums::NexusHandlerErrorRetryBehavior as RetryBehavior;
-use crate::api::failure::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo};
-use crate::api::nexus;
+use crate::api::failure::{
+    ApplicationFailureInfo, CanceledFailureInfo, Failure, NexusHandlerFailureInfo, TerminatedFailureInfo,
+    failure::FailureInfo,
+};
+use crate::api::{json_payload, nexus};
 use kvorum_types::json::parse_json;
 
 /// The JSON details of a failure are dropped if they have more values. Each needs up to 700 bytes of memory.
@@ -14,6 +17,14 @@ const MAX_DETAIL_VALUES: usize = 5_000;
 
 pub fn failure(message: &str, info: FailureInfo) -> Failure {
     Failure { message: message.to_owned(), failure_info: Some(info), ..Failure::default() }
+}
+
+pub fn terminated_failure(reason: &str, identity: String) -> Failure {
+    failure(reason, FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity }))
+}
+
+pub fn canceled_failure(message: &str, details: Option<Payloads>, identity: String) -> Failure {
+    failure(message, FailureInfo::CanceledFailureInfo(CanceledFailureInfo { details, identity }))
 }
 
 /// `kind` is a type from the Nexus specification, such as `NOT_FOUND`.
@@ -44,11 +55,7 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
         Some("temporal.api.failure.v1.Failure") => from_json(&details),
         _ if old.metadata.is_empty() && old.details.is_empty() => Failure::default(),
         _ => {
-            let payload = Payload {
-                metadata: [("encoding".to_owned(), b"json/plain".to_vec())].into(),
-                data: json!({ "metadata": old.metadata, "details": details }).to_string().into_bytes(),
-                ..Payload::default()
-            };
+            let payload = json_payload(json!({ "metadata": old.metadata, "details": details }));
             let (r#type, details) = ("NexusFailure".to_owned(), Some(Payloads { payloads: vec![payload] }));
             let info = ApplicationFailureInfo { r#type, details, ..Default::default() };
             failure("", FailureInfo::ApplicationFailureInfo(info))

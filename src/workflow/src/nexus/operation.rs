@@ -18,7 +18,7 @@ use crate::api::failure::Failure;
 use crate::api::history::NexusOperationScheduledEventAttributes;
 use crate::api::workflow::{CallbackInfo, NexusOperationCancellationInfo, PendingNexusOperationInfo};
 use crate::proto::{Proto, unwrapped};
-use crate::time::{duration_ms, timestamp};
+use crate::time::{optional_ms, timestamp};
 
 /// The header in which the API passes the id of a command's endpoint to the state machine. It is never recorded.
 pub const ENDPOINT_ID_HEADER: &str = "kvorum-endpoint-id";
@@ -126,8 +126,7 @@ impl PendingOperation {
         };
         [(self.scheduled_ms, it.schedule_to_close_timeout, TimeoutType::ScheduleToClose), of_step]
             .into_iter()
-            .filter(|(_, timeout, _)| duration_ms(timeout) > 0)
-            .map(|(from_ms, timeout, kind)| (from_ms + duration_ms(&timeout), kind))
+            .filter_map(|(from_ms, timeout, kind)| Some((from_ms + optional_ms(&timeout)?, kind)))
             .min_by_key(|(due_ms, _)| *due_ms)
     }
 

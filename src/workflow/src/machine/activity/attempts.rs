@@ -11,7 +11,7 @@ use crate::api::execution;
 use crate::api::failure::Failure;
 use crate::api::history::{self, history_event::Attributes as Event};
 use crate::api::service::PollActivityTaskQueueResponse;
-use crate::checks::{is_oversized, require};
+use crate::checks::is_oversized;
 use crate::error::{ApiError, ApiResult};
 use crate::limits::{MAX_LAST_FAILURE_BYTES, MAX_PENDING_BYTES};
 use crate::machine::notes::ActivityNotes;
@@ -54,9 +54,7 @@ impl PendingActivity {
     }
 
     pub(crate) fn note_failure(&mut self, failure: &Failure, now_ms: u64) {
-        let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
-        self.last_failure =
-            Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
+        self.last_failure = Some(Proto(retry::limited(failure, MAX_LAST_FAILURE_BYTES)));
         self.failed_ms = now_ms;
     }
 }
@@ -110,10 +108,9 @@ impl WorkflowTransition<'_> {
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
         let (activity, run, name) =
             (self.workflow.activities.get(&scheduled_id)?, self.run(), &self.workflow.name);
-        let task = TokenTask::Activity { scheduled_id, start: activity.starts };
         let is_standalone = self.workflow.is_standalone_activity();
         Some(PollActivityTaskQueueResponse {
-            task_token: WorkerToken { workflow: name.clone(), run_id: run.id.clone(), task }.encode(),
+            task_token: self.token(TokenTask::Activity { scheduled_id, start: activity.starts }),
             workflow_namespace: name.namespace.clone(),
             workflow_type: run.workflow_type().filter(|_| !is_standalone),
             workflow_execution: execution(&name.id, &run.id).filter(|_| !is_standalone),
@@ -139,17 +136,11 @@ impl WorkflowTransition<'_> {
     /// id doesn't have to be running.
     fn activity_of(&self, token: &WorkerToken, may_be_waiting: bool) -> ApiResult<(i64, &PendingActivity)> {
         let is_forced = may_be_waiting && matches!(token.task, TokenTask::ActivityId(_));
-        match self.check_running(&token.run_id, "") {
-            Err(error)
-                if is_forced && self.workflow.is_standalone_activity() && error == ApiError::completed() =>
-            {
-                return Err(ApiError::precondition(format!(
-                    "invalid transition from {:?}",
-                    self.run().status()
-                )));
-            }
-            checked => checked?,
+        let checked = self.check_running(&token.run_id, "");
+        if is_forced && self.workflow.is_standalone_activity() && checked == Err(ApiError::completed()) {
+            return Err(ApiError::precondition(format!("invalid transition from {:?}", self.run().status())));
         }
+        checked?;
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| matches!(activity.phase, ActivityPhase::Running(_));
         let found = match &token.task {
@@ -213,9 +204,8 @@ impl WorkflowTransition<'_> {
                             (ActivityPhase::Running(now_ms), identity.clone());
                     }
                 });
-                let result = result.map(|result| result.0);
                 let completed = history::ActivityTaskCompletedEventAttributes {
-                    result,
+                    result: result.map(|result| result.0),
                     scheduled_event_id: id,
                     identity,
                     ..Default::default()
@@ -233,7 +223,7 @@ impl WorkflowTransition<'_> {
                 return Ok(ActivityStatus { is_cancel_requested: true, ..status });
             }
             ActivityReport::Canceled(details) => {
-                require(
+                require!(
                     cancel_event_id > 0,
                     "unable to mark activity as canceled without activity being request canceled first",
                 )?;
@@ -265,11 +255,7 @@ impl WorkflowTransition<'_> {
     }
 
     pub(crate) fn change_notes(&mut self, id: i64, change: impl FnOnce(&mut ActivityNotes)) {
-        let mut notes = self.workflow.activity_notes.remove(&id).unwrap_or_default();
-        change(&mut notes);
-        if notes != ActivityNotes::default() {
-            self.workflow.activity_notes.insert(id, notes);
-        }
+        self.workflow.activity_notes.change(id, change);
     }
 
     fn fail_activity(&mut self, id: i64, mut failure: Failure, identity: String) {
@@ -373,16 +359,13 @@ impl WorkflowTransition<'_> {
             failure => failure,
         };
         let message = format!("activity {kind:?} timeout");
-        let retried = match kind {
-            TimeoutType::StartToClose | TimeoutType::Heartbeat => {
-                self.retry_activity(id, &timeout(&message, kind, None))
-            }
-            _ if activity.cancel_event_id > 0 => Err(RetryState::CancelRequested),
-            _ => Err(RetryState::Timeout),
-        };
-        if !matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat) {
+        let is_cancel_requested = activity.cancel_event_id > 0;
+        let retried = if matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat) {
+            self.retry_activity(id, &timeout(&message, kind, None))
+        } else {
             self.observe(WorkflowTaskId::Activity(id), WorkObservation::TaskFailed);
-        }
+            Err(if is_cancel_requested { RetryState::CancelRequested } else { RetryState::Timeout })
+        };
         let Err(state) = retried else { return };
         let keeps_kind =
             kind == TimeoutType::ScheduleToStart || (is_standalone && kind == TimeoutType::ScheduleToClose);
@@ -406,7 +389,7 @@ impl WorkflowTransition<'_> {
     /// Makes a task ready again, because it didn't reach its worker.
     pub fn return_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
         match token.task {
-            TokenTask::Workflow(_) => return self.return_workflow_task(token),
+            TokenTask::Workflow(_) => return self.task_of(token).map(|_| self.time_out_task()),
             TokenTask::Nexus { .. } => return self.return_nexus_task(token),
             _ => {}
         }

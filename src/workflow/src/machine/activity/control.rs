@@ -169,7 +169,7 @@ impl WorkflowTransition<'_> {
             (ActivityAction::Reset(restart), _) => self.restart_activity(id, *restart, true)?,
             (ActivityAction::Update(update), _) => self.update_activity_options(id, update)?,
             (ActivityAction::Cancel, _) => self.cancel_standalone_activity(identity, reason),
-            (ActivityAction::Terminate, _) => self.terminate_standalone_activity(identity, reason),
+            (ActivityAction::Terminate, _) => self.terminate_standalone_activity(&identity, &reason),
         }
         Ok(())
     }

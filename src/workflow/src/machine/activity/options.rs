@@ -6,7 +6,7 @@ use crate::api::activity::ActivityOptions;
 use crate::api::common::ActivityType;
 use crate::api::history::ActivityTaskScheduledEventAttributes;
 use crate::api::normal_queue;
-use crate::checks::{self, require};
+use crate::checks;
 use crate::error::{ApiError, ApiResult};
 use crate::machine::closing::capped;
 use crate::machine::state::{PendingActivity, Workflow};
@@ -28,7 +28,7 @@ impl OptionsUpdate {
     ) -> ApiResult<Self> {
         const MAX_PATHS: usize = 100;
         if restores_original {
-            require(
+            require!(
                 paths.is_none_or(|paths| paths.is_empty()),
                 "Both UpdateMask and RestoreOriginal are provided",
             )?;
@@ -36,9 +36,9 @@ impl OptionsUpdate {
         }
         let options = options.ok_or_else(|| ApiError::invalid("ActivityOptions are not provided"))?;
         let paths = paths.ok_or_else(|| ApiError::invalid("UpdateMask is not provided"))?;
-        require(paths.len() <= MAX_PATHS, "UpdateMask has more than 100 paths")?;
+        require!(paths.len() <= MAX_PATHS, "UpdateMask has more than 100 paths")?;
         // The options are copied to each selected activity.
-        require(prost::Message::encoded_len(&options) <= 4_096, "ActivityOptions exceed 4096 bytes")?;
+        require!(prost::Message::encoded_len(&options) <= 4_096, "ActivityOptions exceed 4096 bytes")?;
         paths.iter().try_for_each(|path| checks::length("A path of UpdateMask", path))?;
         let paths = Vec::from_iter(paths.iter().map(|path| path.replace('_', "").to_lowercase()));
         paths.iter().try_for_each(|path| copy_field(&mut ActivityOptions::default(), &options, path))?;
@@ -95,12 +95,11 @@ fn checked(
     ];
     timeouts.iter().try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
     let [total_ms, waiting_ms, running_ms, heartbeat_ms] = timeouts.map(|timeout| duration_ms(&timeout));
-    if total_ms == 0 && running_ms == 0 {
-        return Err(ApiError::invalid(format!(
-            "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={id} \
-             ActivityType={type_name}"
-        )));
-    }
+    require!(
+        total_ms > 0 || running_ms > 0,
+        "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={id} \
+         ActivityType={type_name}"
+    )?;
     let total_ms = capped(total_ms, run_timeout_ms);
     let running_ms = capped(running_ms, total_ms);
     checks::retry_policy(it.retry_policy.get_or_insert_default())?;
@@ -181,11 +180,8 @@ impl Workflow {
     ) -> ApiResult<ActivityOptions> {
         let mut options = self.options_of(activity);
         let OptionsUpdate::Fields(values, paths) = update else {
-            return Ok(self
-                .activity_notes
-                .get(&id)
-                .and_then(|it| unwrapped(&it.original_options))
-                .unwrap_or(options));
+            let original = self.activity_notes.get(&id).and_then(|it| unwrapped(&it.original_options));
+            return Ok(original.unwrap_or(options));
         };
         paths.iter().try_for_each(|path| copy_field(&mut options, values, path))?;
         checked(options, &activity.id, &activity.type_name, 0)

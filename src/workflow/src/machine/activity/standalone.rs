@@ -11,21 +11,21 @@ use prost::Message;
 
 use crate::api::activity::activity_execution_outcome::Value;
 use crate::api::activity::{ActivityExecutionInfo, ActivityExecutionListInfo, ActivityExecutionOutcome};
-use crate::api::common::{ActivityType, Link, Payload, Payloads, link};
-use crate::api::details::ActivityExecutionAlreadyStartedFailure;
+use crate::api::common::{ActivityType, Payloads};
 use crate::api::enums::{ActivityExecutionStatus, TimeoutType, WorkflowExecutionStatus as Status};
-use crate::api::failure::{CanceledFailureInfo, Failure, TerminatedFailureInfo, failure::FailureInfo};
+use crate::api::failure::{Failure, failure::FailureInfo};
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::{
     DescribeActivityExecutionResponse as Description, StartActivityExecutionResponse,
     StartWorkflowExecutionRequest,
 };
 use crate::api::workflow::WorkflowExecutionInfo;
-use crate::api::{activity, callback};
-use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::api::{activity, callback, json_payload};
+use crate::error::{ApiError, ApiResult};
 use crate::keys::{ExecutionKind, ObjectName};
 use crate::machine::state::Workflow;
 use crate::machine::transition::WorkflowTransition;
+use crate::nexus::failures::{canceled_failure, terminated_failure};
 use crate::time::{duration, timestamp};
 use kvorum_types::Error;
 
@@ -46,16 +46,7 @@ impl WorkflowTransition<'_> {
         delay_ms: u64,
     ) -> ApiResult<StartActivityExecutionResponse> {
         let (earlier_id, now_ms) = (self.run().id.clone(), self.now_ms);
-        let run_id = match self.start(request, None) {
-            Err(error) if error.code == ApiCode::AlreadyExists => {
-                let start_request_id = self.run().request_id.clone();
-                let detail = ActivityExecutionAlreadyStartedFailure { start_request_id, run_id: earlier_id };
-                return Err(
-                    ApiError::new(error.code, "activity execution already started").with_detail(&detail)
-                );
-            }
-            response => response?.run_id,
-        };
+        let run_id = self.start(request, None)?.run_id;
         let started = run_id != earlier_id;
         if started {
             self.record(scheduled.clone());
@@ -64,25 +55,12 @@ impl WorkflowTransition<'_> {
                 activity.wait_until(activity.scheduled_ms, now_ms);
             });
         }
-        let variant = Some(link::Variant::Activity(link::Activity {
-            namespace: self.workflow.name.namespace.clone(),
-            activity_id: scheduled.activity_id.clone(),
-            run_id: run_id.clone(),
-        }));
-        Ok(StartActivityExecutionResponse {
-            run_id,
-            started,
-            link: Some(Link { variant }),
-            eager_activity_task: None,
-        })
+        let link = Some(self.run().link(&self.workflow.name));
+        Ok(StartActivityExecutionResponse { run_id, started, link, eager_activity_task: None })
     }
 
     pub(super) fn cancel_standalone_activity(&mut self, identity: String, reason: String) {
-        let details = Payload {
-            metadata: [("encoding".to_owned(), b"json/plain".to_vec())].into(),
-            data: serde_json::Value::from(&*reason).to_string().into_bytes(),
-            ..Payload::default()
-        };
+        let details = json_payload(&*reason);
         self.change_notes(SCHEDULED_ID, |notes| {
             (notes.cancel_identity, notes.cancel_reason) = (identity, reason)
         });
@@ -91,29 +69,21 @@ impl WorkflowTransition<'_> {
             workflow_task_completed_event_id: 0,
         });
         if !self.workflow.has_running_task() {
-            self.close_as_canceled(Some(Payloads { payloads: vec![details] }));
+            self.close_as_canceled(Some(details.into()));
         }
     }
 
     fn close_as_canceled(&mut self, details: Option<Payloads>) {
         let notes = self.workflow.activity_notes.get(&SCHEDULED_ID);
         let identity = notes.map(|notes| notes.cancel_identity.clone()).unwrap_or_default();
-        let info =
-            FailureInfo::CanceledFailureInfo(CanceledFailureInfo { details: details.clone(), identity });
+        let failure = canceled_failure("Activity canceled", details.clone(), identity);
         let canceled = history::WorkflowExecutionCanceledEventAttributes { details, ..Default::default() };
-        self.close_with_description(
-            Status::Canceled,
-            canceled.into(),
-            interruption("Activity canceled", info),
-        );
+        self.close_with_description(Status::Canceled, self.event(canceled), Some(failure));
     }
 
-    pub(crate) fn terminate_standalone_activity(&mut self, identity: String, reason: String) {
-        let info = FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: identity.clone() });
-        let outcome = interruption(&reason, info);
-        let terminated =
-            history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
-        self.close_with_description(Status::Terminated, terminated.into(), outcome);
+    pub(crate) fn terminate_standalone_activity(&mut self, identity: &str, reason: &str) {
+        let failure = Some(terminated_failure(reason, identity.to_owned()));
+        self.close_with_description(Status::Terminated, self.terminated_event(reason, identity), failure);
     }
 
     /// Closes the run. `result` is the event that would close the activity in a workflow.
@@ -128,7 +98,7 @@ impl WorkflowTransition<'_> {
                     result: it.result,
                     ..Default::default()
                 };
-                return self.close_with_description(Status::Completed, completed.into(), None);
+                return self.close_with_description(Status::Completed, self.event(completed), None);
             }
             Event::ActivityTaskCanceledEventAttributes(it) => return self.close_as_canceled(it.details),
             Event::ActivityTaskFailedEventAttributes(it) => (Status::Failed, it.failure, it.retry_state),
@@ -140,16 +110,11 @@ impl WorkflowTransition<'_> {
         }
         let failed =
             history::WorkflowExecutionFailedEventAttributes { failure, retry_state, ..Default::default() };
-        self.close_with_description(status, failed.into(), None);
+        self.close_with_description(status, self.event(failed), None);
     }
 
-    /// `outcome` is only needed if `event` doesn't contain it.
-    fn close_with_description(
-        &mut self,
-        status: Status,
-        event: Event,
-        outcome: Option<ActivityExecutionOutcome>,
-    ) {
+    /// `failure` is only needed if `event` doesn't contain it.
+    fn close_with_description(&mut self, status: Status, event: HistoryEvent, failure: Option<Failure>) {
         let info = self.workflow.standalone_activity_info().map(|info| ActivityExecutionInfo {
             status: activity_status(status).into(),
             run_state: 0,
@@ -160,17 +125,14 @@ impl WorkflowTransition<'_> {
             state_transition_count: info.state_transition_count + 1,
             ..info
         });
-        let data = Description { info, outcome, ..Description::default() }.encode_to_vec();
-        let details =
-            [(String::new(), Payloads { payloads: vec![Payload { data, ..Payload::default() }] })].into();
-        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
-        self.close(status, self.event(event), None);
+        let outcome = failure.and_then(|failure| outcome(Value::Failure(failure), 0));
+        let description = Description { info, outcome, ..Description::default() };
+        self.close_standalone(status, event, description.encode_to_vec());
     }
 }
 
-fn interruption(message: &str, info: FailureInfo) -> Option<ActivityExecutionOutcome> {
-    let failure = Failure { message: message.to_owned(), failure_info: Some(info), ..Failure::default() };
-    Some(ActivityExecutionOutcome { value: Some(Value::Failure(failure)), retry_state: 0 })
+fn outcome(value: Value, retry_state: i32) -> Option<ActivityExecutionOutcome> {
+    Some(ActivityExecutionOutcome { value: Some(value), retry_state })
 }
 
 fn belongs_to_attempt(failure: &Failure) -> bool {
@@ -263,7 +225,6 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
     info.state_size_bytes += event.encoded_len() as i64;
     info.links.extend(event.links);
     info.links.truncate(MAX_DESCRIBED_LINKS);
-    let outcome = |value, retry_state| Some(ActivityExecutionOutcome { value: Some(value), retry_state });
     match event.attributes {
         Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
             info.search_attributes = Some(it.search_attributes.unwrap_or_default());

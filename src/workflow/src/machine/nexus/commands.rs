@@ -4,7 +4,7 @@ use super::tracking::{closed_operation, operation_result};
 use crate::api::Duration;
 use crate::api::command::ScheduleNexusOperationCommandAttributes;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
-use crate::checks::{self, require};
+use crate::checks;
 use crate::error::{ApiError, ApiResult};
 use crate::limits::MAX_NEXUS_HEADER_BYTES;
 use crate::machine::closing::capped;
@@ -29,14 +29,17 @@ impl WorkflowTransition<'_> {
         let endpoint_id = it.nexus_header.remove(ENDPOINT_ID_HEADER).unwrap_or_default();
         if it.endpoint == SYSTEM_ENDPOINT {
             let is_known = (&*it.service, &*it.operation) == SYSTEM_OPERATION;
-            require(is_known, "the system endpoint only has the operation SignalWithStartWorkflowExecution")?;
+            require!(
+                is_known,
+                "the system endpoint only has the operation SignalWithStartWorkflowExecution"
+            )?;
         } else if endpoint_id.is_empty() {
             return Err(ApiError::invalid(format!("endpoint {:?} not found", it.endpoint)));
         }
         let nexus_header = lowercase(it.nexus_header);
         let header_bytes: usize = nexus_header.iter().map(|(name, value)| name.len() + value.len()).sum();
-        require(header_bytes <= MAX_NEXUS_HEADER_BYTES, "NexusHeader exceeds size limit")?;
-        require(
+        require!(header_bytes <= MAX_NEXUS_HEADER_BYTES, "NexusHeader exceeds size limit")?;
+        require!(
             !nexus_header.contains_key("request-timeout"),
             "NexusHeader contains a disallowed header key: \"request-timeout\"",
         )?;
@@ -66,8 +69,7 @@ impl WorkflowTransition<'_> {
     }
 
     pub(crate) fn cancel_operation(&self, id: i64, task_id: i64) -> ApiResult<Event> {
-        let mut closed =
-            self.workflow.buffered.values().filter_map(|it| closed_operation(it.attributes.as_ref()?));
+        let mut closed = self.workflow.buffered_events().filter_map(closed_operation);
         let has_just_closed = closed.any(|(closed_id, _)| closed_id == id);
         match self.workflow.operations.get(&id) {
             Some(operation) if operation.cancel_event.is_some() => Err(ApiError::invalid(format!(

@@ -1,7 +1,5 @@
 //! The caller's side: gives requests to handlers, and applies their answers, callbacks and timeouts.
 
-use prost::Message;
-
 use crate::api::common::Link;
 use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::failure::{Failure, NexusOperationFailureInfo, failure::FailureInfo};
@@ -11,7 +9,7 @@ use crate::api::service::PollNexusTaskQueueResponse;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::keys::ExecutionKind;
 use crate::limits::MAX_LAST_FAILURE_BYTES;
-use crate::machine::retry::{cut_causes, shortened, timeout_failure};
+use crate::machine::retry::{cut_causes, limited, timeout_failure};
 use crate::machine::state::{MessageKey, WorkflowTaskId};
 use crate::machine::transition::WorkflowTransition;
 use crate::nexus::answer::{NexusAnswer, NexusOutcome};
@@ -23,7 +21,7 @@ use crate::nexus::operation::{
 };
 use crate::observation::WorkObservation;
 use crate::proto::Proto;
-use crate::time::{duration_ms, timestamp};
+use crate::time::{optional_ms, timestamp};
 use crate::token::{TokenTask, WorkerToken};
 
 /// A handler must give up this long before its request times out, so that its answer still arrives.
@@ -75,13 +73,10 @@ impl WorkflowTransition<'_> {
         let request_ms = operation.timeout().map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
         let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
         header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
-        let [total_ms, running_ms] =
-            [it.schedule_to_close_timeout, it.start_to_close_timeout].map(|timeout| {
-                Some(duration_ms(&timeout)).filter(|ms| *ms > 0 && operation.started_ms.is_none())
-            });
-        if let Some(ms) =
-            total_ms.map(|ms| left_ms(operation.scheduled_ms + ms)).into_iter().chain(running_ms).min()
-        {
+        let total_ms =
+            optional_ms(&it.schedule_to_close_timeout).map(|ms| left_ms(operation.scheduled_ms + ms));
+        let operation_ms = total_ms.into_iter().chain(optional_ms(&it.start_to_close_timeout)).min();
+        if let Some(ms) = operation_ms.filter(|_| operation.started_ms.is_none()) {
             header.entry("operation-timeout".to_owned()).or_insert_with(|| format!("{ms}ms"));
         }
         let request = nexus::Request {
@@ -91,13 +86,8 @@ impl WorkflowTransition<'_> {
             endpoint: it.endpoint.clone(),
             variant: Some(self.request_of(scheduled_id, operation)),
         };
-        let task = TokenTask::Nexus { scheduled_id, dispatch: operation.dispatches };
-        let token = WorkerToken { workflow: self.workflow.name.clone(), run_id: self.run().id.clone(), task };
-        Some(PollNexusTaskQueueResponse {
-            task_token: token.encode(),
-            request: Some(request),
-            ..Default::default()
-        })
+        let task_token = self.token(TokenTask::Nexus { scheduled_id, dispatch: operation.dispatches });
+        Some(PollNexusTaskQueueResponse { task_token, request: Some(request), ..Default::default() })
     }
 
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
@@ -189,9 +179,7 @@ impl WorkflowTransition<'_> {
         };
         attempts.count = attempts.count.saturating_add(1);
         attempts.last_ms = Some(self.now_ms);
-        attempts.last_failure = failure.map(|it| {
-            Proto(if it.encoded_len() > MAX_LAST_FAILURE_BYTES { shortened(it, false) } else { it.clone() })
-        });
+        attempts.last_failure = failure.map(|it| Proto(limited(it, MAX_LAST_FAILURE_BYTES)));
     }
 
     fn fail_request(&mut self, id: i64, mut failure: Failure) {
@@ -266,24 +254,20 @@ impl WorkflowTransition<'_> {
 
     /// Applies the timeout of an operation or of its request, or begins the attempt that is due.
     pub(crate) fn tick_operation(&mut self, id: i64) {
-        let now_ms = self.now_ms;
-        if let Some((phase, timeout)) = self.workflow.operations.get(&id).map(|it| (it.phase, it.timeout())) {
-            let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
-            match (timeout.filter(|(due_ms, _)| *due_ms <= now_ms), phase) {
-                (Some((_, kind)), _) => {
-                    let cause = Failure {
-                        source: String::new(),
-                        ..timeout_failure("operation timed out", kind, None)
-                    };
-                    self.close_operation(id, NexusOutcome::TimedOut(Box::new(Proto(cause))), Vec::new());
-                }
-                (None, NexusPhase::Running) => self.fail_request(id, unanswered),
-                (None, NexusPhase::Ready) => {
-                    self.end_nexus_attempt(id, Some(&unanswered));
-                    self.workflow.find_endpoint(id);
-                }
-                (None, _) => self.workflow.find_endpoint(id),
+        let Some(operation) = self.workflow.operations.get(&id) else { return };
+        let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
+        match (operation.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms), operation.phase) {
+            (Some((_, kind)), _) => {
+                let cause =
+                    Failure { source: String::new(), ..timeout_failure("operation timed out", kind, None) };
+                self.close_operation(id, NexusOutcome::TimedOut(Box::new(Proto(cause))), Vec::new());
             }
+            (None, NexusPhase::Running) => self.fail_request(id, unanswered),
+            (None, NexusPhase::Ready) => {
+                self.end_nexus_attempt(id, Some(&unanswered));
+                self.workflow.find_endpoint(id);
+            }
+            (None, _) => self.workflow.find_endpoint(id),
         }
     }
 }

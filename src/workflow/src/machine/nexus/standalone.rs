@@ -9,10 +9,9 @@
 use prost::Message;
 
 use crate::api::command::ScheduleNexusOperationCommandAttributes;
-use crate::api::common::{Payload, Payloads, WorkflowType};
-use crate::api::details::NexusOperationExecutionAlreadyStartedFailure;
+use crate::api::common::WorkflowType;
 use crate::api::enums::{IndexedValueType, NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
-use crate::api::failure::{Failure, TerminatedFailureInfo, failure::FailureInfo};
+use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::api::nexus::{
     NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo, NexusOperationExecutionListInfo,
@@ -20,10 +19,10 @@ use crate::api::nexus::{
 use crate::api::service::{self as rpc, describe_nexus_operation_execution_response::Outcome};
 use crate::api::workflow::{PendingNexusOperationInfo, WorkflowExecutionInfo};
 use crate::attributes::attribute_payload;
-use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::error::{ApiError, ApiResult};
 use crate::keys::ExecutionKind;
 use crate::machine::transition::WorkflowTransition;
-use crate::nexus::failures::failure;
+use crate::nexus::failures::terminated_failure;
 use crate::time::{duration, duration_ms, timestamp, unix_ms};
 
 const SCHEDULED_ID: i64 = 2;
@@ -54,7 +53,7 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         };
         let runs = self.workflow.head.runs;
-        let run_id = self.start(&start, None).map_err(|error| self.as_operation_conflict(error))?.run_id;
+        let run_id = self.start(&start, None)?.run_id;
         let started = self.workflow.head.runs != runs;
         if started {
             let command = ScheduleNexusOperationCommandAttributes {
@@ -71,15 +70,6 @@ impl WorkflowTransition<'_> {
             self.record(scheduled);
         }
         Ok(rpc::StartNexusOperationExecutionResponse { run_id, started })
-    }
-
-    fn as_operation_conflict(&self, error: ApiError) -> ApiError {
-        if error.code != ApiCode::AlreadyExists {
-            return error;
-        }
-        let (start_request_id, run_id) = (self.run().request_id.clone(), self.run().id.clone());
-        ApiError::new(error.code, "nexus operation execution already started")
-            .with_detail(&NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id })
     }
 
     /// Checks that the operation is running, and remembers the request. Returns false for a repeated request.
@@ -113,26 +103,17 @@ impl WorkflowTransition<'_> {
         request: &rpc::TerminateNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
         if self.admit_operation_request(&request.run_id, &format!("terminate {}", request.request_id))? {
-            let (reason, identity) = (request.reason.clone(), request.identity.clone());
-            let terminated =
-                history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
-            self.close_standalone_operation(Status::Terminated, self.event(terminated));
+            let terminated = self.terminated_event(&request.reason, &request.identity);
+            self.close_standalone_operation(Status::Terminated, terminated);
         }
         Ok(())
     }
 
     pub(super) fn close_standalone_operation(&mut self, status: Status, event: HistoryEvent) {
-        let payloads = self.workflow.operations.iter().map(|(id, operation)| {
-            let last = PendingNexusOperationInfo {
-                state: 0,
-                next_attempt_schedule_time: None,
-                ..operation.info(*id)
-            };
-            Payload { data: last.encode_to_vec(), ..Payload::default() }
-        });
-        let details = [(String::new(), Payloads { payloads: payloads.collect() })].into();
-        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
-        self.close(status, event, None);
+        let mut last =
+            self.workflow.operations.iter().next().map(|(id, it)| it.info(*id)).unwrap_or_default();
+        (last.state, last.next_attempt_schedule_time) = (0, None);
+        self.close_standalone(status, event, last.encode_to_vec());
     }
 }
 
@@ -197,9 +178,7 @@ pub fn describe_operation(
             Event::NexusOperationCanceledEventAttributes(it) => outcome = cause(it.failure),
             Event::NexusOperationTimedOutEventAttributes(it) => outcome = cause(it.failure),
             Event::WorkflowExecutionTerminatedEventAttributes(it) => {
-                let kind =
-                    FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: it.identity });
-                outcome = Some(Outcome::Failure(failure(&it.reason, kind)));
+                outcome = Some(Outcome::Failure(terminated_failure(&it.reason, it.identity)));
             }
             _ => {}
         }

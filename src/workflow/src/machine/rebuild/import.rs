@@ -16,7 +16,7 @@ use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
-use crate::checks::{self, require};
+use crate::checks;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::MAX_PENDING_TIMERS;
 use crate::machine::state::{ActivityPhase, MessageBody, PendingActivity, Workflow, WorkflowTaskKind};
@@ -80,9 +80,10 @@ impl WorkflowTransition<'_> {
         for event in part.events.iter().filter(|event| event.event_id > known_id) {
             self.import_event(part, event.0.clone())?;
         }
-        if self.workflow.timers.len() > MAX_PENDING_TIMERS {
-            return Err(ApiError::invalid(format!("it has more than {MAX_PENDING_TIMERS} pending timers")));
-        }
+        require!(
+            self.workflow.timers.len() <= MAX_PENDING_TIMERS,
+            "it has more than {MAX_PENDING_TIMERS} pending timers"
+        )?;
         if let Some(description) = &part.description {
             self.restore(description)?;
         }
@@ -92,11 +93,11 @@ impl WorkflowTransition<'_> {
     fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
         checks::id("WorkflowId", &self.workflow.name.id)?;
         checks::id("RunId", &part.run_id).and(checks::run_id(&part.run_id))?;
-        require(part.events.first().is_some_and(|event| event.event_id == 1), "its first event is missing")?;
+        require!(part.events.first().is_some_and(|event| event.event_id == 1), "its first event is missing")?;
         // The previous run may have reached the end of its retention period.
         let run = self.run();
         let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
-        require(is_free, "kvorum has another workflow with this id")?;
+        require!(is_free, "kvorum has another workflow with this id")?;
         let previous = self.workflow.head.runs;
         self.workflow.request_ids.retain(|run| *run == previous);
         self.replace_run(part.run_id.clone(), part.request_id.clone());
@@ -106,15 +107,11 @@ impl WorkflowTransition<'_> {
     fn import_event(&mut self, part: &RunImport, event: HistoryEvent) -> ApiResult<()> {
         let id = event.event_id;
         let is_first = matches!(event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(_)));
-        if id != self.run().last_event_id + 1 || is_first != (id == 1) || !self.workflow.is_held() {
-            return Err(ApiError::invalid(format!("its event {id} is out of order")));
-        }
-        let Some(attributes) = &event.attributes else {
-            return Err(ApiError::invalid(format!(
-                "its event {id} has the unknown type {}",
-                event.event_type
-            )));
-        };
+        let is_next = id == self.run().last_event_id + 1 && is_first == (id == 1);
+        require!(is_next && self.workflow.is_held(), "its event {id} is out of order")?;
+        let unknown =
+            || ApiError::invalid(format!("its event {id} has the unknown type {}", event.event_type));
+        let attributes = event.attributes.as_ref().ok_or_else(unknown)?;
         if let Event::WorkflowExecutionSignaledEventAttributes(signal) = attributes {
             self.note_request(&signal.request_id)?;
         }
@@ -175,14 +172,12 @@ impl WorkflowTransition<'_> {
             activity.priority = activity.priority.or_else(|| scheduled.priority.clone());
         }
         restore_attempt(&mut activity, original, self.run().started_ms);
-        let mut notes = self.workflow.activity_notes.remove(&id).unwrap_or_default();
-        notes.pause = original.pause_info.clone().map(Proto);
-        if activity.options() != scheduled.options() {
-            notes.original_options.get_or_insert_with(|| Proto(scheduled.options()));
-        }
-        if notes != Default::default() {
-            self.workflow.activity_notes.insert(id, notes);
-        }
+        self.workflow.activity_notes.change(id, |notes| {
+            notes.pause = original.pause_info.clone().map(Proto);
+            if activity.options() != scheduled.options() {
+                notes.original_options.get_or_insert_with(|| Proto(scheduled.options()));
+            }
+        });
         self.workflow.activities.insert(id, activity);
         Ok(())
     }
@@ -198,12 +193,12 @@ impl WorkflowTransition<'_> {
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
         let (max_events, max_bytes) = (workflow.limits.events as i64, workflow.limits.history_bytes as u64);
-        if run.last_event_id > max_events || run.history_bytes > max_bytes {
-            return Err(ApiError::invalid(format!(
-                "its history has {} events and {} bytes, but the limits are {max_events} and {max_bytes}",
-                run.last_event_id, run.history_bytes
-            )));
-        }
+        require!(
+            run.last_event_id <= max_events && run.history_bytes <= max_bytes,
+            "its history has {} events and {} bytes, but the limits are {max_events} and {max_bytes}",
+            run.last_event_id,
+            run.history_bytes
+        )?;
         let versioning = |info: &WorkflowExecutionInfo| {
             let it = info.versioning_info.clone().unwrap_or_default();
             (it.behavior, it.deployment_version, it.versioning_override.is_some())
@@ -223,11 +218,8 @@ impl WorkflowTransition<'_> {
     /// Lets a held run continue. Does nothing for other runs.
     pub fn release(&mut self) -> ApiResult<()> {
         let Some(described_id) = self.workflow.hold.remove(&()) else { return Ok(()) };
-        require(described_id > 0, "the run is only partly imported")?;
-        for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
-            // Only changed activities are added to their queues.
-            self.change_activity(id, |_| {});
-        }
+        require!(described_id > 0, "the run is only partly imported")?;
+        self.workflow.activities.touch(|_| true);
         self.ask_children();
         Ok(())
     }

@@ -55,12 +55,8 @@ impl WorkflowTransition<'_> {
     fn ask_children(&mut self) {
         let started = self.workflow.children.iter().filter(|(_, child)| !child.run_id.is_empty());
         for (id, child) in Vec::from_iter(started.map(|(id, child)| (*id, child.clone()))) {
-            self.workflow.send(
-                id,
-                child.workflow_id,
-                id,
-                MessageBody::AskChild { first_run_id: child.run_id },
-            );
+            let question = MessageBody::AskChild { first_run_id: child.run_id };
+            self.workflow.send(id, child.workflow_id, id, question);
         }
     }
 }

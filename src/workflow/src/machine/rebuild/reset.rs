@@ -12,7 +12,7 @@ use crate::api::enums::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
     WorkflowExecutionStatus as Status, WorkflowTaskFailedCause,
 };
-use crate::api::failure::{Failure, ResetWorkflowFailureInfo, failure::FailureInfo};
+use crate::api::failure::failure::FailureInfo;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::ResetWorkflowExecutionRequest;
 use crate::error::{ApiError, ApiResult};
@@ -25,6 +25,7 @@ use crate::machine::tasks::SERVER_IDENTITY;
 use crate::machine::tracking::{closed_child, delivered_message, start_reference};
 use crate::machine::transition::WorkflowTransition;
 use crate::namespace::derived_uuid;
+use crate::nexus::failures::failure;
 
 /// Returns the id of the run that a reset creates. If this run exists, the request has already been applied.
 pub fn reset_run_id(name: &ObjectName, request: &ResetWorkflowExecutionRequest) -> String {
@@ -110,15 +111,13 @@ impl WorkflowTransition<'_> {
         let later = source.later.iter().chain(&buffered);
         if self.run().is_running() {
             self.interrupt_task();
-            let (reason, identity) = (request.reason.clone(), RESET_IDENTITY.to_owned());
-            let terminated =
-                history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
+            let terminated = self.terminated_event(&request.reason, RESET_IDENTITY);
             if self.run().first_id == base.first_id {
                 // The new run takes over the parent, and the children that were initiated before the reset point.
                 let children = started_children(source.kept.iter().chain(later.clone()));
-                self.end_run(Status::Terminated, self.event(terminated), &children)
+                self.end_run(Status::Terminated, terminated, &children)
             } else {
-                self.close(Status::Terminated, self.event(terminated), None)
+                self.close(Status::Terminated, terminated, None)
             }
         }
         let callbacks = self.waiting_callbacks();
@@ -173,12 +172,12 @@ impl WorkflowTransition<'_> {
                 ..Default::default()
             })
         });
-        let failure_info = Some(FailureInfo::ResetWorkflowFailureInfo(ResetWorkflowFailureInfo::default()));
+        let info = FailureInfo::ResetWorkflowFailureInfo(Default::default());
         self.record(history::WorkflowTaskFailedEventAttributes {
             scheduled_event_id,
             started_event_id,
             cause: WorkflowTaskFailedCause::ResetWorkflow.into(),
-            failure: Some(Failure { message: request.reason.clone(), failure_info, ..Failure::default() }),
+            failure: Some(failure(&request.reason, info)),
             identity: SERVER_IDENTITY.to_owned(),
             base_run_id: base_run_id.to_owned(),
             new_run_id: self.run().id.clone(),

@@ -9,7 +9,6 @@ use crate::api::history::{
 };
 use crate::api::workflow::versioning_override::Override;
 use crate::api::workflow::{ResetPointInfo, ResetPoints};
-use crate::attributes::attribute_payload;
 use crate::deployment::{RunVersions, WorkerVersion};
 use crate::limits::MAX_ID_BYTES;
 use crate::machine::state::{Workflow, WorkflowRun};
@@ -59,12 +58,8 @@ impl Workflow {
                 if let Some(priority) = &options.priority {
                     run.priority = Some(Proto(priority.clone()));
                     // This moves the waiting tasks in their queues, because they inherit the priority.
-                    for id in Vec::from_iter(self.activities.keys().copied()) {
-                        self.activities.get_mut(&id);
-                    }
-                    for id in Vec::from_iter(self.operations.keys().copied()) {
-                        self.operations.get_mut(&id);
-                    }
+                    self.activities.touch(|_| true);
+                    self.operations.touch(|_| true);
                 }
             }
             _ => return,
@@ -95,12 +90,10 @@ impl Workflow {
         points.drain(..points.len().saturating_sub(MAX_REMEMBERED));
     }
 
-    /// Writes nothing unless a value changes, because each change also rewrites the run's entry in the lists.
     fn set_version_attributes(&mut self, used: Option<WorkerVersion>) {
-        let stored =
-            |name: &str| self.details.get(&()).and_then(|it| it.search_attributes.indexed_fields.get(name));
+        let stored = self.attribute(USED_VERSIONS);
         let mut all_used: Vec<String> =
-            stored(USED_VERSIONS).and_then(|it| serde_json::from_slice(&it.data).ok()).unwrap_or_default();
+            stored.and_then(|it| serde_json::from_slice(&it.data).ok()).unwrap_or_default();
         let new = used.map(|it| it.to_string()).filter(|it| !all_used.contains(it));
         all_used.extend(new);
         all_used.drain(..all_used.len().saturating_sub(MAX_REMEMBERED));
@@ -113,20 +106,9 @@ impl Workflow {
             (USED_VERSIONS, KeywordList, (!all_used.is_empty()).then(|| all_used.into())),
             ("BuildIds", KeywordList, versions.pinned().map(|it| vec![format!("pinned:{it}")].into())),
         ];
-        let payloads =
-            values.map(|(name, kind, value)| (name, value.map(|value| attribute_payload(kind, value))));
-        if payloads.iter().all(|(name, payload)| stored(name) == payload.as_ref()) {
-            return;
+        for (name, kind, value) in values {
+            self.set_attribute(name, kind, value);
         }
-        self.change_details(|details| {
-            for (name, payload) in payloads {
-                details.search_attributes.indexed_fields.remove(name);
-                details
-                    .search_attributes
-                    .indexed_fields
-                    .extend(payload.map(|payload| (name.to_owned(), payload)));
-            }
-        });
     }
 }
 

@@ -61,14 +61,9 @@ impl WorkflowTransition<'_> {
         it: &Option<VersioningOverride>,
         queue: &str,
     ) -> ApiResult<()> {
+        let deployments = &self.workflow.settings.deployments;
         match it.as_ref().and_then(override_version) {
-            Some(version)
-                if !self.workflow.settings.deployments.has_queue(
-                    &version,
-                    queue,
-                    TaskQueueType::Workflow,
-                ) =>
-            {
+            Some(version) if !deployments.has_queue(&version, queue, TaskQueueType::Workflow) => {
                 Err(ApiError::precondition(format!(
                     "Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'"
                 )))
@@ -120,18 +115,16 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         const MAX_OPERATIONS: usize = 16;
         let is_short = request.post_reset_operations.len() <= MAX_OPERATIONS;
-        checks::require(is_short, &format!("a reset can have at most {MAX_OPERATIONS} further operations"))?;
+        require!(is_short, "a reset can have at most {MAX_OPERATIONS} further operations")?;
         for operation in &request.post_reset_operations {
             let Some(Variant::UpdateWorkflowOptions(update)) = operation.variant.clone() else {
                 return Err(ApiError::invalid(
                     "unsupported post reset operation; expected update_workflow_options",
                 ));
             };
-            let (workflow_execution_options, update_mask) =
-                (update.workflow_execution_options, update.update_mask);
             self.update_options(&OptionsRequest {
-                workflow_execution_options,
-                update_mask,
+                workflow_execution_options: update.workflow_execution_options,
+                update_mask: update.update_mask,
                 ..Default::default()
             })?;
         }

@@ -115,29 +115,21 @@ impl WorkflowTransition<'_> {
         let (mut by_queue, mut routes) = (BTreeMap::new(), Vec::from_iter(closed.map(|id| (*id, None))));
         for id in workflow.activities.keys() {
             if let Some(ready) = workflow.ready(WorkflowTaskId::Activity(*id)) {
-                routes.push((
-                    *id,
-                    by_queue
-                        .entry(ready.queue)
-                        .or_insert_with(|| workflow.activity_route(ready.queue))
-                        .clone(),
-                ));
+                let route =
+                    by_queue.entry(ready.queue).or_insert_with(|| workflow.activity_route(ready.queue));
+                routes.push((*id, route.clone()));
             }
         }
         let must_move = by_queue.into_values().any(|route| route == Some(TaskRoute::Held));
         for (key, route) in routes {
-            self.set_route(key, route);
+            match route {
+                _ if self.workflow.routes.get(&key) == route.as_ref() => {}
+                Some(route) => self.workflow.routes.insert(key, route),
+                None => _ = self.workflow.routes.remove(&key),
+            }
         }
         if must_move {
             self.schedule_task();
-        }
-    }
-
-    fn set_route(&mut self, key: i64, route: Option<TaskRoute>) {
-        match route {
-            _ if self.workflow.routes.get(&key) == route.as_ref() => {}
-            Some(route) => self.workflow.routes.insert(key, route),
-            None => _ = self.workflow.routes.remove(&key),
         }
     }
 
