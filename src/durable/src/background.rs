@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
+
+use kvorum_raft::task::spawn;
 
 const MAX_TASKS: usize = 256;
 
@@ -29,10 +30,4 @@ impl BackgroundWork {
     pub fn is_idle(&self) -> bool {
         self.0.available_permits() == MAX_TASKS
     }
-}
-
-/// Starts a Tokio task. Its future is boxed, so that Tokio's code for running it is compiled only once.
-pub fn spawn(work: impl Future<Output = ()> + Send + 'static) {
-    let work: BoxFuture<'static, ()> = Box::pin(work);
-    tokio::spawn(work);
 }

@@ -10,13 +10,11 @@ use kvorum_types::Timestamp;
 
 /// A clock that never runs backwards and can be advanced. Clones share the same time.
 #[derive(Clone)]
-pub struct EngineClock(Arc<ClockState>);
-
-struct ClockState {
+pub struct EngineClock {
     started: Instant,
     /// The time that the clock showed at `started`, in milliseconds since 1970. Increasing this value
     /// advances the clock.
-    base_ms: AtomicU64,
+    base_ms: Arc<AtomicU64>,
     /// Whether the clock jumps to the next timer when the engine is idle. Used by tests.
     skips: bool,
 }
@@ -24,16 +22,16 @@ struct ClockState {
 impl EngineClock {
     /// Creates a clock. The clock shows a wrong time until [`note`](Self::note) is called.
     pub fn new(skips: bool) -> Self {
-        Self(Arc::new(ClockState { started: Instant::now(), base_ms: AtomicU64::new(0), skips }))
+        Self { started: Instant::now(), base_ms: Arc::default(), skips }
     }
 
     /// The time in milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
-        self.0.base_ms.load(Ordering::Relaxed) + self.elapsed_ms()
+        self.base_ms.load(Ordering::Relaxed) + self.elapsed_ms()
     }
 
     fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Advances the clock to the time of `ts`, which must be a timestamp from the timestamp oracle.
@@ -44,12 +42,12 @@ impl EngineClock {
     /// Advances the clock to a time in milliseconds since 1970. Does nothing if the clock is already past
     /// that time.
     pub fn advance_to(&self, at_ms: u64) {
-        self.0.base_ms.fetch_max(at_ms.saturating_sub(self.elapsed_ms()), Ordering::Relaxed);
+        self.base_ms.fetch_max(at_ms.saturating_sub(self.elapsed_ms()), Ordering::Relaxed);
     }
 
     /// Whether the clock jumps to the next timer when the engine is idle.
     pub fn skips(&self) -> bool {
-        self.0.skips
+        self.skips
     }
 
     /// Returns the time that is left until `at_ms`, or zero if `at_ms` has passed.

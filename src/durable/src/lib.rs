@@ -49,12 +49,12 @@ mod host;
 mod tests;
 
 pub use agenda::{Agenda, ProcessRows, ProcessTimer, ReadyTask, TaskTurn};
-pub use background::spawn;
 pub use cache_budget::CacheBudget;
 pub use clock::EngineClock;
 pub use driver::{CachedProcess, Driver, LoadedRecord, LockedProcess};
 pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::EngineHost;
+pub use kvorum_raft::task::spawn;
 pub use queues::{QueueFigures, QueueRate, RateBuckets, TaskFigures, TaskFlow, TaskOffer};
 pub use store::{EngineShard, ShardStore, StoredRows};
 pub use timers::Timers;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+use crate::agenda::row_key;
 use kvorum_types::codec::keyspace::saga_prefix;
 use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
@@ -46,6 +47,12 @@ pub trait ShardStore: Send + Sync {
 }
 
 impl dyn ShardStore {
+    /// Returns the timestamp of the read, and the row with the first of `keys` that exists.
+    pub async fn find(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Option<Record>)> {
+        let (as_of, rows) = self.read(keys, at).await?;
+        Ok((as_of, rows.into_iter().flatten().next()))
+    }
+
     /// Reads the page that begins `range`, and removes it from `range`. Returns `None` after the last page.
     pub async fn next_page(
         &self,
@@ -80,6 +87,11 @@ pub struct EngineShard {
 }
 
 impl EngineShard {
+    /// Returns the range of a list's rows in each partition.
+    pub(crate) fn ranges(&self, list: &[u8]) -> Vec<KeyRange> {
+        self.partitions().map(|partition| KeyRange::prefix(row_key(partition as u8, list, &[]))).collect()
+    }
+
     pub fn partitions(&self) -> Range<u16> {
         let mut own = (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
         let first = own.next().map(u16::from);

@@ -70,11 +70,9 @@ fn lower(cursors: &mut PartitionCursors, partition: u8, position: &Bytes) {
 
 impl ListWindow {
     pub fn unread(partitions: Range<u16>) -> Self {
-        let mut window = Self::default();
-        window.change_cursors(|cursors| {
-            cursors.extend(partitions.map(|partition| (partition as u8, Bytes::new())))
-        });
-        window
+        let cursors =
+            PartitionCursors::from_iter(partitions.map(|partition| (partition as u8, Bytes::new())));
+        Self { first_cursor: cursors.values().min().cloned(), cursors: Arc::new(cursors), ..Self::default() }
     }
 
     fn change_cursors(&mut self, change: impl FnOnce(&mut PartitionCursors)) {
@@ -162,11 +160,8 @@ impl ListWindow {
         let mut cursors: Vec<_> = self.cursors.iter().collect();
         cursors.retain(|(_, cursor)| first.is_none_or(|first| *cursor <= first) && is_needed(cursor));
         cursors.sort_by_key(|(_, cursor)| *cursor);
-        cursors
-            .into_iter()
-            .take(CONCURRENT_PAGES)
-            .map(|(partition, cursor)| (*partition, cursor.clone()))
-            .collect()
+        cursors.truncate(CONCURRENT_PAGES);
+        cursors.into_iter().map(|(partition, cursor)| (*partition, cursor.clone())).collect()
     }
 
     pub fn finish_read(&mut self, pages: Vec<WindowPage>) {

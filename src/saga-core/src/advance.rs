@@ -65,32 +65,26 @@ impl SagaMachine<'_> {
     /// Schedules a task. Sleeps, signal steps and child sagas start immediately; other tasks wait for a
     /// worker.
     pub(super) fn schedule(&mut self, at: TaskRef) {
-        let now_ms = self.now_ms;
+        let (now_ms, fence) = (self.now_ms, self.state.fence + 1);
+        let step_kind = self.step_kind(at.step).filter(|_| at.kind == TaskKind::Action);
         let Some(task) = self.state.task_mut(at) else { return };
         task.step(TaskEvent::Schedule);
         task.scheduled_ms = now_ms;
         self.change.must_store = true;
-        let Some(step_kind) = self.definition.step(at.step).map(|step| &step.kind) else { return };
-        let due_ms = match (at.kind, step_kind) {
-            (TaskKind::Compensation | TaskKind::Check, _) | (_, StepKind::Task(_)) => return,
-            (_, StepKind::Sleep { sleep_ms }) => now_ms.saturating_add(*sleep_ms),
-            (_, StepKind::Signal { timeout_ms, .. }) => {
-                timeout_ms.map_or(u64::MAX, |timeout_ms| now_ms.saturating_add(timeout_ms))
-            }
-            (_, StepKind::Child { .. }) => u64::MAX,
+        let wait_ms = match step_kind {
+            None | Some(StepKind::Task(_)) => return,
+            Some(StepKind::Sleep { sleep_ms }) => *sleep_ms,
+            Some(StepKind::Signal { timeout_ms, .. }) => timeout_ms.unwrap_or(u64::MAX),
+            Some(StepKind::Child { .. }) => u64::MAX,
         };
-        let is_child = matches!(step_kind, StepKind::Child { .. });
-        self.state.fence += 1;
-        let fence = self.state.fence;
-        if let Some(task) = self.state.task_mut(at) {
-            task.step(TaskEvent::Dispatch);
-            task.fence = fence;
-            task.attempts = 1;
-            task.started_ms = now_ms;
-            task.due_ms = due_ms;
-        }
+        task.step(TaskEvent::Dispatch);
+        task.fence = fence;
+        task.attempts = 1;
+        task.started_ms = now_ms;
+        task.due_ms = now_ms.saturating_add(wait_ms);
+        self.state.fence = fence;
         self.record(Some(at.step), HistoryEntryKind::Waiting);
-        if is_child {
+        if let Some(StepKind::Child { .. }) = step_kind {
             self.send(SagaMessage::StartChild { token: TaskToken { task: at, fence } });
         }
     }
@@ -103,8 +97,7 @@ impl SagaMachine<'_> {
 
     /// Completes a signal step if its signal has arrived. Returns whether the signal has arrived.
     fn consume_signal(&mut self, at: TaskRef) -> bool {
-        let Some(StepKind::Signal { signal, .. }) = self.definition.step(at.step).map(|step| &step.kind)
-        else {
+        let Some(StepKind::Signal { signal, .. }) = self.step_kind(at.step) else {
             return false;
         };
         let Some(index) = self.state.signals.iter().position(|sent| sent.name == *signal) else {
@@ -205,21 +198,15 @@ impl SagaMachine<'_> {
     /// Returns the names of the steps whose effects may remain, because they were not compensated. This
     /// includes running steps, which may still take effect.
     fn not_compensated(&self) -> Vec<String> {
-        let step_kind = |step| self.definition.step(step).map(|step| &step.kind);
-        let is_txn = |step| matches!(step_kind(step), Some(StepKind::Task(task)) if task.is_txn);
-        let has_effect = |step: usize| {
-            self.state.steps.get(step).is_some_and(|state| {
+        let steps = self.definition.steps().iter().zip(&self.state.steps).filter(|(step, state)| {
+            let may_take_effect = match &step.kind {
+                StepKind::Sleep { .. } | StepKind::Signal { .. } => return false,
                 // Once the saga has closed, a running transaction can no longer commit.
-                let may_take_effect = state.action.status == TaskStatus::Running && !is_txn(step);
-                (state.may_have_effect() || may_take_effect) && state.compensation.status != TaskStatus::Done
-            })
-        };
-        let is_wait =
-            |step| matches!(step_kind(step), Some(StepKind::Sleep { .. } | StepKind::Signal { .. }));
-        let steps = 0..self.state.steps.len();
-        steps
-            .filter(|step| has_effect(*step) && !is_wait(*step))
-            .map(|step| self.step_name(step).to_owned())
-            .collect()
+                StepKind::Task(task) if task.is_txn => false,
+                StepKind::Task(_) | StepKind::Child { .. } => state.action.status == TaskStatus::Running,
+            };
+            (state.may_have_effect() || may_take_effect) && state.compensation.status != TaskStatus::Done
+        });
+        steps.map(|(step, _)| step.name.clone()).collect()
     }
 }

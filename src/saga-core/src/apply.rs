@@ -40,25 +40,14 @@ pub fn start(definition: &Definition, options: StartOptions, now_ms: u64) -> (Sa
         name: definition.name().to_owned(),
         version: definition.version(),
         created_ms: now_ms,
-        closed_ms: 0,
         priority: options.priority,
         attributes: options.attributes,
         parent: options.parent,
         input_hash: options.input_hash,
-        phase: SagaPhase::Forward,
-        stage: 0,
-        pause: None,
-        paused_ms: 0,
-        reason: String::new(),
         deadline_ms: definition.timeout_ms().map(|timeout_ms| now_ms.saturating_add(timeout_ms)),
         steps: vec![StepState::default(); definition.steps().len()],
-        fence: 0,
-        history_len: 0,
         input_bytes: options.input_bytes,
-        signals: Vec::new(),
-        seen_requests: Vec::new(),
-        outbox: Vec::new(),
-        last_message_id: 0,
+        ..SagaState::default()
     };
     let mut machine = SagaMachine { state, definition, now_ms, change: SagaChange::default() };
     machine.record(None, HistoryEntryKind::Started);
@@ -85,7 +74,7 @@ pub fn apply(
     Ok(machine.finish())
 }
 
-/// A saga during a transition: its new state, and the change to store with it.
+/// A saga during a transition: its new state, and the change to store with it. Both are dropped after an error.
 pub(super) struct SagaMachine<'d> {
     pub(super) state: SagaState,
     pub(super) definition: &'d Definition,
@@ -93,7 +82,7 @@ pub(super) struct SagaMachine<'d> {
     pub(super) change: SagaChange,
 }
 
-impl SagaMachine<'_> {
+impl<'d> SagaMachine<'d> {
     fn finish(mut self) -> (SagaState, SagaChange) {
         self.state.history_len += self.change.history.len() as u64;
         (self.state, self.change)
@@ -157,7 +146,7 @@ impl SagaMachine<'_> {
     }
 
     fn dispatch(&mut self, at: TaskRef, worker: String) -> Result<(), TransitionError> {
-        let task_def = self.task_def(at)?.clone();
+        let task_def = self.task_def(at)?;
         if self.state.is_closed() || self.state.pause.is_some() {
             return Err(TransitionError::invalid_state(format!(
                 "the saga is {}",
@@ -183,7 +172,6 @@ impl SagaMachine<'_> {
     fn return_task(&mut self, token: TaskToken) -> Result<(), TransitionError> {
         self.task_def(token.task)?;
         self.check_current(token)?;
-        let is_halting = token.task.kind == TaskKind::Action && self.is_halting();
         let task = self.task_mut(token.task)?;
         if !task.step(TaskEvent::Return) {
             return Err(TransitionError::NoChange);
@@ -192,7 +180,7 @@ impl SagaMachine<'_> {
         task.attempts = task.attempts.saturating_sub(1);
         // The history already shows the dispatch, so it must also show that the task was returned.
         self.record(Some(token.task.step), HistoryEntryKind::Returned { kind: token.task.kind });
-        if is_halting {
+        if self.is_halted(token.task) {
             self.give_up(token.task);
         }
         self.advance();
@@ -206,12 +194,12 @@ impl SagaMachine<'_> {
         is_committed: bool,
     ) -> Result<(), TransitionError> {
         let at = token.task;
-        let task_def = self.task_def(at)?.clone();
+        let task_def = self.task_def(at)?;
         self.check_current(token)?;
         // An output that the step's own transaction has committed can no longer be rejected, so it is not
         // checked.
         if !is_committed {
-            check_result(at.kind, &task_def, &output, self.state.carried_bytes())
+            check_result(at.kind, task_def, &output, self.state.carried_bytes())
                 .map_err(|why| TransitionError::InvalidResult { why })?;
         }
         let took_effect = &*output == b"true";
@@ -262,8 +250,8 @@ impl SagaMachine<'_> {
     }
 
     fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task_def) = task_definition(self.definition, at).cloned() else { return };
-        let is_halting = at.kind == TaskKind::Action && self.is_halting();
+        let Some(task_def) = task_definition(self.definition, at) else { return };
+        let is_halted = self.is_halted(at);
         let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
         let now_ms = self.now_ms;
         let Some(task) = self.state.task_mut(at) else { return };
@@ -276,25 +264,20 @@ impl SagaMachine<'_> {
         let is_final = failure.is_final
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
-            || is_halting;
+            || is_halted;
         let failure = if is_late && !is_final { exceeded_schedule_to_close(failure) } else { failure };
-        task.failure = Some(failure.clone());
-        let (kind, attempt) = (at.kind, task.attempts);
         if is_final || is_late {
-            task.step(TaskEvent::Fail);
-            self.record(Some(at.step), HistoryEntryKind::Failed { kind, attempts: attempt, failure });
-        } else {
-            task.step(TaskEvent::FailAttempt);
-            task.due_ms = due_ms;
-            self.record(
-                Some(at.step),
-                HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms },
-            );
+            return self.fail_task(at, failure);
         }
+        task.step(TaskEvent::FailAttempt);
+        task.failure = Some(failure.clone());
+        task.due_ms = due_ms;
+        let (kind, attempt) = (at.kind, task.attempts);
+        self.record(Some(at.step), HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms });
     }
 
     fn heartbeat(&mut self, token: TaskToken) -> Result<(), TransitionError> {
-        let task_def = self.task_def(token.task)?.clone();
+        let task_def = self.task_def(token.task)?;
         self.check_current(token)?;
         let now_ms = self.now_ms;
         let task = self.task_mut(token.task)?;
@@ -303,21 +286,14 @@ impl SagaMachine<'_> {
     }
 
     fn tick(&mut self) -> Result<(), TransitionError> {
-        let is_paused = self.state.pause.is_some();
         if self.state.is_closed() {
             return Err(TransitionError::NoChange);
         }
-        let tasks: Vec<(TaskRef, TaskState)> =
-            self.state.all_tasks().map(|(at, task)| (at, task.clone())).collect();
-        for (at, task) in tasks {
-            self.tick_task(at, &task, is_paused);
+        let tasks: Vec<TaskRef> = self.state.all_tasks().map(|(at, _)| at).collect();
+        for at in tasks {
+            self.tick_task(at);
         }
-        let is_late = self.state.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= self.now_ms);
-        if is_late
-            && !is_paused
-            && self.state.phase == SagaPhase::Forward
-            && !self.state.is_past_pivot(self.definition)
-        {
+        if self.state.active_deadline_ms(self.definition).is_some_and(|at_ms| at_ms <= self.now_ms) {
             self.record(None, HistoryEntryKind::TimedOut);
             self.halt(AfterCompensation::Fail, "the saga took longer than its timeout_ms".to_owned());
         }
@@ -325,7 +301,9 @@ impl SagaMachine<'_> {
         if self.change.must_store { Ok(()) } else { Err(TransitionError::NoChange) }
     }
 
-    fn tick_task(&mut self, at: TaskRef, task: &TaskState, is_paused: bool) {
+    fn tick_task(&mut self, at: TaskRef) {
+        let is_paused = self.state.pause.is_some();
+        let Some(task) = self.state.task_mut(at) else { return };
         let task_def = task_definition(self.definition, at);
         let is_due = task.due_ms <= self.now_ms;
         let is_late = task_def
@@ -339,17 +317,10 @@ impl SagaMachine<'_> {
             (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(at),
             (TaskStatus::Ready | TaskStatus::Backoff, Some(_)) if is_late && !is_paused => {
                 let failure = exceeded_schedule_to_close(task.failure.clone().unwrap_or_default());
-                let attempts = task.attempts;
-                if let Some(task) = self.state.task_mut(at) {
-                    task.step(TaskEvent::Fail);
-                    task.failure = Some(failure.clone());
-                }
-                self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts, failure });
+                self.fail_task(at, failure);
             }
             (TaskStatus::Backoff, _) if is_due && !is_paused => {
-                if let Some(task) = self.state.task_mut(at) {
-                    task.step(TaskEvent::EndBackoff);
-                }
+                task.step(TaskEvent::EndBackoff);
                 self.change.must_store = true;
             }
             _ => {}
@@ -358,23 +329,24 @@ impl SagaMachine<'_> {
 
     /// Completes a sleep. Fails a signal step whose signal has not arrived in time.
     fn end_wait(&mut self, at: TaskRef) {
-        match self.definition.step(at.step).map(|step| &step.kind) {
+        match self.step_kind(at.step) {
             Some(StepKind::Sleep { .. }) => self.complete_task(at, Bytes::new()),
             Some(StepKind::Signal { signal, .. }) => {
                 let message = format!("timed out waiting for signal {signal}");
                 let failure = Failure { message, did_nothing: true, is_final: true, ..Failure::default() };
-                self.fail_wait(at, failure, false);
+                self.fail_task(at, failure);
             }
             Some(StepKind::Task(_) | StepKind::Child { .. }) | None => {}
         }
     }
 
-    pub(super) fn fail_wait(&mut self, at: TaskRef, failure: Failure, outcome_unknown: bool) {
+    /// Fails a task permanently.
+    pub(super) fn fail_task(&mut self, at: TaskRef, failure: Failure) {
         let Some(task) = self.state.task_mut(at) else { return };
         if task.step(TaskEvent::Fail) {
-            task.outcome_unknown |= outcome_unknown;
             task.failure = Some(failure.clone());
-            self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts: 1, failure });
+            let attempts = task.attempts;
+            self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts, failure });
         }
     }
 
@@ -413,15 +385,9 @@ impl SagaMachine<'_> {
 
     fn taken_over(&mut self) -> Result<(), TransitionError> {
         let now_ms = self.now_ms;
-        let leases: Vec<(TaskRef, TaskDefinition)> = self
-            .state
-            .all_tasks()
-            .filter(|(_, task)| task.status == TaskStatus::Running)
-            .filter_map(|(at, _)| task_definition(self.definition, at).map(|task_def| (at, task_def.clone())))
-            .filter(|(_, task_def)| task_def.timeouts.heartbeat_ms.is_some())
-            .collect();
-        for (at, task_def) in leases {
-            let task = self.task_mut(at)?;
+        let running: Vec<_> = self.state.running(self.definition).collect();
+        for (token, task_def) in running.into_iter().filter(|(_, it)| it.timeouts.heartbeat_ms.is_some()) {
+            let task = self.task_mut(token.task)?;
             task.due_ms = task.due_ms.max(task.lease_end_ms(&task_def.timeouts, now_ms));
         }
         Ok(())
@@ -432,13 +398,9 @@ impl SagaMachine<'_> {
         let delay_ms = self.now_ms.saturating_sub(self.state.created_ms);
         let postpone = |at_ms: &mut u64| *at_ms = at_ms.saturating_add(delay_ms);
         self.state.deadline_ms.iter_mut().for_each(postpone);
-        for step in &mut self.state.steps {
-            let task = &mut step.action;
-            if task.status != TaskStatus::Idle {
-                [&mut task.scheduled_ms, &mut task.started_ms, &mut task.due_ms]
-                    .into_iter()
-                    .for_each(postpone);
-            }
+        let actions = self.state.steps.iter_mut().map(|step| &mut step.action);
+        for task in actions.filter(|task| task.status != TaskStatus::Idle) {
+            [&mut task.scheduled_ms, &mut task.started_ms, &mut task.due_ms].into_iter().for_each(postpone);
         }
         self.change.must_store = true;
         Ok(())
@@ -469,7 +431,7 @@ impl SagaMachine<'_> {
         }
     }
 
-    fn task_def(&self, at: TaskRef) -> Result<&TaskDefinition, TransitionError> {
+    fn task_def(&self, at: TaskRef) -> Result<&'d TaskDefinition, TransitionError> {
         task_definition(self.definition, at)
             .ok_or_else(|| TransitionError::invalid_state("no worker executes this task"))
     }
@@ -479,17 +441,17 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn check_open(&self) -> Result<(), TransitionError> {
-        match self.state.outcome() {
-            None => Ok(()),
-            Some(outcome) => Err(TransitionError::invalid_state(format!(
-                "the saga has already ended: it is {}",
-                outcome.name()
-            ))),
-        }
+        let Some(outcome) = self.state.outcome() else { return Ok(()) };
+        Err(TransitionError::invalid_state(format!("the saga has already ended: it is {}", outcome.name())))
     }
 
-    pub(super) fn is_halting(&self) -> bool {
-        matches!(self.state.phase, SagaPhase::Halting { .. })
+    /// Whether the task is an action that gets no further attempt, because the saga is halting.
+    fn is_halted(&self, at: TaskRef) -> bool {
+        at.kind == TaskKind::Action && matches!(self.state.phase, SagaPhase::Halting { .. })
+    }
+
+    pub(super) fn step_kind(&self, step: usize) -> Option<&'d StepKind> {
+        self.definition.step(step).map(|step| &step.kind)
     }
 
     pub(super) fn step_name(&self, step: usize) -> &str {

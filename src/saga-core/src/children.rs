@@ -11,8 +11,7 @@ use kvorum_types::limits;
 
 impl SagaMachine<'_> {
     fn check_waits_for_child(&self, token: TaskToken) -> Result<(), TransitionError> {
-        let step = self.definition.step(token.task.step);
-        let is_child = matches!(step.map(|step| &step.kind), Some(StepKind::Child { .. }));
+        let is_child = matches!(self.step_kind(token.task.step), Some(StepKind::Child { .. }));
         if is_child && self.check_current(token).is_ok() { Ok(()) } else { Err(TransitionError::NoChange) }
     }
 
@@ -28,7 +27,7 @@ impl SagaMachine<'_> {
         self.check_waits_for_child(token)?;
         self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
         let failure = Failure::refused(format!("the child saga can't be started: {why}"));
-        self.fail_wait(token.task, failure, false);
+        self.fail_task(token.task, failure);
         self.advance();
         Ok(())
     }
@@ -45,21 +44,15 @@ impl SagaMachine<'_> {
         // acknowledged. Remove the message. Otherwise, it would start the child again once the child's id is
         // free.
         self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
-        let failed = |did_nothing| Failure {
-            message: format!("the child saga was {}", outcome.name()),
-            kind: outcome.name().to_owned(),
-            is_final: true,
-            did_nothing,
-        };
-        match outcome {
-            SagaOutcome::Completed => {
-                let output = self.limit_child_output(token.task.step, output);
-                self.complete_task(token.task, output);
-            }
-            SagaOutcome::Compensated | SagaOutcome::Cancelled => {
-                self.fail_wait(token.task, failed(true), false);
-            }
-            SagaOutcome::Terminated => self.fail_wait(token.task, failed(false), true),
+        if outcome == SagaOutcome::Completed {
+            let output = self.limit_child_output(token.task.step, output);
+            self.complete_task(token.task, output);
+        } else {
+            let did_nothing = outcome != SagaOutcome::Terminated;
+            self.task_mut(token.task)?.outcome_unknown |= !did_nothing;
+            let kind = outcome.name().to_owned();
+            let message = format!("the child saga was {kind}");
+            self.fail_task(token.task, Failure { message, kind, is_final: true, did_nothing });
         }
         self.advance();
         Ok(())
@@ -76,11 +69,8 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn message_delivered(&mut self, id: u64) -> Result<(), TransitionError> {
-        let before = self.state.outbox.len();
-        self.state.outbox.retain(|entry| entry.id != id);
-        if self.state.outbox.len() == before {
-            return Err(TransitionError::NoChange);
-        }
+        let index = self.state.outbox.iter().position(|entry| entry.id == id);
+        self.state.outbox.remove(index.ok_or(TransitionError::NoChange)?);
         self.change.must_store = true;
         Ok(())
     }

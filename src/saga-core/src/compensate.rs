@@ -32,14 +32,12 @@ impl SagaMachine<'_> {
     /// Withdraws a task that no worker is running. If the task is the pivot and may have taken effect, marks
     /// it as failed instead, so that its check runs.
     pub(super) fn give_up(&mut self, at: TaskRef) {
-        let is_unknown_pivot = self.definition.pivot() == Some(at.step)
-            && self.state.task(at).is_some_and(|task| task.outcome_unknown);
-        match self.state.task_mut(at).filter(|_| is_unknown_pivot) {
-            Some(task) => {
+        match self.state.task_mut(at) {
+            Some(task) if task.outcome_unknown && self.definition.pivot() == Some(at.step) => {
                 task.step(TaskEvent::Fail);
                 self.change.must_store = true;
             }
-            None => self.withdraw(at),
+            _ => self.withdraw(at),
         }
     }
 
@@ -52,7 +50,7 @@ impl SagaMachine<'_> {
     }
 
     fn stop_waiting(&mut self, at: TaskRef) {
-        match self.definition.step(at.step).map(|step| &step.kind) {
+        match self.step_kind(at.step) {
             Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(at),
             Some(StepKind::Child { .. }) => {
                 let fence = self.state.task(at).map_or(0, |task| task.fence);
@@ -112,10 +110,8 @@ impl SagaMachine<'_> {
                     self.pause_for(PauseCause::TaskFailed { step }, reason);
                     return false;
                 }
-                status => {
-                    is_any_open |=
-                        matches!(status, TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff);
-                }
+                TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff => is_any_open = true,
+                TaskStatus::Idle | TaskStatus::Done | TaskStatus::Withdrawn => {}
             }
         }
         if is_any_open {

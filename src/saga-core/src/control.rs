@@ -18,9 +18,9 @@ impl SagaMachine<'_> {
                 "the pivot is done, so the saga can't be cancelled any more: let it finish, or terminate it",
             ));
         }
-        match self.state.phase {
+        self.record(None, HistoryEntryKind::CancelRequested { reason: reason.clone() });
+        match &mut self.state.phase {
             SagaPhase::Forward => {
-                self.record(None, HistoryEntryKind::CancelRequested { reason: reason.clone() });
                 // If it is unknown whether the pivot took effect, the saga stays paused until an operator
                 // resolves the pivot.
                 if !matches!(self.state.pause, Some(PauseCause::PivotUnknown { .. })) {
@@ -28,14 +28,9 @@ impl SagaMachine<'_> {
                 }
                 self.halt(AfterCompensation::Cancel, reason);
             }
-            SagaPhase::Halting { then: AfterCompensation::Reset { .. } } => {
-                self.record(None, HistoryEntryKind::CancelRequested { reason: reason.clone() });
-                self.state.phase = SagaPhase::Halting { then: AfterCompensation::Cancel };
-                self.state.reason = reason;
-            }
-            SagaPhase::Compensating { then: AfterCompensation::Reset { .. } } => {
-                self.record(None, HistoryEntryKind::CancelRequested { reason: reason.clone() });
-                self.state.phase = SagaPhase::Compensating { then: AfterCompensation::Cancel };
+            SagaPhase::Halting { then: then @ AfterCompensation::Reset { .. } }
+            | SagaPhase::Compensating { then: then @ AfterCompensation::Reset { .. } } => {
+                *then = AfterCompensation::Cancel;
                 self.state.reason = reason;
             }
             // The saga is already being compensated or has ended, so the request changes nothing.
@@ -54,10 +49,8 @@ impl SagaMachine<'_> {
         self.check_open()?;
         for step in 0..self.state.steps.len() {
             let at = TaskRef { step, kind: TaskKind::Action };
-            let is_child =
-                matches!(self.definition.step(step).map(|step| &step.kind), Some(StepKind::Child { .. }));
-            let running = self.state.task(at).filter(|task| task.status == TaskStatus::Running);
-            if let (true, Some(fence)) = (is_child, running.map(|task| task.fence)) {
+            let TaskState { status, fence, .. } = self.state.steps[step].action;
+            if status == TaskStatus::Running && matches!(self.step_kind(step), Some(StepKind::Child { .. })) {
                 self.send(SagaMessage::TerminateChild { token: TaskToken { task: at, fence } });
             }
         }
@@ -113,15 +106,8 @@ impl SagaMachine<'_> {
             return Err(no_such_step());
         }
         let is_selected = |step: usize| only.is_none_or(|only| only == step);
-        let mut retried = Vec::new();
-        for step in (0..self.state.steps.len()).filter(|step| is_selected(*step)) {
-            for kind in TaskKind::ALL {
-                let at = TaskRef { step, kind };
-                if self.can_retry(at) {
-                    retried.push(at);
-                }
-            }
-        }
+        let tasks = self.state.all_tasks().map(|(at, _)| at);
+        let retried: Vec<_> = tasks.filter(|at| is_selected(at.step) && self.can_retry(*at)).collect();
         if retried.is_empty() {
             return Err(TransitionError::invalid_state(
                 "nothing to retry: no task is backing off, and no failed task blocks the saga",
@@ -152,12 +138,9 @@ impl SagaMachine<'_> {
 
     /// Whether a retry request applies to the task: it is backing off, or its failure blocks the saga.
     fn can_retry(&self, at: TaskRef) -> bool {
-        let Some(task) = self.state.task(at) else { return false };
-        if task.status == TaskStatus::Backoff {
-            return true;
-        }
-        if task.status != TaskStatus::Failed {
-            return false;
+        let status = self.status(at);
+        if status != TaskStatus::Failed {
+            return status == TaskStatus::Backoff;
         }
         match (at.kind, self.state.phase) {
             (TaskKind::Compensation, SagaPhase::Compensating { .. }) => true,
@@ -244,33 +227,27 @@ impl SagaMachine<'_> {
                 "it is not known whether the pivot took effect: find out and use `resolve` first",
             ));
         }
-        let is_cancelled = matches!(
-            self.state.phase,
-            SagaPhase::Halting { then: AfterCompensation::Cancel }
-                | SagaPhase::Compensating { then: AfterCompensation::Cancel }
-        );
-        if is_cancelled {
-            return Err(TransitionError::invalid_state(
-                "the saga is being cancelled: wait until it has ended, and start another one",
-            ));
-        }
         let then = AfterCompensation::Reset { stage };
         let reason = format!("reset to step {}", target.name);
+        self.record(Some(step), HistoryEntryKind::ResetRequested);
         match self.state.phase {
+            SagaPhase::Halting { then: AfterCompensation::Cancel }
+            | SagaPhase::Compensating { then: AfterCompensation::Cancel } => {
+                return Err(TransitionError::invalid_state(
+                    "the saga is being cancelled: wait until it has ended, and start another one",
+                ));
+            }
             SagaPhase::Forward => {
-                self.record(Some(step), HistoryEntryKind::ResetRequested);
                 self.end_pause();
                 self.halt(then, reason);
             }
             SagaPhase::Halting { .. } => {
-                self.record(Some(step), HistoryEntryKind::ResetRequested);
                 self.state.phase = SagaPhase::Halting { then };
                 self.state.reason = reason;
             }
             SagaPhase::Compensating { .. }
                 if self.definition.compensation_order() == CompensationOrder::Reverse =>
             {
-                self.record(Some(step), HistoryEntryKind::ResetRequested);
                 self.state.phase = SagaPhase::Compensating { then };
                 self.state.reason = reason;
             }

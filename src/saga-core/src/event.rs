@@ -105,16 +105,6 @@ pub enum SagaEvent {
     },
 }
 
-impl SagaEvent {
-    /// Returns the event itself, or the event inside [`Once`](Self::Once).
-    pub fn inner(&self) -> &Self {
-        match self {
-            Self::Once { event, .. } => event.inner(),
-            other => other,
-        }
-    }
-}
-
 /// Why an event changed nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransitionError {

@@ -55,9 +55,8 @@ pub use kvorum_definitions::saga::*;
 pub use reserved_ids::{check_not_reserved, child_id};
 pub use rows::*;
 pub use schedule::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun};
-pub use state::Signal;
 pub use state::{
     AfterCompensation, OutboxEntry, ParentSaga, PauseCause, SagaMessage, SagaOutcome, SagaPhase, SagaState,
-    StepState, task_definition,
+    Signal, StepState, task_definition,
 };
 pub use task::{TaskEvent, TaskState, TaskStatus, backoff_ms, next_status};

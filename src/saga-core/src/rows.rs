@@ -21,13 +21,10 @@
 //! commit. The engine removes the committed-step row in the transition that completes the step. Similarly, a
 //! transaction that starts a saga writes a committed-start row.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskKind, TaskRef, TaskStatus, TaskToken,
-    task_definition,
-};
+use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskKind, TaskRef, TaskToken};
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP, SAGA_HISTORY,
@@ -65,12 +62,12 @@ pub fn history_key(id: &str, first_entry: u64) -> Bytes {
 }
 
 /// Returns the key of a saga's input.
-pub fn input_key(id: &str) -> Bytes {
+fn input_key(id: &str) -> Bytes {
     saga_row(id, SAGA_PAYLOAD, &0_u32.to_be_bytes())
 }
 
 /// Returns the key of a step's output.
-pub fn output_key(id: &str, step: usize) -> Bytes {
+fn output_key(id: &str, step: usize) -> Bytes {
     saga_row(id, SAGA_PAYLOAD, &(step as u32 + 1).to_be_bytes())
 }
 
@@ -100,11 +97,6 @@ fn task_suffix(task: TaskRef) -> [u8; 5] {
 /// Returns the key of the lease that allows a worker to commit the transaction of a task.
 pub fn lease_key(id: &str, task: TaskRef) -> Bytes {
     saga_row(id, SAGA_LEASE, &task_suffix(task))
-}
-
-/// Encodes the value of a lease row.
-pub fn lease_value(fence: u64) -> Bytes {
-    codec::encode(&fence).into()
 }
 
 /// Decodes the fencing token in a lease row.
@@ -183,14 +175,8 @@ impl SagaState {
 
     /// Returns the running attempts of `txn` tasks. Only these attempts may commit their transactions.
     pub fn txn_leases(&self, definition: &Definition) -> Vec<TaskToken> {
-        if self.is_closed() {
-            return Vec::new();
-        }
-        let running = self.all_tasks().filter(|(at, task)| {
-            task.status == TaskStatus::Running
-                && task_definition(definition, *at).is_some_and(|task_def| task_def.is_txn)
-        });
-        running.map(|(task, state)| TaskToken { task, fence: state.fence }).collect()
+        let leases = self.running(definition).filter(|(_, task_def)| task_def.is_txn && !self.is_closed());
+        leases.map(|(token, _)| token).collect()
     }
 }
 
@@ -210,12 +196,14 @@ pub fn by_status_prefix(partition: u8, status: SagaStatus, name: Option<&str>) -
     key.freeze()
 }
 
+/// Returns the key of a row that lists a saga by time.
+fn listing_key(prefix: &[u8], at_ms: u64, id: &str) -> Bytes {
+    [prefix, &at_ms.to_be_bytes(), id.as_bytes()].concat().into()
+}
+
 fn by_status_key(id: &str, state: &SagaState) -> Bytes {
-    let mut key =
-        BytesMut::from(&by_status_prefix(saga_partition(id), state.status(), Some(&state.name))[..]);
-    key.put_u64(state.created_ms);
-    key.put_slice(id.as_bytes());
-    key.freeze()
+    let prefix = by_status_prefix(saga_partition(id), state.status(), Some(&state.name));
+    listing_key(&prefix, state.created_ms, id)
 }
 
 /// Returns the key prefix of the rows that list the sagas whose `attribute` has this `value`.
@@ -228,14 +216,10 @@ pub fn by_attribute_prefix(partition: u8, attribute: &str, value: &str) -> Bytes
     key.freeze()
 }
 
-fn by_attribute_keys(id: &str, state: &SagaState) -> Vec<Bytes> {
-    let key = |(attribute, value): (&String, &String)| {
-        let mut key = BytesMut::from(&by_attribute_prefix(saga_partition(id), attribute, value)[..]);
-        key.put_u64(state.created_ms);
-        key.put_slice(id.as_bytes());
-        key.freeze()
-    };
-    state.attributes.iter().map(key).collect()
+fn by_attribute_keys(id: &str, state: &SagaState) -> impl Iterator<Item = Bytes> {
+    state.attributes.iter().map(move |(attribute, value)| {
+        listing_key(&by_attribute_prefix(saga_partition(id), attribute, value), state.created_ms, id)
+    })
 }
 
 /// Extracts the start time and the saga id from the key of a row that lists a saga by status.
@@ -283,9 +267,7 @@ pub fn start_writes(
 ) -> Vec<TxnWrite> {
     let mut writes = transition_writes(id, definition, None, state, change);
     writes.push(TxnWrite::Put { key: input_key(id), value: input });
-    for key in by_attribute_keys(id, state) {
-        writes.push(TxnWrite::Put { key, value: Bytes::new() });
-    }
+    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::Put { key, value: Bytes::new() }));
     writes
 }
 
@@ -324,7 +306,7 @@ pub fn transition_writes(
     let before = old.map(|old| old.txn_leases(definition)).unwrap_or_default();
     let now = new.txn_leases(definition);
     for lease in now.iter().filter(|lease| !before.contains(lease)) {
-        writes.push(put(lease_key(id, lease.task), lease_value(lease.fence)));
+        writes.push(put(lease_key(id, lease.task), codec::encode(&lease.fence).into()));
     }
     let has_ended = |lease: &&TaskToken| !now.iter().any(|other| other.task == lease.task);
     for lease in before.iter().filter(has_ended) {

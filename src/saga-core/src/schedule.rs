@@ -85,7 +85,7 @@ pub struct ScheduledRun {
 }
 
 /// The state of a schedule.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Schedule {
     pub spec: ScheduleSpec,
     /// When the next run is due; `None` if the expression matches no later time.
@@ -115,10 +115,7 @@ impl Schedule {
     /// `Invalid` if the configuration is invalid.
     pub fn new(spec: ScheduleSpec, now_ms: u64) -> Result<Self> {
         spec.check()?;
-        let next_ms = spec.next_after(now_ms)?;
-        let (starting, waiting_ms, last_id) = (None, None, None);
-        let seen_requests = Vec::new();
-        Ok(Self { spec, next_ms, starting, waiting_ms, last_id, runs: 0, skipped: 0, seen_requests })
+        Ok(Self { next_ms: spec.next_after(now_ms)?, spec, ..Self::default() })
     }
 
     /// Replaces the configuration. If the new one differs, the next run is the first one that is due after

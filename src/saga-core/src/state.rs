@@ -38,9 +38,10 @@ pub enum AfterCompensation {
 }
 
 /// Whether a saga is running forward, being compensated, or closed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum SagaPhase {
     /// The steps run in order.
+    #[default]
     Forward,
     /// Compensation starts once no task of the current stage is running. If the pivot is done by then, the
     /// saga runs forward again instead.
@@ -153,7 +154,7 @@ pub enum SagaMessage {
 }
 
 /// The state of a saga.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SagaState {
     /// The name of the saga's definition.
     pub name: String,
@@ -234,8 +235,7 @@ impl SagaState {
 
     /// Copies lease extensions from `before`, the previous state in memory. Call this on a state that was
     /// read from the store, because heartbeats extend leases only in memory.
-    #[must_use]
-    pub fn with_leases_from(mut self, before: &Self) -> Self {
+    pub fn copy_leases_from(&mut self, before: &Self) {
         for (step, known) in self.steps.iter_mut().zip(&before.steps) {
             for kind in TaskKind::ALL {
                 let known = known.task(kind);
@@ -245,7 +245,6 @@ impl SagaState {
                 }
             }
         }
-        self
     }
 
     pub(super) fn task_mut(&mut self, task: TaskRef) -> Option<&mut TaskState> {
@@ -282,13 +281,20 @@ impl SagaState {
 
     /// Whether any worker is running a task of the saga.
     pub fn has_running_task(&self, definition: &Definition) -> bool {
-        let runs = |(at, task): (TaskRef, &TaskState)| {
-            task.status == TaskStatus::Running && task_definition(definition, at).is_some()
-        };
-        !self.is_closed() && self.all_tasks().any(runs)
+        !self.is_closed() && self.running(definition).next().is_some()
     }
 
-    pub(super) fn all_tasks(&self) -> impl Iterator<Item = (TaskRef, &TaskState)> {
+    /// Returns the attempts that were dispatched to workers and have not ended, even if the saga has closed.
+    pub fn running<'d>(
+        &self,
+        definition: &'d Definition,
+    ) -> impl Iterator<Item = (TaskToken, &'d TaskDefinition)> {
+        let running = self.all_tasks().filter(|(_, task)| task.status == TaskStatus::Running);
+        let tokens = running.map(|(task, state)| TaskToken { task, fence: state.fence });
+        tokens.filter_map(move |token| Some((token, task_definition(definition, token.task)?)))
+    }
+
+    pub fn all_tasks(&self) -> impl Iterator<Item = (TaskRef, &TaskState)> {
         self.steps.iter().enumerate().flat_map(|(step, state)| {
             TaskKind::ALL.into_iter().map(move |kind| (TaskRef { step, kind }, state.task(kind)))
         })
@@ -312,13 +318,14 @@ impl SagaState {
                 _ => None,
             }
         };
-        let deadline = match self.phase {
-            SagaPhase::Forward if !is_paused && !self.is_past_pivot(definition) => self.deadline_ms,
-            _ => None,
-        };
         // A wait without a timeout has the due time `u64::MAX` and needs no timer.
         let dues = self.all_tasks().filter_map(task_due_ms).filter(|due_ms| *due_ms < u64::MAX);
-        dues.chain(deadline).min()
+        dues.chain(self.active_deadline_ms(definition)).min()
+    }
+
+    /// Returns the deadline, provided that the saga can time out in its current state.
+    pub(super) fn active_deadline_ms(&self, definition: &Definition) -> Option<u64> {
+        self.deadline_ms.filter(|_| self.status() == SagaStatus::Running && !self.is_past_pivot(definition))
     }
 }
 

@@ -96,13 +96,9 @@ pub struct TaskState {
 impl TaskState {
     /// Applies an event. Returns false if the event is not possible in the current status.
     pub(super) fn step(&mut self, event: TaskEvent) -> bool {
-        match next_status(self.status, event) {
-            Some(next) => {
-                self.status = next;
-                true
-            }
-            None => false,
-        }
+        let Some(next) = next_status(self.status, event) else { return false };
+        self.status = next;
+        true
     }
 
     /// Whether the task has been scheduled and has not ended.
@@ -137,10 +133,7 @@ impl TaskState {
 pub fn backoff_ms(retry: &RetryPolicy, attempt: u32, salt: u64) -> u64 {
     let mut backoff = retry.initial_ms.min(retry.max_ms);
     for _ in 1..attempt {
-        if backoff >= retry.max_ms {
-            break;
-        }
-        if retry.factor_percent == 100 {
+        if backoff >= retry.max_ms || retry.factor_percent == 100 {
             break;
         }
         // The backoff must grow in spite of rounding: 1 ms times 1.01 is rounded to 1 ms.

@@ -109,7 +109,7 @@ impl CachedSaga {
 
     /// Estimates the memory of this copy. All sagas of a definition share the memory of the definition.
     pub fn size_bytes(&self) -> usize {
-        let tasks = self.state.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
+        let tasks = self.state.all_tasks().map(|(_, task)| task);
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
         let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
         self.state.carried_bytes() as usize

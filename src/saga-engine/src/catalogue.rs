@@ -45,24 +45,19 @@ impl SagaCatalogue<'_> {
         match what {
             What::Define(json) => reply.definitions.push(self.define(&json).await?),
             What::Find(name) if name.is_empty() => {
-                let found =
-                    self.0.list::<DefinitionVersions>(&keyspace::saga_records(), "a saga definition").await?;
+                let found = self.0.list(&keyspace::saga_records(), "a saga definition").await?;
                 for (name, versions) in found {
                     reply.definitions.extend(to_proto(&String::from_utf8_lossy(&name), versions));
                 }
             }
             What::Find(name) => {
                 check_name("the saga", &name)?;
-                let found = self
-                    .0
-                    .find::<DefinitionVersions>(&keyspace::saga_record(&name), &record_of(&name))
-                    .await?;
+                let found = self.0.find(&keyspace::saga_record(&name), &record_of(&name)).await?;
                 reply.definitions = to_proto(&name, found.unwrap_or_default());
             }
             What::SetQueue(queue) => reply.queues.push(self.set_queue(queue).await?),
             What::Queues(_) => {
-                let found =
-                    self.0.list::<SagaQueueSettings>(&keyspace::saga_queues(), "a task queue").await?;
+                let found = self.0.list(&keyspace::saga_queues(), "a task queue").await?;
                 let named = |(name, queue): (Bytes, SagaQueueSettings)| v1::SagaQueue {
                     name: String::from_utf8_lossy(&name).into_owned(),
                     rate_per_s: queue.rate_per_s,

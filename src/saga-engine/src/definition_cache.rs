@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_rpc::v1::saga_catalogue_request::What;
-use kvorum_saga_core::{Definition, StepDefinition, StepKind};
+use kvorum_saga_core::{Definition, StepDefinition, StepKind, TaskDefinition};
 use kvorum_types::{Error, Result};
 
 /// How long the cache keeps the number of a definition's newest version.
@@ -22,15 +22,16 @@ const MAX_CACHED_BYTES: usize = 16 * 1024 * 1024;
 static READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 const READ_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the tasks of a step that workers execute.
+pub fn worker_tasks(step: &StepDefinition) -> impl Iterator<Item = &TaskDefinition> {
+    let action = if let StepKind::Task(task) = &step.kind { Some(task) } else { None };
+    action.into_iter().chain(&step.compensation).chain(&step.check)
+}
+
 /// Estimates the memory of a definition. It contains each step twice: as it was written, and with all defaults.
 fn definition_bytes(definition: &Definition) -> usize {
     let step_bytes = |step: &StepDefinition| {
-        let action = if let StepKind::Task(task) = &step.kind { Some(task) } else { None };
-        let kinds = action
-            .into_iter()
-            .chain(&step.compensation)
-            .chain(&step.check)
-            .flat_map(|task| &task.retry.final_kinds);
+        let kinds = worker_tasks(step).flat_map(|task| &task.retry.final_kinds);
         size_of::<StepDefinition>() + kinds.map(|kind| 2 * size_of::<String>() + kind.len()).sum::<usize>()
     };
     2 * definition.steps().iter().map(step_bytes).sum::<usize>()
@@ -112,19 +113,16 @@ impl DefinitionCache {
         if let Some(known) = self.known(name, wanted) {
             return Ok(known);
         }
-        let found = reply.definitions.into_iter().find(|definition| definition.version == wanted);
-        let definition = found.map(|found| Definition::from_json(&found.json).map(Arc::new)).transpose()?;
-        if let Some(definition) = &definition {
-            self.versions.lock().insert(definition);
-        }
-        definition.ok_or_else(|| match version {
-            0 => Error::invalid(format!(
-                "there is no saga definition {name}; add it with `kvorum saga define`"
-            )),
-            version => Error::invalid(format!(
-                "saga definition {name} has no version {version}; add it with `kvorum saga define`"
-            )),
-        })
+        let Some(found) = reply.definitions.iter().find(|definition| definition.version == wanted) else {
+            let problem = match version {
+                0 => format!("there is no saga definition {name}"),
+                _ => format!("saga definition {name} has no version {version}"),
+            };
+            return Err(Error::invalid(format!("{problem}; add it with `kvorum saga define`")));
+        };
+        let definition = Arc::new(Definition::from_json(&found.json)?);
+        self.versions.lock().insert(&definition);
+        Ok(definition)
     }
 
     fn known(&self, name: &str, version: u32) -> Option<Arc<Definition>> {

@@ -86,7 +86,7 @@ impl SagaEngine {
     /// caller must check the saga's state. Returns the timestamp for this read.
     pub async fn wait_for_end(&self, id: &str, until: Instant) -> Result<ReadAt> {
         let mut ended = self.end_waiters.subscribe(open_key(id), true);
-        if self.driver.store().read(&[open_key(id)], ReadAt::Latest).await?.1.iter().all(Option::is_none) {
+        if self.driver.store().find(&[open_key(id)], ReadAt::Latest).await?.1.is_none() {
             return Ok(ReadAt::Latest);
         }
         Ok(ended.next(&self.wait_limit(until)).await.unwrap_or_default().pop().unwrap_or(ReadAt::Latest))

@@ -15,7 +15,6 @@ use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{CommitDraft, Feature, FeatureContext, unknown_request};
-use kvorum_rpc::convert::FeatureOperations;
 use kvorum_rpc::v1::saga_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -31,8 +30,7 @@ pub struct SagaFeature {
 #[tonic::async_trait]
 impl Feature for SagaFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        let engines = SagaEngines::new(node.clone());
-        Self { node, engines }
+        Self { engines: SagaEngines::new(node.clone()), node }
     }
 
     fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
@@ -132,10 +130,7 @@ impl Feature for SagaFeature {
     }
 
     async fn add_to_commit(&self, draft: &mut CommitDraft, deadline: Instant) -> Result<()> {
-        let (starts, step) = (std::mem::take(&mut draft.operations.starts), draft.operations.step.take());
-        let sagas = FeatureOperations { starts, step, ..FeatureOperations::default() };
-        let (client, TxnCommit { id, part }) = (self.node.client_until(deadline).await?, &mut draft.commit);
-        add_to_commit(&client, &self.engines, sagas, id.seen_ts, part).await
+        add_to_commit(&self.node.client_until(deadline).await?, &self.engines, draft).await
     }
 
     async fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {

@@ -20,8 +20,8 @@ use kvorum_memory::REQUEST_COPIES;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_saga_core::{
-    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
-    TaskToken, check_id, child_id,
+    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, StepKind, TaskToken, check_id,
+    child_id,
 };
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -30,7 +30,7 @@ pub struct OutboxContext {
     id: String,
     created_ms: u64,
     /// The steps that are child sagas, each with the name and version of the child's definition.
-    children: Vec<(TaskRef, String, u32)>,
+    children: Vec<(usize, String, u32)>,
     input: Bytes,
     output: Bytes,
     priority: u8,
@@ -45,7 +45,7 @@ impl OutboxContext {
         Self {
             id: id.to_owned(),
             created_ms: state.created_ms,
-            children: children_of(definition, state),
+            children: children_of(definition),
             input: payloads.input.clone(),
             output: payloads.outputs.last_key_value().map(|(_, output)| output.clone()).unwrap_or_default(),
             priority: state.priority,
@@ -64,16 +64,12 @@ impl OutboxContext {
     }
 }
 
-fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, String, u32)> {
-    let steps = definition.steps().iter().enumerate().take(state.steps.len());
-    let child = steps.filter_map(|(step, defined)| match &defined.kind {
-        StepKind::Child { saga, version } => {
-            let task = TaskRef { step, kind: kvorum_saga_core::TaskKind::Action };
-            Some((task, saga.clone(), version.unwrap_or_default()))
-        }
+fn children_of(definition: &Definition) -> Vec<(usize, String, u32)> {
+    let children = definition.steps().iter().enumerate().filter_map(|(step, defined)| match &defined.kind {
+        StepKind::Child { saga, version } => Some((step, saga.clone(), version.unwrap_or_default())),
         StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
     });
-    child.collect()
+    children.collect()
 }
 
 impl SagaEngine {
@@ -89,51 +85,47 @@ impl SagaEngine {
     }
 
     async fn deliver_message(&self, sender: &OutboxContext, message: &SagaMessage) -> Result<()> {
-        match message {
-            SagaMessage::StartChild { token } => match self.send_to_child(sender, *token, "").await {
-                // The child was not started, and another attempt would fail too. So the step fails.
-                Err(error) if error.kind == ErrorKind::Invalid => {
-                    tracing::warn!(id = sender.id, %error, "can't start a child saga");
-                    let (created_ms, why) = (sender.created_ms, error.message);
-                    let event = SagaEvent::ChildStartFailed { token: *token, created_ms, why };
-                    self.apply_event(&sender.id, event).await?;
-                    Ok(())
-                }
-                result => result,
-            },
-            SagaMessage::CancelChild { token } => self.end_child(sender, *token, "cancel").await,
-            SagaMessage::TerminateChild { token } => self.end_child(sender, *token, "terminate").await,
-            SagaMessage::NotifyParent => {
-                let (Some(parent), Some(outcome)) = (&sender.parent, sender.outcome) else { return Ok(()) };
-                let closed = v1::SagaChildClosed {
-                    parent: parent.id.clone(),
-                    parent_created_unix_ms: parent.created_ms,
-                    token: parent.token.to_text(&parent.id),
-                    outcome: outcome.name().to_owned(),
-                    output: sender.output.clone(),
-                };
-                match self.client.connection().saga_request(&parent.id, What::ChildClosed(closed)).await {
-                    // The parent no longer exists, or its id belongs to a newer saga. So the message is no
-                    // longer needed.
-                    Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) => Ok(()),
-                    result => result.map(drop),
-                }
+        let (token, end) = match *message {
+            SagaMessage::StartChild { token } => (token, ""),
+            SagaMessage::CancelChild { token } => (token, "cancel"),
+            SagaMessage::TerminateChild { token } => (token, "terminate"),
+            SagaMessage::NotifyParent => return self.notify_parent(sender).await,
+        };
+        match self.send_to_child(sender, token, end).await {
+            // The child was not started, and another attempt would fail too. So the step fails.
+            Err(error) if error.kind == ErrorKind::Invalid && end.is_empty() => {
+                tracing::warn!(id = sender.id, %error, "can't start a child saga");
+                let (created_ms, why) = (sender.created_ms, error.message);
+                let event = SagaEvent::ChildStartFailed { token, created_ms, why };
+                self.apply_event(&sender.id, event).await.map(drop)
             }
+            // The child has already ended, or was never started.
+            Err(error) if error.kind == ErrorKind::Invalid => Ok(()),
+            result => result,
         }
     }
 
-    /// Cancels or terminates a child saga. Succeeds if the child has already ended or was never started.
-    async fn end_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
-        match self.send_to_child(sender, token, end).await {
-            Err(error) if error.kind == ErrorKind::Invalid => Ok(()),
-            result => result,
+    async fn notify_parent(&self, sender: &OutboxContext) -> Result<()> {
+        let (Some(parent), Some(outcome)) = (&sender.parent, sender.outcome) else { return Ok(()) };
+        let closed = v1::SagaChildClosed {
+            parent: parent.id.clone(),
+            parent_created_unix_ms: parent.created_ms,
+            token: parent.token.to_text(&parent.id),
+            outcome: outcome.name().to_owned(),
+            output: sender.output.clone(),
+        };
+        match self.client.connection().saga_request(&parent.id, What::ChildClosed(closed)).await {
+            // The parent no longer exists, or its id belongs to a newer saga. So the message is no
+            // longer needed.
+            Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) => Ok(()),
+            result => result.map(drop),
         }
     }
 
     /// Sends a request about a child saga. If `end` is empty, the request starts the child. Otherwise, `end`
     /// is `cancel` or `terminate`.
     async fn send_to_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
-        let child = sender.children.iter().find(|(task, _, _)| *task == token.task);
+        let child = sender.children.iter().find(|(step, _, _)| *step == token.task.step);
         let (_, name, version) = child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
         let id = child_id(&sender.id, sender.created_ms, token);
         check_id(&id)?;

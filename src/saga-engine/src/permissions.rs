@@ -1,5 +1,6 @@
 //! The permissions that requests for sagas need. Grants refer to the name of a saga's definition.
 
+use crate::definition_cache::worker_tasks;
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_core::access::GrantScope::{Queue, Saga};
 use kvorum_node::access::{RequestCheck, lacks};
@@ -43,13 +44,10 @@ impl SagaCheck<'_> {
         let definition = Definition::from_json(json)?;
         self.check.named(Admin, Saga, definition.name())?;
         for step in definition.steps() {
-            let action = match &step.kind {
-                StepKind::Task(task) => Some(task),
-                StepKind::Child { saga, .. } => self.check.named(Write, Saga, saga).map(|()| None)?,
-                StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
-            };
-            let mut tasks = action.into_iter().chain(&step.compensation).chain(&step.check);
-            tasks.try_for_each(|task| self.check.named(Admin, Queue, &task.queue))?;
+            if let StepKind::Child { saga, .. } = &step.kind {
+                self.check.named(Write, Saga, saga)?;
+            }
+            worker_tasks(step).try_for_each(|task| self.check.named(Admin, Queue, &task.queue))?;
         }
         Ok(())
     }
@@ -121,16 +119,15 @@ impl SagaCheck<'_> {
         if self.check.user.permissions.allows_all(Admin, Saga) {
             return Ok(());
         }
-        match self.name_of_schedule(name).await? {
+        let schedules = self.client.get().await?.connection().saga_schedules().await?;
+        let found = schedules.into_iter().find(|schedule| schedule.name == name);
+        let name = printable(name.as_bytes());
+        match found.map(|schedule| schedule.start.unwrap_or_default().name) {
             // Otherwise, the request could affect a schedule that another user is creating at this moment.
-            None if !may_be_new => {
-                Err(Error::invalid(format!("there is no schedule {}", printable(name.as_bytes()))))
+            None if !may_be_new => Err(Error::invalid(format!("there is no schedule {name}"))),
+            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => {
+                Err(lacks(self.check.user, Admin, &format!("the sagas of the schedule {name}")))
             }
-            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
-                self.check.user,
-                Admin,
-                &format!("the sagas of the schedule {}", printable(name.as_bytes())),
-            )),
             _ => Ok(()),
         }
     }
@@ -138,12 +135,5 @@ impl SagaCheck<'_> {
     /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.
     async fn name_of_saga(self, id: &str) -> Result<String> {
         Ok(self.client.get().await?.connection().saga_with(id, false).await?.name)
-    }
-
-    /// Returns the name of the definition whose sagas a schedule starts, or `None` if the schedule doesn't exist.
-    async fn name_of_schedule(self, name: &str) -> Result<Option<String>> {
-        let schedules = self.client.get().await?.connection().saga_schedules().await?;
-        let found = schedules.into_iter().find(|schedule| schedule.name == name);
-        Ok(found.map(|schedule| schedule.start.unwrap_or_default().name))
     }
 }

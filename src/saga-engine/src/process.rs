@@ -84,8 +84,7 @@ impl ProcessEngine for SagaEngine {
     fn resume(saga: &mut Self::State, before: Option<&Self::State>, now_ms: u64) {
         let Some(saga) = saga else { return };
         if let Some(Some(before)) = before {
-            saga.state =
-                saga.state.clone().with_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
+            saga.state.copy_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
         } else if let Ok((state, _)) = apply(&saga.state, &saga.definition, now_ms, SagaEvent::TakenOver) {
             saga.state = state;
         }
@@ -123,10 +122,8 @@ impl ProcessEngine for SagaEngine {
         let mut saga = CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
         if !saga.state.is_settled() {
             saga.payloads = read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT).await?;
-            let range = KeyRange::new(
-                committed_start_key(&saga.id),
-                saga_row_range(&saga.id, SAGA_COMMITTED_STEP).end,
-            );
+            let steps = saga_row_range(&saga.id, SAGA_COMMITTED_STEP);
+            let range = KeyRange::new(committed_start_key(&saga.id), steps.end);
             let inputs = self.rows.all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT).await?;
             memory.add(inputs.iter().map(|(_, row)| STATE_COPIES * row.value.len()).sum())?;
             saga.set_inputs(inputs)?;
@@ -184,8 +181,7 @@ impl SagaEngine {
     /// checks that the state row hasn't changed, because a new saga may already have the same id.
     async fn delete_saga(&self, closed_key: &Bytes) -> Result<()> {
         let (store, id, guards) = (self.driver.store(), id_from_key(closed_key)?, vec![closed_key.clone()]);
-        let (as_of, mut found) = store.read(&guards, ReadAt::Latest).await?;
-        let Some(record) = found.pop().flatten() else { return Ok(()) };
+        let (as_of, Some(record)) = store.find(&guards, ReadAt::Latest).await? else { return Ok(()) };
         let state = SagaState::decode(&record.value)?;
         let definition = self.definition_of(&state).await?;
         if expires_ms(&state, &definition) > self.driver.clock.now_ms() {
@@ -194,10 +190,8 @@ impl SagaEngine {
         for kind in [SAGA_HISTORY, SAGA_PAYLOAD, SAGA_LEASE, SAGA_COMMITTED_STEP] {
             store.delete_range(saga_row_range(&id, kind), as_of, &guards).await?;
         }
-        let writes = closed_saga_keys(&id, &definition, &state)
-            .into_iter()
-            .map(|key| TxnWrite::Delete { key })
-            .collect();
+        let keys = closed_saga_keys(&id, &definition, &state);
+        let writes = keys.into_iter().map(|key| TxnWrite::Delete { key }).collect();
         store.commit(as_of, guards, writes).await.map(drop)
     }
 }

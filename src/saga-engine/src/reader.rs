@@ -33,6 +33,13 @@ const MAX_EXAMINED_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum number of schedules in a page. It is small because a schedule can have a large input.
 const SCHEDULE_ROWS: usize = 20;
 
+/// A page of a list that is being read.
+struct SagaPageDraft {
+    filter: SagaListFilter,
+    page: v1::SagaPage,
+    budget: ListBudget,
+}
+
 /// What a page of a list may still use.
 struct ListBudget {
     sagas: usize,
@@ -89,9 +96,15 @@ impl SagaReader<'_> {
         })
     }
 
+    /// Returns the timestamp of the read, and the state of an open or closed saga. `Invalid` if there is no such saga.
+    pub async fn state(&self, id: &str, at: ReadAt) -> Result<(Timestamp, SagaState)> {
+        let (as_of, found) = self.rows.read(&[open_key(id), closed_key(id)], at, self.deadline).await?;
+        let record = found.into_iter().flatten().next().ok_or_else(|| no_saga(id))?;
+        Ok((as_of, SagaState::decode(&record.value)?))
+    }
+
     async fn find(&self, id: &str, at: ReadAt) -> Result<(Timestamp, SagaState, Arc<Definition>)> {
-        let found = read_state(self.rows, id, at, self.deadline).await?;
-        let (as_of, state) = found.ok_or_else(|| no_saga(id))?;
+        let (as_of, state) = self.state(id, at).await?;
         let definition = self.definitions.get(self.client, &state.name, state.version).await?;
         Ok((as_of, state, definition))
     }
@@ -103,17 +116,16 @@ impl SagaReader<'_> {
     /// `Invalid` if there is no such saga. Errors from reads are passed on.
     pub async fn history(&self, id: &str, from: u64) -> Result<v1::SagaHistoryEntries> {
         let (as_of, _, definition) = self.find(id, ReadAt::Latest).await?;
+        let at = ReadAt::Snapshot(as_of);
         let whole = keyspace::saga_row_range(id, keyspace::SAGA_HISTORY);
         // A row can contain several entries. Find the row that contains the entry `from`.
         let mut start = whole.start.clone();
         if from > 0 {
             let before = KeyRange::new(start.clone(), Some(history_key(id, from.saturating_add(1))));
-            let at = ReadAt::Snapshot(as_of);
             let page = self.rows.page(before, Direction::Reverse, at, 1, self.deadline).await?;
             start = page.rows.into_iter().next().map_or(start, |(key, _)| key);
         }
         let range = KeyRange::new(start, whole.end);
-        let at = ReadAt::Snapshot(as_of);
         let page = self.rows.page(range, Direction::Forward, at, HISTORY_ROWS, self.deadline).await?;
         let mut reply = v1::SagaHistoryEntries::default();
         let mut next = from;
@@ -146,18 +158,19 @@ impl SagaReader<'_> {
         let whole = shard.intersect(&keyspace::saga_range()).ok_or_else(|| {
             Error::invalid("the page position is invalid; start without one, and continue with `next`")
         })?;
-        let mut page = v1::SagaPage { at_ts: at.0, ..v1::SagaPage::default() };
-        let mut budget = ListBudget {
+        let page = v1::SagaPage { at_ts: at.0, ..v1::SagaPage::default() };
+        let budget = ListBudget {
             sagas: (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS),
             page_bytes: limits::MAX_PAGE_BYTES,
             examined: MAX_EXAMINED,
             examined_bytes: MAX_EXAMINED_BYTES,
         };
+        let mut draft = SagaPageDraft { filter, page, budget };
         let first = whole.start.get(1).copied().unwrap_or_default();
         let first = start_key.get(1).copied().unwrap_or_default().max(first);
         let page_end = self.page_end();
         for partition in first..=u8::MAX {
-            for (prefix, index) in filter.prefixes(partition) {
+            for prefix in draft.filter.prefixes(partition) {
                 let prefix_bytes = prefix.len();
                 let range = KeyRange::prefix(prefix);
                 let Some(mut range) = range.intersect(&whole) else { continue };
@@ -166,20 +179,16 @@ impl SagaReader<'_> {
                 }
                 range.start = range.start.max(start_key.clone());
                 if partition > first && Instant::now() >= page_end {
-                    page.next = range.start;
-                    return Ok(page);
+                    return Ok(v1::SagaPage { next: range.start, ..draft.page });
                 }
-                if let Some(next) =
-                    self.list_range((range, prefix_bytes, index), &filter, at, &mut budget, &mut page).await?
-                {
-                    page.next = next;
-                    return Ok(page);
+                if let Some(next) = self.list_range(range, prefix_bytes, &mut draft).await? {
+                    return Ok(v1::SagaPage { next, ..draft.page });
                 }
             }
         }
         // The next page starts in the next shard, unless this is the last shard with sagas.
-        page.next = whole.end.filter(|end| keyspace::saga_range().contains(end)).unwrap_or_default();
-        Ok(page)
+        let next = whole.end.filter(|end| keyspace::saga_range().contains(end)).unwrap_or_default();
+        Ok(v1::SagaPage { next, ..draft.page })
     }
 
     /// Returns the time at which a page that begins now should end. Each partition needs its own reads, so a slow node
@@ -226,36 +235,34 @@ impl SagaReader<'_> {
         Ok(reply)
     }
 
-    /// Adds the matching sagas from a range of index rows to `page`. Returns the key at which the next page
-    /// starts, or `None` if the whole range has been read and `budget` is not spent.
+    /// Adds the matching sagas from a range of index rows to a page. Returns the key at which the next page
+    /// starts, or `None` if the whole range has been read and the budget is not spent.
     async fn list_range(
         &self,
-        (mut range, prefix_bytes, index): (KeyRange, usize, SagaIndex),
-        filter: &SagaListFilter,
-        at: Timestamp,
-        budget: &mut ListBudget,
-        page: &mut v1::SagaPage,
+        mut range: KeyRange,
+        prefix_bytes: usize,
+        draft: &mut SagaPageDraft,
     ) -> Result<Option<Bytes>> {
+        let at = ReadAt::Snapshot(Timestamp(draft.page.at_ts));
         loop {
-            let (snapshot, rows) = (ReadAt::Snapshot(at), LIST_ROWS.min(budget.sagas).min(budget.examined));
-            let found =
-                self.rows.page(range.clone(), Direction::Forward, snapshot, rows, self.deadline).await?;
+            let rows = LIST_ROWS.min(draft.budget.sagas).min(draft.budget.examined);
+            let found = self.rows.page(range.clone(), Direction::Forward, at, rows, self.deadline).await?;
             let mut listed = Vec::new();
             for (key, _) in &found.rows {
-                let decoded = match index {
-                    SagaIndex::Status => decode_status_key(key),
-                    SagaIndex::Attribute => decode_attribute_key(key, prefix_bytes),
+                let decoded = match key[..] {
+                    [_, _, keyspace::SAGA_BY_STATUS, ..] => decode_status_key(key),
+                    _ => decode_attribute_key(key, prefix_bytes),
                 };
                 let (created_ms, id) =
                     decoded.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
-                listed.extend(filter.matches_key(created_ms, id).then_some((key, id)));
+                listed.extend(draft.filter.matches_key(created_ms, id).then_some((key, id)));
             }
-            if let Some(next) = self.add_matching(&listed, filter, at, budget, page).await? {
+            if let Some(next) = self.add_matching(&listed, at, draft).await? {
                 return Ok(Some(next));
             }
-            budget.examined = budget.examined.saturating_sub(found.rows.len());
+            draft.budget.examined = draft.budget.examined.saturating_sub(found.rows.len());
             match found.next {
-                next if budget.is_spent() => return Ok(next.or(range.end)),
+                next if draft.budget.is_spent() => return Ok(next.or(range.end)),
                 Some(next) => range.start = next,
                 None => return Ok(None),
             }
@@ -267,10 +274,8 @@ impl SagaReader<'_> {
     async fn add_matching(
         &self,
         listed: &[(&Bytes, &str)],
-        filter: &SagaListFilter,
-        at: Timestamp,
-        budget: &mut ListBudget,
-        page: &mut v1::SagaPage,
+        at: ReadAt,
+        SagaPageDraft { filter, page, budget }: &mut SagaPageDraft,
     ) -> Result<Option<Bytes>> {
         let keys: Vec<Bytes> = listed.iter().flat_map(|(_, id)| [open_key(id), closed_key(id)]).collect();
         let mut records = VecDeque::new();
@@ -280,7 +285,7 @@ impl SagaReader<'_> {
             }
             while records.len() < 2 {
                 let rest = &keys[2 * nth + records.len()..];
-                records.extend(self.rows.read_first(rest, ReadAt::Snapshot(at), self.deadline).await?.1);
+                records.extend(self.rows.read_first(rest, at, self.deadline).await?.1);
             }
             let record = records.drain(..2).flatten().next().ok_or_else(|| {
                 Error::corrupt(format!(
@@ -299,23 +304,6 @@ impl SagaReader<'_> {
         }
         Ok(None)
     }
-}
-
-/// Reads the state of an open or closed saga. Returns it with the timestamp of the read, or `None` if there
-/// is no such saga.
-///
-/// # Errors
-///
-/// Errors from reads are passed on.
-pub(super) async fn read_state(
-    rows: &InternalRows,
-    id: &str,
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<Option<(Timestamp, SagaState)>> {
-    let (as_of, found) = rows.read(&[open_key(id), closed_key(id)], at, deadline).await?;
-    let record = found.into_iter().flatten().next();
-    record.map(|record| Ok((as_of, SagaState::decode(&record.value)?))).transpose()
 }
 
 /// Reads a saga's input and outputs. `state` must be its state at the timestamp `as_of`.
@@ -349,13 +337,6 @@ pub(super) async fn read_payloads(
         }
     }
     Ok(payloads)
-}
-
-/// An index from which a list of sagas can be read.
-#[derive(Clone, Copy)]
-enum SagaIndex {
-    Status,
-    Attribute,
 }
 
 struct SagaListFilter {
@@ -396,22 +377,16 @@ impl SagaListFilter {
     }
 
     /// Returns the key prefixes to scan for all matching sagas of a partition (see
-    /// [`keyspace::saga_partition`]), in key order. Each prefix comes with the index that it belongs to.
-    fn prefixes(&self, partition: u8) -> Vec<(Bytes, SagaIndex)> {
+    /// [`keyspace::saga_partition`]), in key order.
+    fn prefixes(&self, partition: u8) -> Vec<Bytes> {
         if let Some((attribute, value)) = self.request.attributes.iter().min() {
-            return vec![(by_attribute_prefix(partition, attribute, value), SagaIndex::Attribute)];
+            return vec![by_attribute_prefix(partition, attribute, value)];
         }
         let name = Some(self.request.name.as_str()).filter(|name| !name.is_empty());
         if name.is_none() && self.request.status.is_empty() {
-            return vec![(
-                keyspace::saga_prefix(partition, keyspace::SAGA_BY_STATUS).freeze(),
-                SagaIndex::Status,
-            )];
+            return vec![keyspace::saga_prefix(partition, keyspace::SAGA_BY_STATUS).freeze()];
         }
-        self.statuses
-            .iter()
-            .map(|status| (by_status_prefix(partition, *status, name), SagaIndex::Status))
-            .collect()
+        self.statuses.iter().map(|status| by_status_prefix(partition, *status, name)).collect()
     }
 
     /// Checks the conditions for which the key of an index row is enough. This is much cheaper than reading the saga.

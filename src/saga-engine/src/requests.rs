@@ -158,7 +158,10 @@ async fn child_request(engine: &SagaEngine, child: v1::SagaChildStart, deadline:
             )));
         }
     };
-    engine.check_child(&start.id, &parent, deadline).await?;
+    let (_, state) = engine.reader(deadline).state(&start.id, ReadAt::Latest).await?;
+    if state.parent.as_ref() != Some(&parent) {
+        return Err(Error::invalid(format!("saga {:?} is not a child of saga {:?}", start.id, parent.id)));
+    }
     engine.apply_event(&start.id, event).await.map(Reply::Update)
 }
 
@@ -210,24 +213,18 @@ async fn event_from_control(
 ) -> Result<SagaEvent> {
     check_id(&control.id)?;
     let reason = || control.reason.chars().take(MAX_REASON).collect::<String>();
-    let step = async |is_needed: bool| -> Result<Option<usize>> {
-        if control.step.is_empty() && !is_needed {
-            return Ok(None);
-        }
-        engine.reader(deadline).step_of(&control.id, &control.step).await.map(Some)
-    };
+    let reader = engine.reader(deadline);
+    let step = || reader.step_of(&control.id, &control.step);
     let request = parse_request_id("request_id", &control.request_id)?;
     let event = match control.action.as_str() {
         "cancel" => SagaEvent::Cancel { reason: reason() },
         "terminate" => SagaEvent::Terminate { reason: reason() },
         "pause" => SagaEvent::Pause { reason: reason() },
         "resume" => SagaEvent::Resume,
-        "retry" => SagaEvent::Retry { step: step(false).await? },
-        "resolve" => {
-            let step = step(true).await?.unwrap_or_default();
-            SagaEvent::Resolve { step, is_done: control.is_done }
-        }
-        "reset" => SagaEvent::Reset { step: step(true).await?.unwrap_or_default() },
+        "retry" if control.step.is_empty() => SagaEvent::Retry { step: None },
+        "retry" => SagaEvent::Retry { step: Some(step().await?) },
+        "resolve" => SagaEvent::Resolve { step: step().await?, is_done: control.is_done },
+        "reset" => SagaEvent::Reset { step: step().await? },
         other => {
             return Err(Error::invalid(format!(
                 "unknown saga action {other:?}; expected one of: cancel, terminate, pause, resume, retry, \

@@ -13,15 +13,20 @@ use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use crate::wire::schedule_to_proto;
+use crate::wire::{schedule_to_proto, scheduled_start};
 use kvorum_memory::ComputeTurns;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
-use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
+use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, check_name};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If a cron expression never matches, the search for its next time covers thousands of years. So searches run one at a
+/// time, and the engine doesn't wait for those of clients.
+static CLIENT_SEARCHES: ComputeTurns = ComputeTurns::new();
+static ENGINE_SEARCHES: ComputeTurns = ComputeTurns::new();
 
 fn key_of(name: &str) -> Bytes {
     keyspace::saga_row(name, keyspace::SAGA_SCHEDULE, &[])
@@ -39,7 +44,7 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
     }
     // Reject invalid values now, since every run would fail because of them.
     crate::start::check_start(&v1::SagaStart { id: "run".to_owned(), ..start.clone() })?;
-    let spec = ScheduleSpec {
+    Ok(ScheduleSpec {
         cron: request.cron.clone(),
         time_zone: request.time_zone.clone(),
         saga: start.name,
@@ -49,26 +54,14 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
         priority: start.priority as u8,
         overlap: OverlapPolicy::parse(&request.overlap)?,
         is_paused: request.paused,
-    };
-    Ok(spec)
+    })
 }
 
-/// The origin of a change of a schedule.
-#[derive(Clone, Copy)]
-enum ScheduleChanger {
-    Client,
-    Engine,
-}
-
-impl ScheduleChanger {
-    /// Runs work that may search for the next time of a cron expression. If the expression never matches, the search
-    /// covers thousands of years. So searches run one at a time, and the engine doesn't wait for those of clients.
-    async fn search<T>(self, deadline: Instant, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        static TURNS: [ComputeTurns; 2] = [ComputeTurns::new(), ComputeTurns::new()];
-        tokio::time::timeout_at(deadline, TURNS[self as usize].run(work)).await.map_err(|_| {
-            Error::overloaded("the node is processing too many schedules. Nothing was changed: retry later")
-        })?
-    }
+/// Runs work that may search for the next time of a cron expression.
+async fn search<T>(turns: &ComputeTurns, deadline: Instant, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    tokio::time::timeout_at(deadline, turns.run(work)).await.map_err(|_| {
+        Error::overloaded("the node is processing too many schedules. Nothing was changed: retry later")
+    })?
 }
 
 impl SagaEngine {
@@ -84,14 +77,11 @@ impl SagaEngine {
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
         let spec = spec_from_proto(&request)?;
-        ScheduleChanger::Client.search(deadline, || spec.check()).await?;
+        search(&CLIENT_SEARCHES, deadline, || spec.check()).await?;
         self.definitions.get(&self.client, &spec.saga, spec.version).await?;
         let change = |old: Option<Schedule>, now_ms| match old {
-            None => Schedule::new(spec.clone(), now_ms).map(Some),
-            Some(mut schedule) => {
-                schedule.update(spec.clone(), now_ms)?;
-                Ok(Some(schedule))
-            }
+            None => Schedule::new(spec, now_ms).map(Some),
+            Some(mut schedule) => schedule.update(spec, now_ms).map(|()| Some(schedule)),
         };
         self.change_schedule(&request.name, change, deadline).await
     }
@@ -137,9 +127,12 @@ impl SagaEngine {
         let (driver, clock) = (&self.driver, &self.driver.clock);
         let mut loaded = driver.load_record::<Schedule>(key_of(name)).await?;
         if let Some(schedule) = loaded.value.as_mut().filter(|schedule| schedule.is_due(clock.now_ms())) {
-            let last_is_open = self.is_saga_open(schedule.last_id.as_deref()).await?;
+            let last_is_open = match &schedule.last_id {
+                Some(id) => self.find_saga(id).await?.is_some_and(|saga| saga.closed_unix_ms == 0),
+                None => false,
+            };
             let advance = || schedule.advance(name, clock.now_ms(), last_is_open);
-            ScheduleChanger::Engine.search(Instant::now() + TRANSITION_TIMEOUT, advance).await?;
+            search(&ENGINE_SEARCHES, Instant::now() + TRANSITION_TIMEOUT, advance).await?;
             driver.save_record(&mut loaded).await?;
             if let Some(schedule) = &mut loaded.value {
                 self.start_run(name, schedule).await?;
@@ -155,48 +148,29 @@ impl SagaEngine {
     async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
         let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else { return Ok(()) };
         if let Some(cancels) = &run.cancels {
-            match self.client.connection().cancel_saga(cancels, "the next run of its schedule begins").await {
+            match self.client.sagas().cancel(cancels, "the next run of its schedule begins").await {
                 // The previous run has ended, or is past its pivot and can no longer be cancelled.
                 Err(error) if error.kind == ErrorKind::Invalid => {}
                 cancelled => drop(cancelled?),
             }
         }
-        let start = v1::SagaStart {
-            id: run.id.clone(),
-            name: spec.saga.clone(),
-            version: spec.version,
-            input: spec.input.clone(),
-            attributes: spec.attributes.clone().into_iter().collect(),
-            priority: u32::from(spec.priority),
-        };
-        let record = match self.client.connection().saga_request(&run.id, What::StartRun(start)).await {
-            Err(error) if error.kind == ErrorKind::Invalid => {
-                self.explain_rejection(name, &run, &error).await?
-            }
-            started => started.map(|_| Schedule::run_started)?,
-        };
-        record(schedule, &run.id);
-        Ok(())
-    }
-
-    /// Finds out why the saga of a run was not started. Returns the function that records this in the schedule.
-    async fn explain_rejection(
-        &self,
-        name: &str,
-        run: &ScheduledRun,
-        error: &Error,
-    ) -> Result<fn(&mut Schedule, &str)> {
         let id = run.id.as_str();
-        Ok(match self.find_saga(id).await? {
-            // An earlier attempt has started the run, and the schedule was changed afterwards.
-            Some(saga) if saga.created_unix_ms >= run.due_ms => Schedule::run_started,
-            // Clients can't use the id, but a restored backup can contain it.
-            Some(_) => Schedule::run_collided,
-            None => {
-                tracing::error!(schedule = name, id, %error, "skipped a scheduled run that can't be started");
-                Schedule::run_failed
-            }
-        })
+        let start = v1::SagaStart { id: id.to_owned(), ..scheduled_start(spec) };
+        match self.client.connection().saga_request(id, What::StartRun(start)).await {
+            Ok(_) => schedule.run_started(id),
+            Err(error) if error.kind != ErrorKind::Invalid => return Err(error),
+            Err(error) => match self.find_saga(id).await? {
+                // An earlier attempt has started the run, and the schedule was changed afterwards.
+                Some(saga) if saga.created_unix_ms >= run.due_ms => schedule.run_started(id),
+                // Clients can't use the id, but a restored backup can contain it.
+                Some(_) => schedule.run_collided(id),
+                None => {
+                    tracing::error!(schedule = name, id, %error, "skipped a scheduled run that can't be started");
+                    schedule.run_failed(id);
+                }
+            },
+        }
+        Ok(())
     }
 
     async fn find_saga(&self, id: &str) -> Result<Option<v1::SagaView>> {
@@ -206,11 +180,6 @@ impl SagaEngine {
             Err(error) if error.kind == ErrorKind::Invalid => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    async fn is_saga_open(&self, id: Option<&str>) -> Result<bool> {
-        let Some(id) = id else { return Ok(false) };
-        Ok(self.find_saga(id).await?.is_some_and(|saga| saga.closed_unix_ms == 0))
     }
 
     /// Applies a client's change to a schedule, and returns its new value.
@@ -225,8 +194,7 @@ impl SagaEngine {
         let _lock = tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;
         let (existed, old) = (loaded.value.is_some(), loaded.value.take());
-        loaded.value =
-            ScheduleChanger::Client.search(deadline, || change(old, self.driver.clock.now_ms())).await?;
+        loaded.value = search(&CLIENT_SEARCHES, deadline, || change(old, self.driver.clock.now_ms())).await?;
         self.driver.save_record(&mut loaded).await?;
         let schedules = loaded.value.iter().map(|schedule| schedule_to_proto(name, schedule)).collect();
         Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })

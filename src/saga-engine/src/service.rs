@@ -24,61 +24,40 @@ fn catalogue(service: GrpcService<()>) -> GrpcService<()> {
             call.client_for(request.header).await?.connection().define_saga_json(&request.json).await
         })
         .unary("ListDefinitions", |call, request: v1::ListSagaDefinitionsRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .saga_catalogue_request(Catalogue::Find(request.name))
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().saga_catalogue_request(Catalogue::Find(request.name)).await
         })
         .unary("SetQueue", |call, request: v1::SetSagaQueueRequest| async move {
             let queue = required(request.queue, "queue")?;
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .set_saga_queue(&queue.name, queue.rate_per_s)
-                .await?;
+            let client = call.client_for(request.header).await?;
+            client.connection().set_saga_queue(&queue.name, queue.rate_per_s).await?;
             Ok(queue)
         })
         .unary("ListQueues", |call, request: v1::ListSagaQueuesRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .saga_catalogue_request(Catalogue::Queues(true))
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().saga_catalogue_request(Catalogue::Queues(true)).await
         })
 }
 
 fn sagas(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("Start", |call, request: v1::StartSagaRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .start_saga(required(request.start, "start")?)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().start_saga(required(request.start, "start")?).await
         })
         .unary("Get", |call, request: v1::GetSagaRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .saga_with(&request.id, request.with_payloads)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().saga_with(&request.id, request.with_payloads).await
         })
         .stream("History", history)
         .stream("List", list)
         .unary("Signal", |call, request: v1::SignalSagaRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .send_signal(required(request.signal, "signal")?)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().send_signal(required(request.signal, "signal")?).await
         })
         .unary("Control", |call, request: v1::ControlSagaRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .send_control(required(request.control, "control")?)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().send_control(required(request.control, "control")?).await
         })
         .route(CallRoute::WAITING)
         .unary("Wait", |call, request: v1::WaitSagaRequest| async move {
@@ -116,26 +95,18 @@ fn tasks(service: GrpcService<()>) -> GrpcService<()> {
         })
         .unary("FailTask", |call, request: v1::FailSagaTaskRequest| async move {
             let failure = End::Failure(request.failure.unwrap_or_default());
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .report_saga_task(&request.token, failure)
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().report_saga_task(&request.token, failure).await
         })
         .unary("HeartbeatTask", |call, request: v1::HeartbeatSagaTaskRequest| async move {
-            call.client_for(request.header)
-                .await?
-                .connection()
-                .report_saga_task(&request.token, End::Heartbeat(true))
-                .await
+            let client = call.client_for(request.header).await?;
+            client.connection().report_saga_task(&request.token, End::Heartbeat(true)).await
         })
         .route(CallRoute::WAITING)
         .unary("PollTasks", |call, request: v1::PollSagaTasksRequest| async move {
             let client = call.client_for(request.header).await?;
-            let tasks = client
-                .connection()
-                .poll_saga_tasks(&request.queue, &request.worker, request.max as usize)
-                .await?;
+            let max = request.max as usize;
+            let tasks = client.connection().poll_saga_tasks(&request.queue, &request.worker, max).await?;
             Ok(v1::SagaTasks { has_tasks: !tasks.is_empty(), tasks })
         })
 }

@@ -1,16 +1,16 @@
 //! Starts sagas, including child sagas, and validates start requests.
 
-use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cached::{CachedSaga, Transition};
 use crate::definition_cache::share_bytes;
 use crate::engine::SagaEngine;
-use crate::reader::{check_attribute, no_saga, read_state};
+use crate::reader::check_attribute;
 use crate::wire::Payloads;
 use kvorum_durable::{Freshness, ProcessChange, WorkKind};
 use kvorum_rpc::v1;
 use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};
-use kvorum_types::{Error, ReadAt, Result, limits};
+use kvorum_types::{Error, Result, limits};
 
 impl SagaEngine {
     /// Starts a saga. If an earlier attempt of the same request has started the saga, does nothing and sets
@@ -54,21 +54,6 @@ impl SagaEngine {
         self.notify(id, &mut process, handovers);
         reply
     }
-
-    /// Checks that a saga is a child of `parent`.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the saga doesn't exist or is not a child of `parent`. Errors from reads are passed on.
-    pub async fn check_child(&self, id: &str, parent: &ParentSaga, deadline: Instant) -> Result<()> {
-        let found = read_state(&self.rows, id, ReadAt::Latest, deadline).await?;
-        let (_, state) = found.ok_or_else(|| no_saga(id))?;
-        if state.parent.as_ref() == Some(parent) {
-            Ok(())
-        } else {
-            Err(Error::invalid(format!("saga {id:?} is not a child of saga {:?}", parent.id)))
-        }
-    }
 }
 
 /// Validates a request to start a saga.
@@ -104,13 +89,9 @@ pub(super) fn start_options(start: &v1::SagaStart, parent: Option<ParentSaga>) -
         priority: start.priority as u8,
         attributes: start.attributes.clone().into_iter().collect(),
         parent,
-        input_hash: hash_of(&start.input),
+        input_hash: xxh3_64(&start.input),
         input_bytes: start.input.len() as u64,
     }
-}
-
-fn hash_of(input: &[u8]) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(input)
 }
 
 /// Checks that an existing saga has the definition, input and parent of this request. If so, the request is a
@@ -119,7 +100,7 @@ fn check_same_start(start: &v1::SagaStart, parent: Option<&ParentSaga>, existing
     let is_same = existing.name == start.name
         && existing.parent.as_ref() == parent
         && (start.version == 0 || existing.version == start.version)
-        && existing.input_hash == hash_of(&start.input);
+        && existing.input_hash == xxh3_64(&start.input);
     if is_same {
         return Ok(());
     }

@@ -20,37 +20,32 @@ use crate::engines::SagaEngines;
 use crate::start::{check_start, start_options};
 use kvorum_client::Client;
 use kvorum_durable::Agenda;
+use kvorum_node::CommitDraft;
 use kvorum_node::internal_rows::InternalRows;
-use kvorum_rpc::convert::{FeatureOperations, failure_to_proto};
+use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
 use kvorum_saga_core::{
-    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
+    CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
-    lease_key, open_key, start, start_writes, task_definition,
+    lease_key, open_key, start, start_writes,
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};
 
-/// Adds reads and writes to `part`, so that the transaction also starts the sagas and completes the saga
-/// step in `sagas`. `start_ts` is the start timestamp of the transaction.
+/// Adds reads and writes to a transaction, so that it also starts its sagas and completes its saga step.
 ///
 /// # Errors
 ///
 /// `Invalid` if a saga can't be started with the given options, if its id is in use, or if the output of the
 /// completed step is too large. `Denied` if the worker's attempt is no longer valid. Errors from reads are
 /// passed on.
-pub async fn add_to_commit(
-    client: &Client,
-    engines: &SagaEngines,
-    sagas: FeatureOperations,
-    start_ts: Timestamp,
-    part: &mut TxnPart,
-) -> Result<()> {
+pub async fn add_to_commit(client: &Client, engines: &SagaEngines, draft: &mut CommitDraft) -> Result<()> {
+    let (start_ts, part) = (draft.commit.id.seen_ts, &mut draft.commit.part);
     engines.host.clock.note(start_ts);
-    for request in &sagas.starts {
+    for request in &std::mem::take(&mut draft.operations.starts) {
         check_start(request)?;
         check_not_reserved(&request.id)?;
         let definition = engines.definitions.get(client, &request.name, request.version).await?;
@@ -66,13 +61,17 @@ pub async fn add_to_commit(
         let free = v1::SagaIdCheck { start: Some(request.clone()), at_ts: start_ts.0 };
         client.connection().saga_request(id, What::CheckId(free)).await?;
     }
-    let Some(step) = sagas.step else { return Ok(()) };
+    let Some(step) = draft.operations.step.take() else { return Ok(()) };
     let token = step.token.clone();
     let added = add_step(client, step, start_ts, part).await;
     if let Err(error) = &added
         && error.kind == ErrorKind::Invalid
     {
-        fail_step(client, &token, error).await;
+        // The output was rejected. Unless the attempt fails, the step is attempted again, with the same result.
+        let failure = failure_to_proto(Failure::invalid_result(&error.message).did_nothing());
+        if let Err(error) = client.connection().report_saga_task(&token, End::Failure(failure)).await {
+            tracing::debug!(%error, "can't mark a step as failed after its output was rejected");
+        }
     }
     added
 }
@@ -86,14 +85,11 @@ async fn add_step(
     part: &mut TxnPart,
 ) -> Result<()> {
     let (id, token) = TaskToken::from_text(&step.token)?;
-    let output = match token.task.kind {
+    let output = match check_payload("the step's output", step.output.len()) {
         // Drop the output of a compensation if it is too large. It is not stored anyway.
-        TaskKind::Compensation if check_payload("the step's output", step.output.len()).is_err() => {
-            Bytes::new()
-        }
-        _ => step.output,
+        Err(_) if token.task.kind == TaskKind::Compensation => Bytes::new(),
+        checked => checked.map(|()| step.output)?,
     };
-    check_payload("the step's output", output.len())?;
     if !bugs::on(Bug::SagaTxnWithoutLease) {
         let held =
             v1::SagaLeaseCheck { token: step.token, at_ts: start_ts.0, output_bytes: output.len() as u64 };
@@ -104,15 +100,6 @@ async fn add_step(
     part.writes
         .push(TxnWrite::Put { key: committed_step_key(&id, token.task), value: codec::encode(&done).into() });
     Ok(())
-}
-
-/// Marks an attempt as failed because its output was rejected. Without this, the step would be attempted
-/// again, with the same result.
-async fn fail_step(client: &Client, token: &str, error: &Error) {
-    let failure = failure_to_proto(Failure::invalid_result(&error.message).did_nothing());
-    if let Err(error) = client.connection().report_saga_task(token, End::Failure(failure)).await {
-        tracing::debug!(%error, "can't mark a step as failed after its output was rejected");
-    }
 }
 
 /// Checks that no saga with this id existed at the timestamp `at`.
@@ -174,11 +161,9 @@ pub async fn check_lease(
 /// steps, because their transactions don't see each other's outputs.
 fn check_output(id: &str, definition: &Definition, state: &SagaState, output_bytes: u64) -> Result<()> {
     let left = (limits::MAX_SAGA_BYTES as u64).saturating_sub(state.carried_bytes());
-    let is_txn = |step: usize| {
-        let at = TaskRef { step, kind: TaskKind::Action };
-        task_definition(definition, at).is_some_and(|call| call.is_txn)
-    };
-    let open = state.steps.iter().enumerate().filter(|(step, tasks)| tasks.action.is_open() && is_txn(*step));
+    let is_txn = |kind: &StepKind| matches!(kind, StepKind::Task(task) if task.is_txn);
+    let steps = definition.steps().iter().zip(&state.steps);
+    let open = steps.filter(|(step, tasks)| tasks.action.is_open() && is_txn(&step.kind));
     let available = left / (open.count().max(1) as u64);
     if output_bytes <= available {
         return Ok(());

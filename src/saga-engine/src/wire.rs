@@ -7,8 +7,8 @@ use bytes::Bytes;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
-    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaState, Schedule, StepKind, TaskDefinition,
-    TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
+    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaState, Schedule, ScheduleSpec, StepKind,
+    StepState, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
 };
 use kvorum_types::Timestamp;
 
@@ -64,16 +64,14 @@ pub(super) fn view_to_proto(
     now_ms: u64,
 ) -> v1::SagaView {
     let steps = definition.steps().iter().enumerate().zip(&state.steps).map(|((number, step), tasks)| {
-        let optional_task =
-            |call: &Option<TaskDefinition>, kind| call.as_ref().map(|_| task_view(tasks.task(kind)));
         v1::SagaStepView {
             name: step.name.clone(),
             step_type: step_kind_name(&step.kind).to_owned(),
             stage: step.stage as u32,
             is_pivot: step.is_pivot,
             action: Some(task_view(&tasks.action)),
-            compensation: optional_task(&step.compensation, TaskKind::Compensation),
-            check: optional_task(&step.check, TaskKind::Check),
+            compensation: step.compensation.is_some().then(|| task_view(&tasks.compensation)),
+            check: step.check.is_some().then(|| task_view(&tasks.check)),
             // After a reset, the row with the step's old output still exists, so check that the step is done.
             output: payloads
                 .filter(|_| tasks.action.status == TaskStatus::Done)
@@ -141,12 +139,10 @@ fn reason(definition: &Definition, state: &SagaState) -> String {
 
 /// Returns the names of the steps that are ready, running, or waiting for a retry.
 pub(super) fn open_steps(definition: &Definition, state: &SagaState) -> Vec<String> {
-    let is_open = |step: usize| {
-        state.steps.get(step).is_some_and(|step| TaskKind::ALL.iter().any(|kind| step.task(*kind).is_open()))
-    };
-    let steps = definition.steps().iter().enumerate();
-    let open = steps.filter(|(number, _)| !state.is_closed() && is_open(*number));
-    open.map(|(_, step)| step.name.clone()).collect()
+    let is_open = |tasks: &StepState| TaskKind::ALL.iter().any(|kind| tasks.task(*kind).is_open());
+    let steps = definition.steps().iter().zip(&state.steps);
+    let open = steps.filter(|(_, tasks)| !state.is_closed() && is_open(tasks));
+    open.map(|(step, _)| step.name.clone()).collect()
 }
 
 fn step_kind_name(work: &StepKind) -> &'static str {
@@ -235,20 +231,25 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
     }
 }
 
+/// Returns the request that starts a run of a schedule, without the id.
+pub(super) fn scheduled_start(spec: &ScheduleSpec) -> v1::SagaStart {
+    v1::SagaStart {
+        id: String::new(),
+        name: spec.saga.clone(),
+        version: spec.version,
+        input: spec.input.clone(),
+        attributes: spec.attributes.clone().into_iter().collect(),
+        priority: u32::from(spec.priority),
+    }
+}
+
 pub(super) fn schedule_to_proto(name: &str, schedule: &Schedule) -> v1::SagaSchedule {
     let spec = &schedule.spec;
     v1::SagaSchedule {
         name: name.to_owned(),
         cron: spec.cron.clone(),
         time_zone: spec.time_zone.clone(),
-        start: Some(v1::SagaStart {
-            name: spec.saga.clone(),
-            version: spec.version,
-            input: spec.input.clone(),
-            attributes: spec.attributes.clone().into_iter().collect(),
-            priority: u32::from(spec.priority),
-            ..v1::SagaStart::default()
-        }),
+        start: Some(scheduled_start(spec)),
         overlap: spec.overlap.name().to_owned(),
         paused: spec.is_paused,
         next_unix_ms: schedule.next_ms.filter(|_| !spec.is_paused).unwrap_or_default(),

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::engine::{WorkflowEngine, queue_labels};
 use crate::namespaces::NamespaceCache;
 use crate::queues::WorkflowMeters;
+use crate::router::EngineRouter;
 use crate::service::add_to_commit;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_core::txn::TxnCommit;
@@ -46,8 +47,9 @@ impl Feature for WorkflowFeature {
         let namespaces = Arc::<NamespaceCache>::default();
         let meters = Arc::<WorkflowMeters>::default();
         let shared = (namespaces.clone(), meters.clone());
-        let create =
-            move |driver, client| WorkflowEngine::new(driver, client, shared.0.clone(), shared.1.clone());
+        let create = move |driver, client| {
+            WorkflowEngine::new(driver, EngineRouter::with_cache(client, shared.0.clone()), shared.1.clone())
+        };
         Self { namespaces, meters, host: EngineHost::new(node, Box::new(create)) }
     }
 
@@ -80,11 +82,8 @@ impl Feature for WorkflowFeature {
     }
 
     async fn add_to_commit(&self, draft: &mut CommitDraft, deadline: Instant) -> Result<()> {
-        let operations = std::mem::take(&mut draft.operations.workflows);
-        // The request was within the limits for users. The rows of its workflows may exceed them.
-        draft.has_internal_limits |= !operations.is_empty();
         let client = self.host.node.client_until(deadline).await?;
-        add_to_commit(client, &self.namespaces, operations, draft.commit.id, &mut draft.commit.part).await
+        add_to_commit(&EngineRouter::with_cache(client, self.namespaces.clone()), draft).await
     }
 
     async fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {

@@ -49,13 +49,11 @@ impl TemporalApi {
 
 fn unknown_method(path: &str) -> Status {
     let name = path.rsplit('/').next().unwrap_or_default();
+    let older_versioning = ["VersioningRules", "BuildIdCompatibility", "TaskReachability"];
+    if older_versioning.iter().any(|end| name.ends_with(end)) {
+        return to_status(ApiError::older_versioning());
+    }
     let feature = match () {
-        () if ["VersioningRules", "BuildIdCompatibility", "TaskReachability"]
-            .iter()
-            .any(|end| name.ends_with(end)) =>
-        {
-            return to_status(ApiError::older_versioning());
-        }
         () if name.ends_with("ComputeConfig") => ", because it doesn't start workers",
         () if name.contains("Deployment") => ", which worker deployments have replaced",
         () if name.contains("Archived") => ", because it has no archival",
@@ -65,9 +63,9 @@ fn unknown_method(path: &str) -> Status {
 }
 
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
-    static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(&[DESCRIPTORS]));
+    static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
     check_field_count(request)?;
-    COSTS.as_ref().map_err(Error::clone)?.request(path).map_or(Ok(0), |cost| cost.decoded_bytes(request))
+    Ok(COSTS.as_ref().map_err(Error::clone)?.decoded_bytes(path, request)?.unwrap_or(0))
 }
 
 /// Limits the number of commands, messages and links in a request. Each needs much more memory than its encoding.

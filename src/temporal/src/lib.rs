@@ -13,10 +13,11 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod calls;
+mod namespaces;
+
 mod router;
 
 mod listing;
-mod namespaces;
 mod queues;
 
 mod engine;
@@ -35,6 +36,5 @@ pub use feature::WorkflowFeature;
 pub use json::TemporalPort;
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
-pub use namespaces::NamespaceCache;
 pub use router::EngineRouter;
-pub use service::{NamespaceAccess, TemporalApi, add_to_commit};
+pub use service::{NamespaceAccess, TemporalApi};

@@ -16,10 +16,9 @@ use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
 use kvorum_types::{Error, Timestamp};
 use kvorum_visibility::{ListPage, RunCounts};
-use kvorum_workflow::checks::require;
 use kvorum_workflow::limits::MAX_ID_BYTES;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ExecutionKind};
+use kvorum_workflow::{ApiResult, ExecutionKind, require};
 
 /// If few entries match, a page is returned after this time, even if it is not full.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);
@@ -33,7 +32,7 @@ pub fn page_entries(requested: i32) -> usize {
 
 pub fn check_page_token(token: &[u8]) -> ApiResult<()> {
     // A position contains at most a time, an id and a run id.
-    require(token.len() <= MAX_ID_BYTES + 64, "Invalid NextPageToken.")
+    require!(token.len() <= MAX_ID_BYTES + 64, "Invalid NextPageToken.")
 }
 
 impl ListKind {
@@ -79,10 +78,6 @@ impl EngineRouter {
         let entries =
             entries.map_err(|error| Error::corrupt(format!("an entry of a list is damaged: {error}")))?;
         Ok((entries, page.next_token()))
-    }
-
-    pub async fn count_runs(&self, namespace: &Namespace, query: &str) -> ApiResult<RunCounts> {
-        self.count(ExecutionKind::Workflow, namespace, query).await
     }
 
     pub async fn count(

@@ -215,9 +215,7 @@ impl TemporalApi {
             // The caller may have lost its permission while the call was waiting.
             call.check(access, namespace).await?;
         }
-        if let (NamespaceAccess::Admin | NamespaceAccess::Cluster, Some(namespace)) =
-            (access, call.subject.get())
-        {
+        if let (Admin | Cluster, Some(namespace)) = (access, call.subject.get()) {
             let outcome = response.as_ref().map(|_| ()).map_err(|error| Error::invalid(&error.message));
             // This returns the outcome, which is known already.
             let _ = call

@@ -3,17 +3,22 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::time::{Duration, Instant, timeout};
 
-use crate::calls::{EndpointCall, ShardCall, WorkflowCall};
+use crate::calls::{
+    BatchOperationCall, EndpointCall, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
+};
+use crate::namespaces::{MAX_AGE, NamespaceCache};
 use kvorum_client::Client;
 use kvorum_types::{Timestamp, codec};
-use kvorum_workflow::api::{enums::EventType, nexus::Endpoint, service as rpc};
+use kvorum_workflow::api::{common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc};
+use kvorum_workflow::namespace::{Namespace, check_namespace_name, namespace_not_found};
 use kvorum_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
-use kvorum_workflow::{ApiResult, ObjectName, Proto};
+use kvorum_workflow::{ApiResult, ObjectName, Proto, require};
 
 /// The name of the feature whose engines answer the calls.
 pub const FEATURE: &str = "workflow";
@@ -30,11 +35,16 @@ pub struct EngineRouter {
     client: Client,
     /// The first partition of each shard. Each reply corrects it, so it follows splits and merges.
     starts: Arc<Mutex<BTreeSet<u8>>>,
+    pub(crate) namespaces: Arc<NamespaceCache>,
 }
 
 impl EngineRouter {
     pub fn new(client: Client) -> Self {
-        Self { client, starts: Arc::new(Mutex::new([0].into())) }
+        Self::with_cache(client, Arc::default())
+    }
+
+    pub(crate) fn with_cache(client: Client, namespaces: Arc<NamespaceCache>) -> Self {
+        Self { client, starts: Arc::new(Mutex::new([0].into())), namespaces }
     }
 
     /// Returns the first partition of each known shard.
@@ -50,6 +60,62 @@ impl EngineRouter {
 
     pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
         self.call(name.partition(), &ShardCall::Workflow(name.clone(), Box::new(call))).await
+    }
+
+    pub async fn schedule<R: DeserializeOwned>(&self, name: ObjectName, call: ScheduleCall) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Schedule(name, Box::new(call))).await
+    }
+
+    pub async fn batch<R: DeserializeOwned>(
+        &self,
+        name: ObjectName,
+        call: BatchOperationCall,
+    ) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Batch(name, Box::new(call))).await
+    }
+
+    /// Returns the cached settings of a namespace. They don't expire while the first partition is unavailable, so that the
+    /// workflows of other shards continue.
+    pub(crate) async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        match self.namespaces.get(name) {
+            None => self.current_namespace(name).await,
+            Some((namespace, false)) => Ok(namespace),
+            Some((old, true)) => match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
+                Ok(Err(error)) if !error.is_temporary() => Err(error),
+                Ok(Ok(namespace)) => Ok(namespace),
+                _ => Ok(old),
+            },
+        }
+    }
+
+    /// Returns the current settings of a namespace, and updates the cache.
+    pub(crate) async fn current_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        require!(!name.is_empty(), "Namespace is empty.")?;
+        check_namespace_name(name).map_err(|_| namespace_not_found(name))?;
+        let requested_at = Instant::now();
+        let found: Option<Namespace> = self.call(0, &ShardCall::ReadNamespace(name.to_owned())).await?;
+        let Some(namespace) = found.map(Arc::new) else {
+            self.namespaces.forget(name);
+            return Err(namespace_not_found(name));
+        };
+        self.namespaces.insert(name, namespace.clone(), requested_at);
+        Ok(namespace)
+    }
+
+    pub(crate) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+        self.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await
+    }
+
+    /// Checks search attributes, and adds their types. The namespace is read again before they are rejected.
+    pub(crate) async fn check_attributes(
+        &self,
+        namespace: &Namespace,
+        attributes: &mut Option<SearchAttributes>,
+    ) -> ApiResult<()> {
+        match namespace.check_search_attributes(attributes) {
+            Ok(()) => Ok(()),
+            Err(_) => self.current_namespace(&namespace.name).await?.check_search_attributes(attributes),
+        }
     }
 
     /// The two requests must have been checked.
@@ -86,12 +152,12 @@ impl EngineRouter {
         decode_reply(&self.send(partition, call).await?.0)
     }
 
-    /// Sends a call to one shard after the other, and returns their replies. `call` receives the first partition that
-    /// no reply has covered yet. The shard must ignore earlier partitions, which it can have after a merge.
-    pub async fn call_all<R: DeserializeOwned>(&self, call: impl Fn(u8) -> ShardCall) -> ApiResult<Vec<R>> {
+    /// Sends a call to one shard after the other, and returns their replies. After a merge, two replies may cover the same
+    /// partitions.
+    pub async fn call_all<R: DeserializeOwned>(&self, call: &ShardCall) -> ApiResult<Vec<R>> {
         let (mut replies, mut next) = (Vec::new(), Some(0));
         while let Some(partition) = next {
-            let (reply, partitions) = self.send(partition, &call(partition)).await?;
+            let (reply, partitions) = self.send(partition, call).await?;
             replies.push(decode_reply(&reply)?);
             next = u8::try_from(partitions.end.max(u16::from(partition) + 1)).ok();
         }
@@ -100,13 +166,12 @@ impl EngineRouter {
 
     /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
     pub async fn reroute(&self, namespace: &str, revision: u64) -> ApiResult<bool> {
-        Ok(!self
-            .call_all::<bool>(|_| ShardCall::Reroute(namespace.to_owned(), revision))
-            .await?
-            .contains(&false))
+        let moved: Vec<bool> = self.call_all(&ShardCall::Reroute(namespace.to_owned(), revision)).await?;
+        Ok(!moved.contains(&false))
     }
 
-    async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
+    /// Returns the encoded reply, and the partitions of the shard.
+    pub(crate) async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(Bytes, Partitions)> {
         let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
         let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
         let reply =
@@ -117,19 +182,18 @@ impl EngineRouter {
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));
-        starts.extend(
-            [partitions.start, partitions.end].into_iter().filter_map(|start| u8::try_from(start).ok()),
-        );
-        Ok((reply.body, partitions))
+        starts.extend([partitions.start, partitions.end].into_iter().flat_map(u8::try_from));
+        drop(starts);
+        Ok((decode_reply::<ApiResult<Bytes>>(&reply.body)??, partitions))
     }
 }
 
 fn decode_reply<R: DeserializeOwned>(reply: &[u8]) -> ApiResult<R> {
-    let body: ApiResult<bytes::Bytes> = codec::decode_message(reply, "the reply of a workflow engine")?;
-    Ok(codec::decode_message(&body?, "the reply of a workflow engine")?)
+    Ok(codec::decode_message(reply, "the reply of a workflow engine")?)
 }
 
-fn wait_ms(call: &ShardCall) -> u64 {
+/// Returns how long a call may wait on purpose.
+pub fn wait_ms(call: &ShardCall) -> u64 {
     match call {
         ShardCall::Poll(poll) | ShardCall::Peek(poll, _) => poll.wait_ms,
         ShardCall::Workflow(_, call) => match **call {

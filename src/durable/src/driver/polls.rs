@@ -5,11 +5,11 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::state::Driver;
-use crate::background::spawn;
 use crate::engine::ProcessEngine;
 use crate::pollers::{PolledTasks, Poller};
 use crate::queues::{PollResult, QueuedTask, TaskOffer};
 use crate::waiters::WaitLimit;
+use kvorum_raft::task::spawn;
 use kvorum_types::Result;
 
 /// When a poll stops accepting new tasks, other tasks may already be on their way to it. This is how long the

@@ -35,8 +35,8 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn load_record<T: codec::Stored>(&self, key: Bytes) -> Result<LoadedRecord<T>> {
         let mut memory = self.caches.work_memory(WorkKind::Coordination);
         let (as_of, stored) = loop {
-            let (as_of, rows) = self.store().read(std::slice::from_ref(&key), ReadAt::Latest).await?;
-            let stored = rows.into_iter().flatten().next().map(|row| row.value);
+            let (as_of, row) = self.store().find(std::slice::from_ref(&key), ReadAt::Latest).await?;
+            let stored = row.map(|row| row.value);
             let Err(error) = memory.add(RECORD_COPIES * stored.as_ref().map_or(0, Bytes::len)) else {
                 break (as_of, stored);
             };

@@ -15,7 +15,7 @@ use crate::timers::TICK;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_types::codec::keyspace::saga_range;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result};
+use kvorum_types::{Error, ErrorKind, Result};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Records can be large, and the takeover only needs their keys.
@@ -38,11 +38,8 @@ impl<E: ProcessEngine> Driver<E> {
                 self.skip_time(&engine).boxed(),
             ];
             if has_rows {
-                loops.push(
-                    Backoff::BACKGROUND
-                        .until_ok("read the schedules of a shard", || self.wake_inputs_and_records())
-                        .boxed(),
-                );
+                let wake = || self.wake_inputs_and_records();
+                loops.push(Backoff::BACKGROUND.until_ok("read the schedules of a shard", wake).boxed());
             }
             if has_rows && E::HAS_FAIRNESS {
                 let recover = || self.queues.recover_turns();
@@ -82,8 +79,7 @@ impl<E: ProcessEngine> Driver<E> {
     async fn wake_inputs_and_records(self: &Arc<Self>) -> Result<()> {
         let at = self.store().now().await?;
         for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {
-            for partition in self.shard.partitions() {
-                let mut range = Some(KeyRange::prefix(row_key(partition as u8, &[kind], &[])));
+            for mut range in self.shard.ranges(&[kind]).into_iter().map(Some) {
                 while let Some(rows) = self.store().next_page(&mut range, at, ROWS_PER_READ).await? {
                     for (key, _) in rows {
                         // A copy doesn't keep the whole row in memory.
@@ -128,7 +124,8 @@ impl<E: ProcessEngine> Driver<E> {
         }
     }
 
-    async fn tick(self: Arc<Self>, key: Bytes, freshness: Freshness) {
+    /// Applies everything that is due in a process.
+    pub async fn tick(self: Arc<Self>, key: Bytes, freshness: Freshness) {
         if let Ok(engine) = self.engine()
             && let Err(error) = engine.tick(&key, freshness).await
         {

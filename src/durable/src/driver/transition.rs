@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use super::cache::{CachedProcess, LockedProcess, MAX_CACHE_AGE};
 use super::state::Driver;
 use crate::agenda::{Agenda, RESTORED_MS, ReadyTask};
-use crate::background::spawn;
 use crate::engine::{Freshness, ProcessChange, ProcessEngine};
 use crate::queues::TaskFlow;
 use crate::work_memory::WorkKind;
+use kvorum_raft::task::spawn;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, TxnWrite};
 
 const MAX_ATTEMPTS: usize = 20;
@@ -132,29 +132,19 @@ impl<E: ProcessEngine> Driver<E> {
     /// Reads a process, without locking or caching it.
     pub async fn load(&self, key: &Bytes, at: ReadAt) -> Result<CachedProcess<E::State>> {
         let mut memory = self.caches.work_memory(WorkKind::Transition);
-        loop {
+        let (state, stored_ts, as_of, checked_at) = loop {
             let checked_at = Instant::now();
-            let (as_of, heads) = self.store().read(&E::ROWS.head_keys(key), at).await?;
-            let (stored_ts, head) =
-                heads.into_iter().flatten().next().map(|head| (head.commit_ts, head.value)).unzip();
+            let (as_of, head) = self.store().find(&E::ROWS.head_keys(key), at).await?;
+            let (stored_ts, head) = head.map(|head| (head.commit_ts, head.value)).unzip();
             let loaded = self.engine()?.load(key, head.as_deref(), as_of, &mut memory).await;
             drop(head);
             match loaded {
-                Ok(state) => {
-                    let (agenda, memory) = (Self::agenda(&state), Some(self.caches.ticket(Some(memory))));
-                    return Ok(CachedProcess {
-                        state,
-                        stored_ts,
-                        as_of,
-                        agenda,
-                        checked_at,
-                        is_published: false,
-                        memory,
-                    });
-                }
+                Ok(state) => break (state, stored_ts, as_of, checked_at),
                 Err(error) => memory.wait_after(error).await?,
             }
-        }
+        };
+        let (agenda, memory) = (Self::agenda(&state), Some(self.caches.ticket(Some(memory))));
+        Ok(CachedProcess { state, stored_ts, as_of, agenda, checked_at, is_published: false, memory })
     }
 
     pub fn agenda(state: &E::State) -> Agenda {

@@ -26,7 +26,6 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
 use tokio::time::{Duration, timeout};
 
 use crate::agenda::{ProcessRows, ReadyTask, TaskLane, TaskTurn, partition};
-use crate::background::spawn;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
 use crate::store::EngineShard;
 use crate::waiters::stopped;
@@ -35,6 +34,7 @@ use fairness::TurnLedger;
 use figures::FlowMeter;
 use kvorum_memory::CallMemory;
 use kvorum_pacing::Backoff;
+use kvorum_raft::task::spawn;
 use kvorum_types::{Error, Result};
 use rate_limits::{PermitSource, QueuePermits};
 use ready::ReadyLanes;
@@ -125,10 +125,6 @@ impl<M> TaskQueue<M> {
         }
         self.pollers.give_back(&poller);
         None
-    }
-
-    fn may_have_tasks(&self) -> bool {
-        self.ready.may_have_tasks()
     }
 
     fn has_waiters(&self) -> bool {
@@ -224,7 +220,7 @@ impl<M> TaskQueues<M> {
             queue.pollers.clear();
             queue.watchers.clear();
         }
-        if queue.has_waiters() && queue.may_have_tasks() {
+        if queue.has_waiters() && queue.ready.may_have_tasks() {
             self.match_possible.notify_one();
         }
         self.limit_memory(inner);
@@ -322,10 +318,8 @@ impl<M> TaskQueues<M> {
 
     /// Reads stored tasks until the first task of a queue is known, and reserves the permits of its rate limit.
     pub(crate) async fn read_next(&self, name: &str) -> Result<()> {
-        let Some(reading) = self.change(name, |queue| queue.must_read().then(|| queue.reading.clone()))
-        else {
-            return Ok(());
-        };
+        let reading = self.change(name, |queue| queue.must_read().then(|| queue.reading.clone()));
+        let Some(reading) = reading else { return Ok(()) };
         let _turn = reading.lock().await;
         while let Some((lane, cursors)) = self.change(name, |queue| {
             queue.ready.unread_lane().map(|lane| (lane, queue.ready.lane(lane).begin_read(|_| true)))
@@ -409,7 +403,7 @@ impl<M> TaskQueues<M> {
     /// other tasks are queued, because they come first.
     pub fn waiting_offer(self: &Arc<Self>, name: &str, size_bytes: u64) -> Option<TaskOffer<M>> {
         let poller = self.change(name, |queue| {
-            if queue.may_have_tasks() { None } else { queue.take_poller(name, size_bytes) }
+            if queue.ready.may_have_tasks() { None } else { queue.take_poller(name, size_bytes) }
         });
         Some(self.offer(poller?))
     }
@@ -422,7 +416,7 @@ impl<M> TaskQueues<M> {
         worker: &str,
         send: &mpsc::UnboundedSender<M>,
     ) -> Option<TaskOffer<M>> {
-        let is_admitted = self.change(name, |queue| !queue.may_have_tasks() && queue.permits.take());
+        let is_admitted = self.change(name, |queue| !queue.ready.may_have_tasks() && queue.permits.take());
         is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
     }
 
@@ -440,7 +434,7 @@ impl<M> TaskQueues<M> {
                 delay = queue.permits.delay();
             }
             inner.size_bytes += queue.ready.size_bytes();
-            if !queue.may_have_tasks() {
+            if !queue.ready.may_have_tasks() {
                 continue;
             }
             if queue.must_read() {

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::TaskQueues;
 use super::figures::QueueFigures;
-use crate::agenda::{TaskLane, parse_task_key, row_key};
-use crate::background::spawn;
+use crate::agenda::{TaskLane, parse_task_key};
+use kvorum_raft::task::spawn;
 use kvorum_types::{KeyRange, Result};
 
 const PAGE_ROWS: usize = 256;
@@ -53,24 +53,17 @@ impl<M> TaskQueues<M> {
         pages.boxed()
     }
 
-    fn ranges(&self, list: &[u8]) -> Vec<KeyRange> {
-        self.shard
-            .partitions()
-            .map(|partition| KeyRange::prefix(row_key(partition as u8, list, &[])))
-            .collect()
-    }
-
     /// Returns pages with the keys of a queue's rows.
     pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
         let is_empty = |lane| self.change(name, |queue| queue.ready.lane(lane).lower_bound().is_none());
         // The tasks that wait in a preferred queue have unkeyed rows here.
         let lanes = TaskLane::ALL.into_iter().filter(|lane| *lane == TaskLane::Unkeyed || !is_empty(*lane));
-        self.scan(lanes.flat_map(|lane| self.ranges(&self.rows.queue_list(name, lane))).collect())
+        self.scan(lanes.flat_map(|lane| self.shard.ranges(&self.rows.queue_list(name, lane))).collect())
     }
 
     /// Reads the turns of all stored tasks. Until then, new tasks get no turns.
     pub(crate) async fn recover_turns(&self) -> Result<()> {
-        let keyed = self.ranges(&[self.rows.task]).into_iter().map(TaskLane::keyed_part);
+        let keyed = self.shard.ranges(&[self.rows.task]).into_iter().map(TaskLane::keyed_part);
         let (mut pages, mut is_empty) = (self.scan(keyed.collect()), true);
         while let Some(keys) = pages.try_next().await? {
             is_empty = false;
@@ -104,7 +97,7 @@ impl<M> TaskQueues<M> {
     }
 
     async fn count_all(&self) -> Result<HashMap<String, QueueFigures>> {
-        let mut pages = self.scan(self.ranges(&[self.rows.task]));
+        let mut pages = self.scan(self.shard.ranges(&[self.rows.task]));
         let mut backlogs = HashMap::<String, QueueFigures>::new();
         while let Some(keys) = pages.try_next().await? {
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {

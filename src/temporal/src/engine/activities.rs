@@ -11,7 +11,7 @@ use kvorum_workflow::api::service::{
     PollActivityExecutionResponse,
 };
 use kvorum_workflow::machine::{ActivityControl, add_to_description, no_activity};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, checks};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, require};
 
 impl WorkflowEngine {
     pub(super) async fn control_activities(
@@ -23,11 +23,10 @@ impl WorkflowEngine {
             Ok((options, _)) => Ok(options),
             Err(error) if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity => {
                 let run = self.find_run(name, &control.run_id).await?.run;
-                Err(if run.is_running() {
-                    error
-                } else {
-                    control.action.refusal(&format!("{:?}", run.status()))
-                })
+                if run.is_running() {
+                    return Err(error);
+                }
+                Err(control.action.refusal(&format!("{:?}", run.status())))
             }
             Err(error) => Err(self.explain(name, &control.run_id, error).await),
         }
@@ -42,11 +41,11 @@ impl WorkflowEngine {
     ) -> ApiResult<Description> {
         let (token, run_id) = (&request.long_poll_token, &request.run_id);
         if !token.is_empty() {
-            checks::require(!run_id.is_empty(), "run id is required when long poll token is provided")?;
+            require!(!run_id.is_empty(), "run id is required when long poll token is provided")?;
             let invalid = || ApiError::invalid("invalid long poll token");
             let (id, seen): (String, u64) =
                 codec::decode_message(token, "the token").map_err(|_| invalid())?;
-            checks::require(id == *run_id, "long poll token does not match execution")?;
+            require!(id == *run_id, "long poll token does not match execution")?;
             let mut changes = self.waiters.subscribe(workflow_key(name), false);
             while self.find_run(name, run_id).await?.run.transitions == seen {
                 if changes.next(limit).await?.is_empty() {

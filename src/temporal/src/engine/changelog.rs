@@ -15,7 +15,7 @@ use kvorum_visibility::index::{mark_buckets, unshare_marks};
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::keys::listed_run_id;
 use kvorum_workflow::summary::{CHANGELOG_PREFIX, summary_json};
-use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName};
+use kvorum_workflow::{ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 
 impl WorkflowEngine {
     /// Adds the marks of the index, and the writes of user keys, for the listing rows in `writes`. Each transaction that
@@ -29,14 +29,10 @@ impl WorkflowEngine {
         if name.kind() != ExecutionKind::Workflow {
             return Ok(());
         }
-        let namespace = match self.namespaces.get(&self.router, &name.namespace).await {
-            // The remaining workflows of a deleted namespace must still be able to close.
-            Err(error) if error.code == ApiCode::NotFound => return Ok(()),
-            found => found?,
-        };
-        let Some(prefix) = namespace.data.get(CHANGELOG_PREFIX).filter(|prefix| !prefix.is_empty()) else {
-            return Ok(());
-        };
+        // The remaining workflows of a deleted namespace must still be able to close.
+        let namespace = ignore_not_found(self.router.namespace(&name.namespace).await)?;
+        let prefix = namespace.as_ref().and_then(|namespace| namespace.data.get(CHANGELOG_PREFIX));
+        let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) else { return Ok(()) };
         // With a user key, the transaction spans several shards.
         unshare_marks(writes, &name.id);
         let mut summaries = BTreeMap::new();

@@ -6,12 +6,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::state::WorkflowEngine;
-use crate::calls::DispatchedTask;
 use kvorum_types::{Error, Timestamp, codec};
 use kvorum_workflow::api::history::{History, HistoryEvent, history_event::Attributes};
 use kvorum_workflow::api::service::{PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse};
 use kvorum_workflow::machine::WorkflowRun;
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// The maximum number of events in a page. A page also ends after about 1 MiB.
 pub const MAX_PAGE_EVENTS: usize = 2_000;
@@ -41,16 +40,13 @@ impl HistoryCursor {
     pub fn decode(token: &[u8]) -> ApiResult<Option<Self>> {
         // Decoded events can be a thousand times larger than their encoding.
         const MAX_TOKEN_BYTES: usize = 8 * 1024;
-        checks::require(token.len() <= MAX_TOKEN_BYTES, "Invalid NextPageToken.")?;
+        require!(token.len() <= MAX_TOKEN_BYTES, "Invalid NextPageToken.")?;
         let is_valid = |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
-        match token {
-            [] => Ok(None),
-            _ => codec::decode_message(token, "the page token")
-                .ok()
-                .filter(is_valid)
-                .map(Some)
-                .ok_or_else(|| ApiError::invalid("Invalid NextPageToken.")),
+        if token.is_empty() {
+            return Ok(None);
         }
+        let cursor = codec::decode_message(token, "the page token").ok().filter(is_valid);
+        cursor.map(Some).ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))
     }
 }
 
@@ -69,13 +65,8 @@ impl WorkflowEngine {
         }
         let is_wanted = |event: &HistoryEvent| (from..=to).contains(&event.event_id);
         if run.recent.first().is_some_and(|first| first.event_id <= from) {
-            return Ok(run
-                .recent
-                .iter()
-                .map(|event| &**event)
-                .filter(|event| is_wanted(event))
-                .cloned()
-                .collect());
+            let recent = run.recent.iter().map(|event| &**event);
+            return Ok(recent.filter(|event| is_wanted(event)).cloned().collect());
         }
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
@@ -154,28 +145,13 @@ impl WorkflowEngine {
         run: &RunSnapshot,
         task: &mut PollActivityTaskQueueResponse,
     ) -> ApiResult<()> {
-        match self.event(run, task.scheduled_event_id).await?.attributes {
+        let id = task.scheduled_event_id;
+        match self.event(run, id).await?.attributes {
             Some(Attributes::ActivityTaskScheduledEventAttributes(it)) => {
                 (task.input, task.header) = (it.input, it.header)
             }
-            _ => Err(Error::corrupt(format!(
-                "event {} of run {} is not an activity",
-                task.scheduled_event_id, run.run.id
-            )))?,
+            _ => Err(Error::corrupt(format!("event {id} of run {} is not an activity", run.run.id)))?,
         }
         Ok(())
-    }
-
-    pub(super) async fn add_events(
-        &self,
-        run: &RunSnapshot,
-        task: &mut DispatchedTask,
-        is_sticky: bool,
-    ) -> ApiResult<()> {
-        match task {
-            DispatchedTask::Workflow(task) => self.add_history(run, task, is_sticky).await,
-            DispatchedTask::Activity(task) => self.add_input(run, task).await,
-            DispatchedTask::Nexus(task) => self.add_nexus_input(run, task).await,
-        }
     }
 }

@@ -36,18 +36,12 @@ impl ListSnapshot for CountedSnapshot<'_> {
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>> {
         self.rows_read.increment(1);
-        let (_, rows) = self.store.read(&[key], ReadAt::Snapshot(self.at)).await?;
-        Ok(rows.into_iter().flatten().next().map(|row| row.value))
+        Ok(self.store.find(&[key], ReadAt::Snapshot(self.at)).await?.1.map(|row| row.value))
     }
 }
 
 impl WorkflowEngine {
-    /// Returns a snapshot that contains all acknowledged changes.
-    pub(super) async fn list_snapshot(&self, reader: &'static str) -> Result<CountedSnapshot<'_>> {
-        Ok(self.list_snapshot_at(reader, self.store.now().await?))
-    }
-
-    pub(super) fn list_snapshot_at(&self, reader: &'static str, at: Timestamp) -> CountedSnapshot<'_> {
+    pub(super) fn list_snapshot(&self, reader: &'static str, at: Timestamp) -> CountedSnapshot<'_> {
         let rows_read = metrics::counter!("kvorum_workflow_list_rows_read_total", "reader" => reader);
         CountedSnapshot { store: &*self.store, at, rows_read }
     }
@@ -84,7 +78,7 @@ impl WorkflowEngine {
     async fn index_partition(&self, partition: u8) -> Result<()> {
         let mut rest = Some(marks_range(partition));
         while rest.is_some() {
-            let snapshot = self.list_snapshot("indexer").await?;
+            let snapshot = self.list_snapshot("indexer", self.store.now().await?);
             let mut rows =
                 self.store.next_page(&mut rest, snapshot.at, MARKS_PER_READ).await?.unwrap_or_default();
             rows.retain(|(key, row)| {

@@ -6,15 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::indexer::CountedSnapshot;
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
-use kvorum_memory::ComputeTurns;
-use kvorum_memory::{CallMemory, FairTurns};
+use kvorum_memory::{CallMemory, ComputeTurns, FairTurns};
 use kvorum_scheduler::batch::BatchOperationRecord;
 use kvorum_scheduler::schedule::ScheduleRecord;
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_SCHEDULE};
@@ -126,7 +125,7 @@ async fn add_runs(
         }
         let visit = |position: Bytes, row: Bytes| {
             let (run, is_covered) = (decode_listing(&row)?, page.covers(&position));
-            if is_covered && query.matches_run(&run) {
+            if is_covered && query.matches(&run) {
                 page.insert(position.clone(), run.encode_to_vec().into());
             }
             let is_last = budget.is_spent();
@@ -148,7 +147,8 @@ impl WorkflowEngine {
         scan: &ListScan,
     ) -> ApiResult<(ListPage, Option<u8>)> {
         let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (snapshot, mut page) = (self.list_snapshot("list").await?, ListPage::new(scan.max_entries));
+        let snapshot = self.list_snapshot("list", self.store.now().await?);
+        let mut page = ListPage::new(scan.max_entries);
         let mut partitions = self.partitions_from(first_partition);
         let next = match scan.kind {
             ListKind::Runs | ListKind::Standalone(_) => {
@@ -194,7 +194,7 @@ impl WorkflowEngine {
                     }
                     let entry =
                         codec::decode::<ScheduleRecord>(&row, "a schedule")?.list_entry(self.clock.now_ms());
-                    if query.matches_schedule(&entry) {
+                    if query.matches(&entry) {
                         page.insert(position.clone(), entry.encode_to_vec().into());
                     }
                     if budget.is_spent() {
@@ -223,9 +223,7 @@ impl WorkflowEngine {
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
-                let mut position = Vec::new();
-                position.put_u64(!batch.started_ms);
-                position.put_slice(batch.name.id.as_bytes());
+                let position = [&(!batch.started_ms).to_be_bytes(), batch.name.id.as_bytes()].concat();
                 if position[..] > scan.after[..] {
                     page.insert(position.into(), batch.list_entry().encode_to_vec().into());
                 }
@@ -242,7 +240,7 @@ impl WorkflowEngine {
         at: Timestamp,
     ) -> ApiResult<CountProgress> {
         let _turn = SCANS.acquire(&CallMemory::current()).await;
-        let (query, snapshot) = (run_query(scan)?, self.list_snapshot_at("count", at));
+        let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count", at));
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut walk = ListWalk::new(&plan, &snapshot, true);
         let (mut counts, mut budget) =
@@ -263,7 +261,7 @@ impl WorkflowEngine {
                 counts.merge(found.counted);
                 let visit = |position: Bytes, row: Bytes| {
                     let run = decode_listing(&row)?;
-                    counts.add(run.status, query.matches_run(&run).into());
+                    counts.add(run.status, query.matches(&run).into());
                     last = position;
                     Ok(!budget.is_spent())
                 };

@@ -29,10 +29,9 @@ impl WorkflowEngine {
         let (mut memory, batch) = (self.driver.caches.work_memory(WorkKind::Coordination), &batch);
         memory.add(REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        batch
-            .iter()
-            .enumerate()
-            .for_each(|(index, (_, message))| by_receiver.entry(&message.to).or_default().push(index));
+        for (index, (_, message)) in batch.iter().enumerate() {
+            by_receiver.entry(&message.to).or_default().push(index);
+        }
         let deliveries = by_receiver.into_values().map(|indexes| self.deliver_in_order(name, batch, indexes));
         let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
         receipts.sort_by_key(|(index, _)| *index);
@@ -42,13 +41,12 @@ impl WorkflowEngine {
         if let (Some((_, Err(error))), true) = (failure, receipts.is_empty()) {
             return Err(error);
         }
-        let confirmed = self.change(name, |transition| {
+        let confirmed = self.advance(name, |transition| {
             for (index, receipt) in &receipts {
                 transition.confirm(batch[*index].0, &batch[*index].1, receipt);
             }
-            Ok(())
         });
-        confirmed.await.map(drop)
+        confirmed.await
     }
 
     /// Delivers messages to one workflow, up to the first one that has to be retried.

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use super::state::WorkflowEngine;
 use super::transition::start;
-use super::workers::{is_sticky, queue_key};
+use super::workers::{is_sticky, key_of, queue_key};
 use crate::calls::{DispatchedTask, PollReply, QueueKind, QueueName, QueueReport, TaskPoll};
 use kvorum_durable::{QueueFigures, QueueRate, TaskFlow, TaskOffer, WaitLimit, stopped};
 use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
@@ -15,17 +15,13 @@ use kvorum_workflow::{ApiResult, ObjectName};
 
 const LIMITED_KINDS: [QueueKind; 2] = [QueueKind::Activity, QueueKind::Nexus];
 
-pub fn key_of(queue: &QueueName) -> String {
-    queue_key(&queue.namespace, queue.kind, &queue.name)
-}
-
 impl WorkflowEngine {
     /// Returns the key of the queue.
     async fn note_poll(&self, poll: &TaskPoll) -> ApiResult<String> {
         let key = key_of(&poll.queue);
         self.workers.note(&key, poll);
         if LIMITED_KINDS.contains(&poll.queue.kind) {
-            let namespace = self.namespaces.get(&self.router, &poll.queue.namespace).await?;
+            let namespace = self.router.namespace(&poll.queue.namespace).await?;
             self.update_limit(&key, &poll.queue, &namespace);
         }
         Ok(key)
@@ -43,7 +39,7 @@ impl WorkflowEngine {
 
     /// Reads the settings of a namespace, and applies its rate limits to the polls that are already waiting.
     pub(super) async fn refresh_namespace(&self, name: &str) -> ApiResult<()> {
-        let namespace = self.namespaces.read(&self.router, name).await?;
+        let namespace = self.router.current_namespace(name).await?;
         for queue in LIMITED_KINDS.into_iter().flat_map(|kind| self.workers.queues(name, kind)) {
             self.update_limit(&key_of(&queue), &queue, &namespace);
         }
@@ -114,15 +110,10 @@ impl WorkflowEngine {
             figures = self.driver.queues.backlog(&key).await?;
             figures.merge(self.driver.queues.rates(&key, now_ms));
         }
-        let workers = self
-            .workers
-            .list(&key)
-            .into_iter()
-            .map(|(identity, age)| (identity, now_ms.saturating_sub(age.as_millis() as u64)));
         Ok(QueueReport {
             figures,
             now_ms,
-            workers: workers.collect(),
+            workers: self.workers.list(&key, now_ms),
             worker_rate_per_s: self.workers.rate_per_s(&key),
             is_throttled: self.driver.queues.is_throttled(&key),
         })

@@ -22,7 +22,7 @@ use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
 use kvorum_workflow::machine::{Workflow, WorkflowHead};
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiError, ObjectName};
+use kvorum_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
 
 /// A workflow with more events stays in memory even if there are many others.
 const MANY_EVENTS: i64 = 200;
@@ -104,14 +104,12 @@ impl ProcessEngine for WorkflowEngine {
     }
 
     async fn refresh(&self, cached: &mut CachedWorkflow) -> Result<()> {
-        match self.routed_namespace(&cached.workflow.name.namespace).await {
-            Ok(namespace) if Arc::ptr_eq(&namespace, &cached.workflow.settings) => {}
-            Ok(namespace) => {
-                (cached.workflow.limits, cached.workflow.settings) = (namespace.limits(), namespace)
-            }
-            // The remaining workflows of a deleted namespace must still be able to close.
-            Err(error) if error.code == ApiCode::NotFound => {}
-            Err(error) => return Err(for_driver(error)),
+        let workflow = &mut cached.workflow;
+        // The remaining workflows of a deleted namespace must still be able to close.
+        let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
+        if let Some(namespace) = found.map_err(for_driver)?.filter(|it| !Arc::ptr_eq(it, &workflow.settings))
+        {
+            (workflow.limits, workflow.settings) = (namespace.limits(), namespace);
         }
         Ok(())
     }
@@ -122,16 +120,12 @@ impl ProcessEngine for WorkflowEngine {
 
     async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()> {
         let name = ObjectName::from_key(key)?;
-        let ticked = self.change(&name, |transition| {
-            transition.tick();
-            Ok(())
-        });
-        let ticked = ticked.await;
+        let ticked = self.advance(&name, |transition| transition.tick()).await;
         // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
         if freshness == Freshness::Checked {
             self.waiters.notify(key, true, &ChangeNotice::default());
         }
-        ticked.map(drop).map_err(for_driver)
+        ticked.map_err(for_driver)
     }
 
     async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<DispatchedTask>) -> Result<()> {
@@ -151,10 +145,8 @@ impl ProcessEngine for WorkflowEngine {
     }
 
     async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
-        self.router
-            .call(saga_partition(&rate.name), &ShardCall::ReservePermits(rate))
-            .await
-            .map_err(for_driver)
+        let partition = saga_partition(&rate.name);
+        self.router.call(partition, &ShardCall::ReservePermits(rate)).await.map_err(for_driver)
     }
 
     fn delivery(self: Arc<Self>, cached: &CachedWorkflow) -> Option<BoxFuture<'static, Result<()>>> {

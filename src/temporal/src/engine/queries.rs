@@ -76,12 +76,9 @@ impl WorkflowEngine {
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
         let sticky =
             run.run.sticky.as_ref().filter(|_| run.run.is_running() && version == run.run.versions.route);
+        let queue = versioned_queue(&run.run.queue, version.as_ref());
         Ok(ReadyTask {
-            queue: queue_key(
-                &namespace.name,
-                QueueKind::Workflow,
-                &versioned_queue(&run.run.queue, version.as_ref()),
-            ),
+            queue: queue_key(&namespace.name, QueueKind::Workflow, &queue),
             preferred_queue: sticky
                 .map(|sticky| queue_key(&run.name.namespace, QueueKind::Sticky, &sticky.name)),
             priority: u8::MAX,
@@ -146,7 +143,7 @@ impl WorkflowEngine {
                 ));
             }
         }
-        if self.workers.list(queue).is_empty() {
+        if self.workers.list(queue, self.clock.now_ms()).is_empty() {
             Err(ApiError::precondition("no poller seen for task queue recently, worker may be down"))
         } else {
             Err(timed_out())

@@ -20,10 +20,7 @@ pub fn is_run(run: &WorkflowRun, run_id: &str) -> bool {
 }
 
 fn page_size(requested: i32) -> usize {
-    usize::try_from(requested)
-        .ok()
-        .filter(|size| *size > 0)
-        .map_or(MAX_PAGE_EVENTS, |size| size.min(MAX_PAGE_EVENTS))
+    if requested > 0 { MAX_PAGE_EVENTS.min(requested as usize) } else { MAX_PAGE_EVENTS }
 }
 
 impl WorkflowEngine {
@@ -33,10 +30,8 @@ impl WorkflowEngine {
         name: &ObjectName,
         run_id: &str,
     ) -> ApiResult<(ClosedRun, RunSnapshot)> {
-        let (at, rows) = self.store.read(&[name.run_key(run_id)], ReadAt::Latest).await?;
-        let closed = ClosedRun::decode(
-            &rows.into_iter().flatten().next().ok_or_else(|| ApiError::no_run(name, run_id))?.value,
-        )?;
+        let (at, row) = self.store.find(&[name.run_key(run_id)], ReadAt::Latest).await?;
+        let closed = ClosedRun::decode(&row.ok_or_else(|| ApiError::no_run(name, run_id))?.value)?;
         let run = RunSnapshot { name: name.clone(), run: closed.run.clone(), at, recent: Vec::new() };
         Ok((closed, run))
     }
@@ -80,9 +75,8 @@ impl WorkflowEngine {
         let mut changes = (wants_close || request.wait_new_event)
             .then(|| self.waiters.subscribe(workflow_key(name), wants_close));
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
-        let mut run = self
-            .find_run(name, cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id))
-            .await?;
+        let run_id = cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id);
+        let mut run = self.find_run(name, run_id).await?;
         let cursor = cursor.unwrap_or_else(|| {
             let (last_id, unrecorded) = if request.wait_new_event {
                 (None, Vec::new())
@@ -145,9 +139,8 @@ impl WorkflowEngine {
         request: &GetWorkflowExecutionHistoryReverseRequest,
     ) -> ApiResult<GetWorkflowExecutionHistoryReverseResponse> {
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
-        let run = self
-            .find_run(name, cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id))
-            .await?;
+        let run_id = cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id);
+        let run = self.find_run(name, run_id).await?;
         let last_id = cursor.map_or(i64::MAX, |cursor| cursor.next_id).min(run.run.last_event_id);
         // Rows are read forwards. If the events are too large for one page, try again with fewer.
         let mut count = page_size(request.maximum_page_size).min(last_id as usize);

@@ -6,7 +6,7 @@ use kvorum_scheduler::schedule::ScheduledRunProgress;
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::api::service::ResetWorkflowExecutionRequest;
 use kvorum_workflow::machine::{MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in};
-use kvorum_workflow::{ApiResult, ObjectName, checks, ignore_not_found};
+use kvorum_workflow::{ApiResult, ObjectName, ignore_not_found, require};
 
 impl WorkflowEngine {
     pub(super) async fn reset(
@@ -42,7 +42,7 @@ impl WorkflowEngine {
     ) -> ApiResult<ResetSource> {
         let base = self.find_run(name, run_id_in(&request.workflow_execution)).await?;
         let is_in_history = (2..=base.run.last_event_id).contains(&request.workflow_task_finish_event_id);
-        checks::require(is_in_history, "Workflow task finish ID must be > 1 && <= workflow last event ID.")?;
+        require!(is_in_history, "Workflow task finish ID must be > 1 && <= workflow last event ID.")?;
         let mut source = ResetSource::new(base.run.clone());
         self.visit_events(&base, &mut |event| source.add(request, event)).await?;
         while let Some(run_id) = source.next_run(request)

@@ -8,7 +8,7 @@ use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
 use kvorum_types::{Error, KeyRange};
 use kvorum_visibility::index::decode_listing;
 use kvorum_workflow::keys::{listing_start, namespace_prefix};
-use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
+use kvorum_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};
 
 const CONCURRENT_DELETIONS: usize = 32;
 
@@ -23,11 +23,9 @@ impl WorkflowEngine {
             let namespace = namespace_in(key)?;
             let end = KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
             rest = end.clone().map(|start| KeyRange::new(start, all.end.clone()));
-            let retention_ms = match self.namespaces.get(&self.router, namespace).await {
-                // The deletion of a namespace also deletes its runs.
-                Err(error) if error.code == ApiCode::NotFound => continue,
-                found => found?.retention_ms,
-            };
+            // The deletion of a namespace also deletes its runs.
+            let Some(settings) = ignore_not_found(self.router.namespace(namespace).await)? else { continue };
+            let retention_ms = settings.retention_ms;
             let newest_expired =
                 listing_start(partition, namespace, true, at.unix_ms().saturating_sub(retention_ms));
             self.expire_runs(namespace, retention_ms, KeyRange::new(newest_expired.freeze(), end)).await?;
@@ -43,7 +41,7 @@ impl WorkflowEngine {
                 self.store.next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS).await?;
             let Some(rows) = rows.filter(|rows| !rows.is_empty()) else { continue };
             // `retention_ms` comes from a cache, and a deletion can't be undone.
-            if self.namespaces.read(&self.router, namespace).await?.retention_ms > retention_ms {
+            if self.router.current_namespace(namespace).await?.retention_ms > retention_ms {
                 break;
             }
             let deletions = rows.into_iter().map(|(_, row)| self.expire_run(namespace, row.value));

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use prost::Message;
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::polls::key_of;
 use super::state::WorkflowEngine;
+use super::workers::key_of;
 use crate::calls::{DispatchedTask, ShardCall, WorkflowCall};
+use crate::router::wait_ms;
 use kvorum_durable::{WaitLimit, stopped};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, codec};
@@ -30,11 +33,13 @@ fn encode(reply: ApiResult<impl Serialize>) -> ApiResult<Bytes> {
     reply.map(|reply| codec::encode_message(&reply).into())
 }
 
-fn limit(wait_ms: u64, cancelled: &CancellationToken) -> WaitLimit {
-    WaitLimit {
-        until: Instant::now() + Duration::from_millis(wait_ms.min(MAX_WAIT_MS)),
-        cancelled: cancelled.clone(),
-    }
+fn encode_proto(reply: ApiResult<impl Message>) -> ApiResult<Bytes> {
+    encode(reply.map(Proto))
+}
+
+/// Serves a call that only reads, and can therefore end when its caller has gone.
+async fn read<T: Serialize>(limit: &WaitLimit, call: BoxFuture<'_, ApiResult<T>>) -> ApiResult<Bytes> {
+    encode(limit.cancelled.run_until_cancelled(call).await.ok_or_else(stopped)?)
 }
 
 impl WorkflowEngine {
@@ -54,7 +59,7 @@ impl WorkflowEngine {
         let engine = self.clone();
         kvorum_durable::spawn(kvorum_memory::inherit(async move {
             let reply = match cancelled.run_until_cancelled(engine.driver.ready()).await {
-                Some(()) => engine.serve_call(call, &cancelled).await,
+                Some(()) => engine.serve_call(call, cancelled).await,
                 None => Err(stopped().into()),
             };
             // The caller may have disconnected.
@@ -70,16 +75,18 @@ impl WorkflowEngine {
         Ok(v1::WorkflowReply { body: codec::encode_message(&reply).into(), first_partition, end_partition })
     }
 
-    async fn serve_call(&self, call: ShardCall, cancelled: &CancellationToken) -> ApiResult<Bytes> {
+    async fn serve_call(&self, call: ShardCall, cancelled: CancellationToken) -> ApiResult<Bytes> {
         if call.partition().is_some_and(|partition| !self.partitions.contains(&partition.into())) {
             return Err(stopped().into());
         }
+        let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
+        let limit = WaitLimit { until, cancelled };
         match call {
-            ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, cancelled)).await,
-            ShardCall::Poll(poll) => encode(self.poll(&poll, limit(poll.wait_ms, cancelled)).await),
+            ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, &limit)).await,
+            ShardCall::Poll(poll) => encode(self.poll(&poll, limit).await),
             // The sender learns from the reply that there is another shard, which may have tasks.
             ShardCall::Peek(_, end) if self.partitions.end < end => encode(Ok(0_usize)),
-            ShardCall::Peek(poll, _) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
+            ShardCall::Peek(poll, _) => encode(self.peek(&poll, &limit).await),
             ShardCall::CancelPoll(id) => {
                 self.polls.lock().get(&id).inspect(|poll| poll.cancel());
                 encode(Ok(()))
@@ -91,28 +98,19 @@ impl WorkflowEngine {
             ShardCall::RefreshNamespace(name) => encode(Box::pin(self.refresh_namespace(&name)).await),
             ShardCall::ReservePermits(rate) => encode(Ok(self.driver.buckets.reserve(&rate)?)),
             ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
-            ShardCall::DescribeQueue(queue, has_figures) => encode(
-                cancelled
-                    .run_until_cancelled(self.describe_queue(&queue, has_figures))
-                    .await
-                    .ok_or_else(stopped)?,
-            ),
+            ShardCall::DescribeQueue(queue, has_figures) => {
+                read(&limit, Box::pin(self.describe_queue(&queue, has_figures))).await
+            }
             ShardCall::Reroute(name, revision) => encode(Box::pin(self.reroute(&name, revision)).await),
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
             ShardCall::ListNamespaces(after, max_entries) => {
                 encode(self.list_namespaces(&after, max_entries).await)
             }
-            // These calls only read, so they end when the caller has gone.
-            ShardCall::List(partition, scan) => {
-                encode(cancelled.run_until_cancelled(self.list(partition, &scan)).await.ok_or_else(stopped)?)
+            ShardCall::List(partition, scan) => read(&limit, Box::pin(self.list(partition, &scan))).await,
+            ShardCall::CountRuns(partition, scan, at) => {
+                read(&limit, Box::pin(self.count_runs(partition, &scan, at))).await
             }
-            ShardCall::CountRuns(partition, scan, at) => encode(
-                cancelled
-                    .run_until_cancelled(self.count_runs(partition, &scan, at))
-                    .await
-                    .ok_or_else(stopped)?,
-            ),
             ShardCall::Endpoints(call) => Box::pin(self.serve_endpoints(call)).await,
             ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
             ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
@@ -123,11 +121,11 @@ impl WorkflowEngine {
         &self,
         name: &ObjectName,
         call: WorkflowCall,
-        cancelled: &CancellationToken,
+        limit: &WaitLimit,
     ) -> ApiResult<Bytes> {
         match call {
             WorkflowCall::Start(request, signal) => {
-                encode(self.start(name, &request, signal.as_deref()).await.map(Proto))
+                encode_proto(self.start(name, &request, signal.as_deref()).await)
             }
             WorkflowCall::Signal(it) => encode(
                 self.change_run(name, run_id_in(&it.workflow_execution), |run| {
@@ -146,29 +144,19 @@ impl WorkflowEngine {
             ),
             WorkflowCall::Reset(request) => encode(self.reset(name, &request).await),
             WorkflowCall::UpdateOptions(request) => {
-                encode(Box::pin(self.update_options(name, &request)).await.map(Proto))
+                encode_proto(Box::pin(self.update_options(name, &request)).await)
             }
             WorkflowCall::Delete(run_id) => encode(self.delete(name, &run_id).await),
-            WorkflowCall::Describe(run_id) => encode(self.describe(name, &run_id).await.map(Proto)),
-            WorkflowCall::History(request, wait_ms) => {
-                encode(self.history(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
+            WorkflowCall::Describe(run_id) => encode_proto(self.describe(name, &run_id).await),
+            WorkflowCall::History(request, _) => encode_proto(self.history(name, &request, limit).await),
+            WorkflowCall::ReverseHistory(request) => encode_proto(self.reverse_history(name, &request).await),
+            WorkflowCall::Query(request, _) => encode_proto(self.query(name, request.0, limit).await),
+            WorkflowCall::Update(request, _) => encode_proto(self.update(name, &request, limit).await),
+            WorkflowCall::UpdateWithStart(start, update, _) => {
+                encode_proto(self.update_with_start(name, start.0, update.0, limit).await)
             }
-            WorkflowCall::ReverseHistory(request) => {
-                encode(self.reverse_history(name, &request).await.map(Proto))
-            }
-            WorkflowCall::Query(request, wait_ms) => {
-                encode(self.query(name, request.0, &limit(wait_ms, cancelled)).await.map(Proto))
-            }
-            WorkflowCall::Update(request, wait_ms) => {
-                encode(self.update(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
-            }
-            WorkflowCall::UpdateWithStart(start, update, wait_ms) => encode(
-                self.update_with_start(name, (start.0, update.0), &limit(wait_ms, cancelled))
-                    .await
-                    .map(Proto),
-            ),
             WorkflowCall::CompleteTask(token, request, rejection) => {
-                encode(self.complete_task(&token, &request, rejection.as_ref()).await.map(Proto))
+                encode_proto(self.complete_task(&token, &request, rejection.as_ref()).await)
             }
             WorkflowCall::FailTask(token, it) => {
                 encode(self.change_run(name, "", |run| run.report_task_failure(&token, &it)).await)
@@ -186,29 +174,28 @@ impl WorkflowEngine {
             }
             WorkflowCall::Receive(message) => encode(self.receive(name, &message).await),
             WorkflowCall::Nexus(call) => Box::pin(self.serve_nexus(name, call)).await,
-            WorkflowCall::DescribeOperation(run_id, wait, wait_ms) => encode(
-                Box::pin(self.describe_operation(name, run_id, wait, &limit(wait_ms, cancelled))).await,
-            ),
+            WorkflowCall::DescribeOperation(run_id, wait, _) => {
+                encode(Box::pin(self.describe_operation(name, run_id, wait, limit)).await)
+            }
             WorkflowCall::Import(part) => encode(self.change_run(name, "", |run| run.import(&part)).await),
             WorkflowCall::ImportProgress => {
                 encode(self.change_run(name, "", |run| Ok(run.workflow().import_progress())).await)
             }
             WorkflowCall::Release => encode(self.change_run(name, "", |run| run.release()).await),
             WorkflowCall::ControlActivities(control) => {
-                encode(self.control_activities(name, &control).await.map(Proto))
+                encode_proto(self.control_activities(name, &control).await)
             }
-            WorkflowCall::StartActivity(request, scheduled, delay_ms) => encode(
+            WorkflowCall::StartActivity(request, scheduled, delay_ms) => encode_proto(
                 self.change_run(name, "", |run| {
                     run.start_standalone_activity(&request, &scheduled, delay_ms)
                 })
-                .await
-                .map(Proto),
+                .await,
             ),
-            WorkflowCall::DescribeActivity(request, wait_ms) => {
-                encode(self.describe_activity(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
+            WorkflowCall::DescribeActivity(request, _) => {
+                encode_proto(self.describe_activity(name, &request, limit).await)
             }
-            WorkflowCall::ActivityOutcome(run_id, wait_ms) => {
-                encode(self.activity_outcome(name, &run_id, &limit(wait_ms, cancelled)).await.map(Proto))
+            WorkflowCall::ActivityOutcome(run_id, _) => {
+                encode_proto(self.activity_outcome(name, &run_id, limit).await)
             }
             WorkflowCall::SetPaused(is_paused, it) => {
                 encode(self.change_run(name, &it.run_id, |run| run.set_paused(is_paused, &it)).await)

@@ -12,10 +12,8 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::workers::RecentWorkers;
-use crate::namespaces::NamespaceCache;
 use crate::queues::{WorkerRegistry, WorkflowMeters};
 use crate::router::{EngineRouter, Partitions};
-use kvorum_client::Client;
 use kvorum_durable::{ChangeWaiters, Driver, EngineClock, ProcessRows, ReadyTask, ShardStore};
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER};
@@ -125,7 +123,6 @@ pub struct WorkflowEngine {
     /// Held while an endpoint changes, so that concurrent calls can't exceed the limit.
     pub(super) endpoint_changes: tokio::sync::Mutex<()>,
     pub(super) router: EngineRouter,
-    pub(super) namespaces: Arc<NamespaceCache>,
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
     pub(super) waiters: ChangeWaiters<ChangeNotice>,
     pub(super) workers: RecentWorkers,
@@ -137,12 +134,7 @@ pub struct WorkflowEngine {
 }
 
 impl WorkflowEngine {
-    pub(crate) fn new(
-        driver: Arc<Driver<Self>>,
-        client: Client,
-        namespaces: Arc<NamespaceCache>,
-        meters: Arc<WorkflowMeters>,
-    ) -> Self {
+    pub(crate) fn new(driver: Arc<Driver<Self>>, router: EngineRouter, meters: Arc<WorkflowMeters>) -> Self {
         Self {
             store: driver.shard.store.clone(),
             clock: driver.clock.clone(),
@@ -150,8 +142,7 @@ impl WorkflowEngine {
             unindexed_changes: std::array::from_fn(|_| AtomicU32::new(0)),
             indexer: tokio::sync::Mutex::default(),
             driver,
-            router: EngineRouter::new(client),
-            namespaces,
+            router,
             routings: Mutex::default(),
             waiters: ChangeWaiters::default(),
             workers: RecentWorkers::default(),

@@ -20,15 +20,12 @@ impl WorkflowEngine {
             prepared => return prepared,
         };
         // The operations may be valid by now. For example, the activity may have started after the transaction.
-        let (_, heads) = self.store.read(&head_keys(name), ReadAt::Latest).await?;
-        if heads.into_iter().flatten().next().map(|head| head.commit_ts) == stored.stored_ts {
-            Err(error)
-        } else {
-            Err(ApiError::new(
-                ApiCode::Aborted,
-                format!("the workflow {:?} has changed since the transaction's start", name.id),
-            ))
+        let (_, head) = self.store.find(&head_keys(name), ReadAt::Latest).await?;
+        if head.map(|head| head.commit_ts) == stored.stored_ts {
+            return Err(error);
         }
+        let message = format!("the workflow {:?} has changed since the transaction's start", name.id);
+        Err(ApiError::new(ApiCode::Aborted, message))
     }
 
     async fn writes_of(

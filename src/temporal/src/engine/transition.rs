@@ -66,17 +66,15 @@ pub fn start(
     let started = match task {
         WorkflowTaskId::Workflow => {
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
-            Some(DispatchedTask::Workflow(Box::new(Proto(task))))
+            DispatchedTask::Workflow(Box::new(Proto(task)))
         }
         WorkflowTaskId::Activity(id) => {
-            Some(DispatchedTask::Activity(Box::new(Proto(transition.start_activity(id, offer.worker())?))))
+            DispatchedTask::Activity(Box::new(Proto(transition.start_activity(id, offer.worker())?)))
         }
-        WorkflowTaskId::Nexus(id) => {
-            Some(DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))))
-        }
-        WorkflowTaskId::Query(_) => None,
+        WorkflowTaskId::Nexus(id) => DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))),
+        WorkflowTaskId::Query(_) => return None,
     };
-    Some((ready, started?))
+    Some((ready, started))
 }
 
 impl WorkflowEngine {
@@ -92,6 +90,19 @@ impl WorkflowEngine {
             .apply(name, &mut |transition| operation(transition).map(|value| result = Some(value)))
             .await?;
         Ok((result.expect("the operation has succeeded"), run))
+    }
+
+    /// Like [`change`](Self::change), for an operation that can't fail and has no result.
+    pub(super) async fn advance(
+        &self,
+        name: &ObjectName,
+        mut operation: impl FnMut(&mut WorkflowTransition<'_>) + Send,
+    ) -> ApiResult<()> {
+        let mut operation = |transition: &mut WorkflowTransition<'_>| {
+            operation(transition);
+            Ok(())
+        };
+        self.apply(name, &mut operation).await.map(drop)
     }
 
     // Boxed, so that the futures of the many callers stay small.
@@ -187,7 +198,12 @@ impl WorkflowEngine {
         mut task: DispatchedTask,
         offer: TaskOffer<DispatchedTask>,
     ) {
-        if let Err(error) = self.add_events(run, &mut task, is_sticky(offer.queue())).await {
+        let added = match &mut task {
+            DispatchedTask::Workflow(task) => self.add_history(run, task, is_sticky(offer.queue())).await,
+            DispatchedTask::Activity(task) => self.add_input(run, task).await,
+            DispatchedTask::Nexus(task) => self.add_nexus_input(run, task).await,
+        };
+        if let Err(error) = added {
             tracing::debug!(%error, workflow = run.name.id, "can't read the events for a task");
             return self.driver.return_task(task);
         }

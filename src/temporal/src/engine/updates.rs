@@ -4,6 +4,8 @@ use super::history::RunSnapshot;
 use super::reads::is_run;
 use super::state::{ChangeNotice, WorkflowEngine, workflow_key};
 use kvorum_durable::WaitLimit;
+use kvorum_types::Error;
+use kvorum_workflow::api::common::WorkflowExecution;
 use kvorum_workflow::api::details::{
     MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
 };
@@ -25,6 +27,20 @@ use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 fn failed(failure: Failure) -> Option<Outcome> {
     Some(Outcome { value: Some(outcome::Value::Failure(failure)) })
+}
+
+fn aborted_by_close() -> ApiError {
+    ApiError::not_found("workflow update was aborted by closing workflow")
+}
+
+fn update_response(
+    workflow_execution: Option<WorkflowExecution>,
+    id: &str,
+    stage: Stage,
+    outcome: Option<Outcome>,
+) -> UpdateWorkflowExecutionResponse {
+    let update_ref = Some(UpdateRef { workflow_execution, update_id: id.to_owned() });
+    UpdateWorkflowExecutionResponse { update_ref, outcome, stage: stage.into(), ..Default::default() }
 }
 
 fn rejection(notices: impl IntoIterator<Item = ChangeNotice>, id: &str) -> Option<Failure> {
@@ -78,9 +94,7 @@ impl WorkflowEngine {
                         (run_id, must_send) = (String::new(), true);
                         continue;
                     }
-                    None if can_send => {
-                        return Err(ApiError::not_found("workflow update was aborted by closing workflow"));
-                    }
+                    None if can_send => return Err(aborted_by_close()),
                     None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
                 },
             };
@@ -90,17 +104,8 @@ impl WorkflowEngine {
                     continue;
                 }
             }
-            let update_ref = Some(UpdateRef {
-                workflow_execution: execution(&name.id, &run_id),
-                update_id: id.to_owned(),
-            });
-            return Ok(UpdateWorkflowExecutionResponse {
-                update_ref,
-                outcome,
-                link,
-                stage: stage.into(),
-                ..Default::default()
-            });
+            let response = update_response(execution(&name.id, &run_id), id, stage, outcome);
+            return Ok(UpdateWorkflowExecutionResponse { link, ..response });
         }
     }
 
@@ -142,12 +147,10 @@ impl WorkflowEngine {
                 {
                     progress = Some(UpdateProgress::Accepted(event.event_id));
                 }
-                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
-                    progress = it
-                        .meta
-                        .filter(|meta| meta.update_id == id)
-                        .map(|_| UpdateProgress::Completed(event.event_id))
-                        .or(progress.take());
+                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it))
+                    if it.meta.as_ref().is_some_and(|meta| meta.update_id == id) =>
+                {
+                    progress = Some(UpdateProgress::Completed(event.event_id));
                 }
                 _ => {}
             }
@@ -171,10 +174,7 @@ impl WorkflowEngine {
                     (Stage::Completed, it.outcome)
                 }
                 _ => {
-                    return Err(ApiError::new(
-                        ApiCode::Internal,
-                        format!("event {event_id} doesn't complete an update"),
-                    ));
+                    return Err(Error::corrupt(format!("event {event_id} doesn't complete an update")).into());
                 }
             },
         })
@@ -184,7 +184,8 @@ impl WorkflowEngine {
     pub(super) async fn update_with_start(
         &self,
         name: &ObjectName,
-        (start, mut update): (StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest),
+        start: StartWorkflowExecutionRequest,
+        mut update: UpdateWorkflowExecutionRequest,
         limit: &WaitLimit,
     ) -> ApiResult<ExecuteMultiOperationResponse> {
         if let Some(it) = &start.versioning_override {
@@ -215,23 +216,10 @@ impl WorkflowEngine {
         update.request.iter_mut().for_each(|request| request.input = None);
         let updated = match self.update(name, &update, limit).await {
             Err(error) if error.code == ApiCode::NotFound => {
-                let aborted = || {
-                    multi_operation_error(
-                        1,
-                        ApiError::not_found("workflow update was aborted by closing workflow"),
-                    )
-                };
+                let aborted = || multi_operation_error(1, aborted_by_close());
                 let outcome = failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
-                let update_ref = Some(UpdateRef {
-                    update_id: update_id(&update).to_owned(),
-                    workflow_execution: update.workflow_execution,
-                });
-                UpdateWorkflowExecutionResponse {
-                    update_ref,
-                    outcome,
-                    stage: Stage::Completed.into(),
-                    ..Default::default()
-                }
+                let run = update.workflow_execution.take();
+                update_response(run, update_id(&update), Stage::Completed, outcome)
             }
             updated => updated?,
         };

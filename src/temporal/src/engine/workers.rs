@@ -1,6 +1,6 @@
 //! The workers that have recently polled each queue.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -28,6 +28,10 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Returns the key that identifies a queue in the engine's `TaskQueues`.
 pub fn queue_key(namespace: &str, kind: QueueKind, name: &str) -> String {
     format!("{}{namespace}\0{name}", kind as u8)
+}
+
+pub fn key_of(queue: &QueueName) -> String {
+    queue_key(&queue.namespace, queue.kind, &queue.name)
 }
 
 pub fn is_sticky(queue_key: &str) -> bool {
@@ -111,11 +115,12 @@ impl RecentWorkers {
         self.queues.lock().remove(key);
     }
 
-    /// Returns each worker of a queue with the time since its last poll.
-    pub fn list(&self, key: &str) -> Vec<(String, Duration)> {
+    /// Returns each worker of a queue with the time of its last poll.
+    pub fn list(&self, key: &str, now_ms: u64) -> BTreeMap<String, u64> {
         let queues = self.queues.lock();
         let workers = queues.get(key).into_iter().flat_map(|queue| &queue.workers);
-        workers.map(|(identity, polled_at)| (identity.clone(), polled_at.elapsed())).collect()
+        let unix_ms = |at: &Instant| now_ms.saturating_sub(at.elapsed().as_millis() as u64);
+        workers.map(|(identity, polled_at)| (identity.clone(), unix_ms(polled_at))).collect()
     }
 
     /// Forgets workers that have stopped. Returns the queues that have no workers left.

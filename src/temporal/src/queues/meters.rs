@@ -114,11 +114,9 @@ impl WorkflowMeters {
                 }
                 WorkObservation::TaskFailed => series.failures.increment(1),
                 WorkObservation::RunClosed(status) => {
-                    series
-                        .closed
-                        .iter()
-                        .filter(|(own, _)| *own == status)
-                        .for_each(|(_, runs)| runs.increment(1));
+                    if let Some((_, runs)) = series.closed.iter().find(|(own, _)| *own == status) {
+                        runs.increment(1);
+                    }
                 }
             }
         }

@@ -48,7 +48,7 @@ impl EngineRouter {
     /// Describes one version of a queue. Without `has_figures`, no shard counts its backlog.
     pub(crate) async fn describe_queue(&self, queue: QueueName, has_figures: bool) -> ApiResult<QueueReport> {
         let mut total = QueueReport::default();
-        for report in self.call_all(|_| ShardCall::DescribeQueue(queue.clone(), has_figures)).await? {
+        for report in self.call_all(&ShardCall::DescribeQueue(queue, has_figures)).await? {
             total.merge(report);
         }
         Ok(total)

@@ -1,13 +1,11 @@
 //! The calls about batch operations. The engine of the operation's shard validates their contents.
 
-use serde::de::DeserializeOwned;
-
 use super::call::{Encoded, TemporalCall};
-use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall};
+use crate::calls::{BatchOperationCall, ListKind, ListScan};
 use crate::listing::page_entries;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ObjectName, Proto, checks};
+use kvorum_workflow::{ApiResult, ObjectName, Proto, checks, require};
 
 /// Authorizes the call, and checks the job's id.
 async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<ObjectName> {
@@ -15,25 +13,17 @@ async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<
     checks::id("JobId", job_id).map(|()| ObjectName::new(namespace, job_id))
 }
 
-async fn send<R: DeserializeOwned>(
-    call: &TemporalCall,
-    name: ObjectName,
-    request: BatchOperationCall,
-) -> ApiResult<R> {
-    call.router.call(name.partition(), &ShardCall::Batch(name, Box::new(request))).await
-}
-
 pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    send(call, name, BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), rand::random()))
-        .await
+    let start = BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), rand::random());
+    call.router.batch(name, start).await
 }
 
 pub async fn stop(call: &TemporalCall, request: rpc::StopBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
-    checks::require(!request.reason.is_empty(), "Reason is not set on request.")?;
-    send(call, name, BatchOperationCall::Stop).await
+    require!(!request.reason.is_empty(), "Reason is not set on request.")?;
+    call.router.batch(name, BatchOperationCall::Stop).await
 }
 
 pub async fn describe(
@@ -41,7 +31,7 @@ pub async fn describe(
     request: rpc::DescribeBatchOperationRequest,
 ) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.job_id).await?;
-    send(call, name, BatchOperationCall::Describe).await
+    call.router.batch(name, BatchOperationCall::Describe).await
 }
 
 pub async fn list(

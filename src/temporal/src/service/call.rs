@@ -9,17 +9,16 @@ use tokio::time::Instant;
 
 use super::matching::TaskMatcher;
 use crate::calls::WorkflowCall;
-use crate::namespaces::NamespaceCache;
 use crate::router::EngineRouter;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_gateway::{AdmittedCall, CallRoute, GatewayNode, UserRights, lacks};
 use kvorum_rpc::convert::printable;
 use kvorum_types::Error;
-use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
+use kvorum_workflow::api::common::WorkflowExecution;
 use kvorum_workflow::machine::no_activity;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks};
+use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks, require};
 
 /// A call that waits ends this long before the client's deadline, so that the client still receives the response.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
@@ -37,7 +36,6 @@ pub enum NamespaceAccess {
 /// The Temporal API of a node.
 pub struct TemporalApi {
     pub(crate) node: Arc<dyn GatewayNode>,
-    pub(crate) namespaces: Arc<NamespaceCache>,
     pub(super) matcher: Arc<TaskMatcher>,
     router: OnceCell<EngineRouter>,
 }
@@ -45,7 +43,7 @@ pub struct TemporalApi {
 impl TemporalApi {
     /// Creates the API. Waiting calls end when the node stops.
     pub fn new(node: Arc<dyn GatewayNode>) -> Arc<Self> {
-        Arc::new(Self { node, namespaces: Arc::default(), matcher: Arc::default(), router: OnceCell::new() })
+        Arc::new(Self { node, matcher: Arc::default(), router: OnceCell::new() })
     }
 
     pub(crate) async fn router(&self) -> ApiResult<&EngineRouter> {
@@ -103,13 +101,13 @@ impl TemporalCall {
     /// Checks that the caller may make this call for a namespace, and returns the namespace.
     pub async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
         self.authorize(name).await?;
-        self.api.namespaces.get(&self.router, name).await
+        self.router.namespace(name).await
     }
 
     /// Like [`namespace`](Self::namespace), but doesn't use the cache.
     pub async fn current_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
         self.authorize(name).await?;
-        self.api.namespaces.read(&self.router, name).await
+        self.router.current_namespace(name).await
     }
 
     /// Like [`namespace`](Self::namespace), for a call that refers to a workflow.
@@ -119,7 +117,7 @@ impl TemporalCall {
         execution: &Option<WorkflowExecution>,
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
-        checks::require(execution.is_some(), "Execution is not set on request.")?;
+        require!(execution.is_some(), "Execution is not set on request.")?;
         let (id, run_id) = execution.as_ref().map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
         checks::id("WorkflowId", id)?;
         checks::run_id(run_id)?;
@@ -149,14 +147,6 @@ impl TemporalCall {
         let token = WorkerToken::decode(token, namespace)?;
         let namespace = self.namespace(&token.workflow.namespace).await?;
         Ok((token, namespace))
-    }
-
-    pub async fn check_attributes(
-        &self,
-        namespace: &Namespace,
-        attributes: &mut Option<SearchAttributes>,
-    ) -> ApiResult<()> {
-        self.api.namespaces.check_attributes(&self.router, namespace, attributes).await
     }
 
     pub async fn send<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {

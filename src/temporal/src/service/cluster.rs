@@ -1,12 +1,12 @@
 //! Calls about the server as a whole.
 
 use super::call::TemporalCall;
-use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::health::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
 };
 use kvorum_workflow::api::service::{self as rpc, get_system_info_response::Capabilities};
 use kvorum_workflow::namespace::CLUSTER_NAME;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 /// The version of Temporal's server whose behaviour kvorum follows.
 const SERVER_VERSION: &str = "1.32.0";
@@ -53,22 +53,13 @@ pub async fn cluster_info(
 }
 
 pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResult<HealthCheckResponse> {
-    let status = match &*request.service {
-        ""
-        | "temporal.api.workflowservice.v1.WorkflowService"
-        | "temporal.api.operatorservice.v1.OperatorService" => {
-            if call.api.node.is_ready() {
-                ServingStatus::Serving
-            } else {
-                ServingStatus::NotServing
-            }
-        }
-        _ => {
-            return Err(kvorum_workflow::ApiError::new(
-                kvorum_workflow::ApiCode::NotFound,
-                "unknown service",
-            ));
-        }
-    };
+    let services = [
+        "temporal.api.workflowservice.v1.WorkflowService",
+        "temporal.api.operatorservice.v1.OperatorService",
+    ];
+    if !request.service.is_empty() && !services.contains(&&*request.service) {
+        return Err(ApiError::new(ApiCode::NotFound, "unknown service"));
+    }
+    let status = if call.api.node.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
     Ok(HealthCheckResponse { status: status.into() })
 }

@@ -7,43 +7,31 @@ use std::time::Duration;
 use prost::Message;
 
 use super::call::{Encoded, TemporalCall, ensure_id};
-use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport, ShardCall, WorkflowCall};
+use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport, WorkflowCall};
 use crate::listing::page_entries;
 use kvorum_workflow::api::deployment::RoutingConfig;
 use kvorum_workflow::api::enums::TaskQueueType;
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::deployment::{
     DeploymentChange, DeploymentRequest, Deployments, RoutingChange, UNVERSIONED, WorkerVersion,
     check_deployment_name, versioned_queue,
 };
 use kvorum_workflow::machine::check_options;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 /// How long a change of the routing waits for unavailable shards. They receive it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The call must be authorized.
 async fn change(call: &TemporalCall, namespace: &str, request: DeploymentRequest) -> ApiResult<Deployments> {
-    change_replacing(call, namespace, request, None).await
+    check_request(&request)?;
+    Ok(call.router.change_namespace(namespace, NamespaceChange::Deployment(request)).await?.deployments)
 }
 
-/// Like [`change`], but also deletes the version `replaced`, unless the request is refused.
-async fn change_replacing(
-    call: &TemporalCall,
-    namespace: &str,
-    request: DeploymentRequest,
-    replaced: Option<WorkerVersion>,
-) -> ApiResult<Deployments> {
+fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
     check_deployment_name(&request.deployment)?;
-    checks::length("Identity", &request.identity)?;
-    let change = match replaced {
-        Some(old) => NamespaceChange::ReplaceVersion(old, request),
-        None => NamespaceChange::Deployment(request),
-    };
-    let change = ShardCall::ChangeNamespace(namespace.to_owned(), Box::new(change));
-    Ok(call.router.call::<Namespace>(0, &change).await?.deployments)
+    checks::length("Identity", &request.identity)
 }
 
 fn for_deployment(deployment: &str, identity: String, change: DeploymentChange) -> DeploymentRequest {
@@ -56,20 +44,16 @@ async fn report(
     name: String,
     kind: TaskQueueType,
 ) -> ApiResult<QueueReport> {
-    call.router
-        .describe_queue(QueueName { namespace: namespace.to_owned(), kind: kind.into(), name }, true)
-        .await
+    let queue = QueueName { namespace: namespace.to_owned(), kind: kind.into(), name };
+    call.router.describe_queue(queue, true).await
 }
 
 async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &WorkerVersion) -> ApiResult<bool> {
     let queues =
         namespace.deployments.version(version).map(|it| Vec::from_iter(it.queues())).unwrap_or_default();
     for (name, kind) in queues {
-        if !report(call, &namespace.name, versioned_queue(name, Some(version)), kind)
-            .await?
-            .workers
-            .is_empty()
-        {
+        let queue = versioned_queue(name, Some(version));
+        if !report(call, &namespace.name, queue, kind).await?.workers.is_empty() {
             return Ok(true);
         }
     }
@@ -84,7 +68,9 @@ async fn add_version(
 ) -> ApiResult<Deployments> {
     for old in namespace.deployments.replaceable_versions(&request.version()) {
         if !has_pollers(call, namespace, &old).await? {
-            return change_replacing(call, &namespace.name, request, Some(old)).await;
+            check_request(&request)?;
+            let replacement = NamespaceChange::ReplaceVersion(old, request);
+            return Ok(call.router.change_namespace(&namespace.name, replacement).await?.deployments);
         }
     }
     change(call, &namespace.name, request).await
@@ -97,12 +83,10 @@ pub(super) async fn join_version(
     version: &WorkerVersion,
     identity: &str,
 ) -> ApiResult<()> {
-    let kind = match queue.kind {
-        QueueKind::Sticky => return Ok(()),
-        QueueKind::Workflow => TaskQueueType::Workflow,
-        QueueKind::Activity => TaskQueueType::Activity,
-        QueueKind::Nexus => TaskQueueType::Nexus,
-    };
+    if queue.kind == QueueKind::Sticky {
+        return Ok(());
+    }
+    let kind = TaskQueueType::from(queue.kind);
     let is_member = |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
     if !is_member(&*call.namespace(&queue.namespace).await?) {
         let namespace = call.current_namespace(&queue.namespace).await?;
@@ -198,13 +182,13 @@ async fn route(
 ) -> ApiResult<(Vec<u8>, RoutingConfig)> {
     let (namespace, name) = (call.current_namespace(&request.namespace).await?, &request.deployment_name);
     let is_valid = ramp_percent.is_none_or(|percent| (0.0..=100.0).contains(&percent));
-    require(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
+    require!(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
     let version = match (&*request.build_id, &*request.version) {
         ("", "" | UNVERSIONED) => None,
         ("", text) => Some(WorkerVersion::requested(None, text)?),
         (build_id, _) => Some(WorkerVersion::new(name, build_id)?),
     };
-    require(
+    require!(
         version.as_ref().is_none_or(|it| it.deployment == *name),
         "the version belongs to another deployment",
     )?;
@@ -217,12 +201,8 @@ async fn route(
         }
     }
     let (conflict_token, allows_no_pollers) = (request.conflict_token, request.allow_no_pollers);
-    let routing = DeploymentChange::Route(RoutingChange {
-        ramp_percent,
-        conflict_token,
-        allows_no_pollers,
-        lacks_queues,
-    });
+    let routing = RoutingChange { ramp_percent, conflict_token, allows_no_pollers, lacks_queues };
+    let routing = DeploymentChange::Route(routing);
     let routing = DeploymentRequest { build_id, ..for_deployment(name, request.identity, routing) };
     let all = if may_add_version {
         add_version(call, &namespace, routing).await?
@@ -287,13 +267,10 @@ pub async fn set_manager(
     checks::length("ManagerIdentity", &manager)?;
     let update = DeploymentChange::SetManager { manager, conflict_token: request.conflict_token };
     let all = change(call, &namespace.name, for_deployment(name, request.identity, update)).await?;
+    let previous = namespace.deployments.get(name).map(|it| it.manager.clone());
     Ok(rpc::SetWorkerDeploymentManagerResponse {
         conflict_token: all.get(name)?.conflict_token(),
-        previous_manager_identity: namespace
-            .deployments
-            .get(name)
-            .map(|it| it.manager.clone())
-            .unwrap_or_default(),
+        previous_manager_identity: previous.unwrap_or_default(),
     })
 }
 
@@ -303,11 +280,8 @@ pub async fn set_metadata(
 ) -> ApiResult<rpc::UpdateWorkerDeploymentVersionMetadataResponse> {
     call.namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
-    let upserts = request
-        .upsert_entries
-        .into_iter()
-        .map(|(name, value)| (name, value.encode_to_vec().into()))
-        .collect();
+    let entries = request.upsert_entries.into_iter();
+    let upserts = entries.map(|(name, value)| (name, value.encode_to_vec().into())).collect();
     let update = DeploymentChange::SetMetadata { upserts, removals: request.remove_entries };
     let all =
         change(call, &request.namespace, DeploymentRequest::for_version(&version, &request.identity, update))

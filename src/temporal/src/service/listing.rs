@@ -12,10 +12,9 @@ use kvorum_workflow::api::service::{
     self as rpc, list_closed_workflow_executions_request::Filters as ClosedFilter,
     list_open_workflow_executions_request::Filters as OpenFilter,
 };
-use kvorum_workflow::checks::require;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::{ApiResult, ExecutionKind};
+use kvorum_workflow::{ApiResult, ExecutionKind, require};
 
 /// The responses of all calls that list workflows have the same encoding.
 type RunPage = rpc::ListWorkflowExecutionsResponse;
@@ -37,15 +36,8 @@ async fn check_query(
 }
 
 pub async fn list(call: &TemporalCall, request: rpc::ListWorkflowExecutionsRequest) -> ApiResult<RunPage> {
-    page(
-        call,
-        ExecutionKind::Workflow,
-        &request.namespace,
-        &request.query,
-        request.next_page_token,
-        request.page_size,
-    )
-    .await
+    let (token, size) = (request.next_page_token, request.page_size);
+    page(call, ExecutionKind::Workflow, &request.namespace, &request.query, token, size).await
 }
 
 pub async fn page(
@@ -90,15 +82,8 @@ pub async fn list_open(
         Some(OpenFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
     };
     let query = format!("CloseTime IS NULL{filter}{}", and_between("StartTime", request.start_time_filter)?);
-    page(
-        call,
-        ExecutionKind::Workflow,
-        &request.namespace,
-        &query,
-        request.next_page_token,
-        request.maximum_page_size,
-    )
-    .await
+    let (token, size) = (request.next_page_token, request.maximum_page_size);
+    page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
 }
 
 pub async fn list_closed(
@@ -112,22 +97,15 @@ pub async fn list_closed(
         Some(ClosedFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
         Some(ClosedFilter::StatusFilter(filter)) => {
             let is_closed = !matches!(filter.status(), Status::Unspecified | Status::Running);
-            require(is_closed, "StatusFilter must be specified and must be not Running.")?;
+            require!(is_closed, "StatusFilter must be specified and must be not Running.")?;
             format!(" AND ExecutionStatus = {}", filter.status)
         }
     };
     // Despite its name, the filter applies to the close time.
     let query =
         format!("CloseTime IS NOT NULL{filter}{}", and_between("CloseTime", request.start_time_filter)?);
-    page(
-        call,
-        ExecutionKind::Workflow,
-        &request.namespace,
-        &query,
-        request.next_page_token,
-        request.maximum_page_size,
-    )
-    .await
+    let (token, size) = (request.next_page_token, request.maximum_page_size);
+    page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
 }
 
 fn and_equals(attribute: &str, value: &str) -> String {
@@ -138,7 +116,7 @@ fn and_between(attribute: &str, filter: Option<StartTimeFilter>) -> ApiResult<St
     let StartTimeFilter { earliest_time, latest_time } = filter.unwrap_or_default();
     let (earliest_ms, latest_ms) =
         (unix_ms(&earliest_time), Some(unix_ms(&latest_time)).filter(|ms| *ms > 0).unwrap_or(u64::MAX));
-    require(
+    require!(
         earliest_ms <= latest_ms,
         "EarliestTime in StartTimeFilter should not be larger than LatestTime.",
     )?;

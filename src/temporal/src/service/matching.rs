@@ -15,8 +15,8 @@ use crate::calls::{DispatchedTask, PollReply, QueueName, ShardCall, TaskPoll, Wo
 use crate::router::EngineRouter;
 use kvorum_pacing::Backoff;
 use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
+use kvorum_workflow::ApiResult;
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiError, ApiResult};
 
 /// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);
@@ -42,6 +42,15 @@ struct WatchedQueue {
 #[derive(Default)]
 pub struct TaskMatcher(Mutex<HashMap<QueueName, WatchedQueue>>);
 
+/// A worker's poll that waits for a task.
+struct TaskSearch {
+    matcher: Arc<TaskMatcher>,
+    router: EngineRouter,
+    poll: TaskPoll,
+    until: Instant,
+    caller: oneshot::Sender<ApiResult<Option<DispatchedTask>>>,
+}
+
 impl TaskMatcher {
     /// Waits for a task until `until`. If the future is dropped, no task is lost.
     pub async fn poll(
@@ -50,100 +59,10 @@ impl TaskMatcher {
         poll: TaskPoll,
         until: Instant,
     ) -> ApiResult<Option<DispatchedTask>> {
-        let (matcher, router, (mut sender, result)) = (self.clone(), router.clone(), oneshot::channel());
-        kvorum_durable::spawn(async move {
-            let task = matcher.find_task(&router, &poll, until, &mut sender).await;
-            matcher.change(&poll.queue, |queue| queue.workers.remove(&poll.id));
-            if let Err(Ok(Some(task))) = sender.send(task) {
-                return_task(&router, &task).await;
-            }
-        });
+        let (caller, result) = oneshot::channel();
+        let search = TaskSearch { matcher: self.clone(), router: router.clone(), poll, until, caller };
+        kvorum_durable::spawn(search.run());
         result.await.unwrap_or(Ok(None))
-    }
-
-    async fn find_task<T>(
-        self: &Arc<Self>,
-        router: &EngineRouter,
-        poll: &TaskPoll,
-        until: Instant,
-        caller: &mut oneshot::Sender<T>,
-    ) -> ApiResult<Option<DispatchedTask>> {
-        let mut backoff = Backoff::REQUEST;
-        while !caller.is_closed() && Instant::now() < until {
-            let task = match router.shards()[..] {
-                [shard] => wait_at_shard(router, shard, poll, until, caller).await,
-                _ => self.take_turn(router, poll, until, caller).await,
-            };
-            match task {
-                Ok(None) => {}
-                // Workers pause for seconds after an error, so retry here.
-                Err(error) if error.is_temporary() => backoff.wait().await,
-                task => return task,
-            }
-        }
-        Ok(None)
-    }
-
-    /// Takes a task from the next shard that has one. If there is no such shard, waits for a change.
-    async fn take_turn<T>(
-        self: &Arc<Self>,
-        router: &EngineRouter,
-        poll: &TaskPoll,
-        until: Instant,
-        caller: &mut oneshot::Sender<T>,
-    ) -> ApiResult<Option<DispatchedTask>> {
-        let shards = router.shards();
-        let poll = TaskPoll { wait_ms: 0, ..poll.clone() };
-        let (turn, changed) = self.change(&poll.queue, |queue| {
-            queue.workers.entry(poll.id).or_insert_with(|| poll.identities.concat());
-            self.start_peeks(router, queue, &shards, &poll);
-            (queue.next_turn(), queue.changed.clone().notified_owned())
-        });
-        let Some(shard) = turn else {
-            tokio::select! {
-                _ = tokio::time::timeout_at(until, changed) => {}
-                () = caller.closed() => {}
-            }
-            return Ok(None);
-        };
-        let reply = router.call::<PollReply>(shard, &ShardCall::Poll(poll.clone())).await;
-        // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
-        self.end_call(
-            &poll.queue,
-            shard,
-            reply.as_ref().ok().filter(|it| it.task.is_some()).map_or(0, |it| it.backlog),
-        );
-        Ok(reply?.task)
-    }
-
-    fn start_peeks(
-        self: &Arc<Self>,
-        router: &EngineRouter,
-        queue: &mut WatchedQueue,
-        shards: &[u8],
-        poll: &TaskPoll,
-    ) {
-        for (index, &shard) in shards.iter().enumerate() {
-            let end = shards.get(index + 1).map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
-            let tasks = queue.shards.entry(shard).or_default();
-            if tasks.backlog > 0 || tasks.calls > 0 {
-                continue;
-            }
-            tasks.calls += 1;
-            let mut identities = Vec::from_iter(queue.workers.values().cloned());
-            identities.sort_unstable();
-            identities.dedup();
-            let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..poll.clone() };
-            let (matcher, router, name) = (self.clone(), router.clone(), poll.queue.clone());
-            kvorum_durable::spawn(async move {
-                let backlog = router.call(shard, &ShardCall::Peek(peek, end)).await;
-                if let Err(error) = &backlog {
-                    tracing::debug!(%error, "can't ask a shard for tasks; retrying");
-                    tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
-                }
-                matcher.end_call(&name, shard, backlog.unwrap_or(0));
-            });
-        }
     }
 
     fn end_call(&self, name: &QueueName, shard: u8, backlog: usize) {
@@ -177,35 +96,102 @@ impl WatchedQueue {
     }
 }
 
-async fn wait_at_shard<T>(
-    router: &EngineRouter,
-    shard: u8,
-    poll: &TaskPoll,
-    until: Instant,
-    caller: &mut oneshot::Sender<T>,
-) -> ApiResult<Option<DispatchedTask>> {
-    let wait = until.saturating_duration_since(Instant::now()).min(SHARD_WAIT);
-    let call = ShardCall::Poll(TaskPoll { wait_ms: wait.as_micros().div_ceil(1000) as u64, ..poll.clone() });
-    let cancel = async {
-        caller.closed().await;
-        if let Err(error) = router.call::<()>(shard, &ShardCall::CancelPoll(poll.id)).await {
-            tracing::debug!(%error, "can't cancel a poll");
+impl TaskSearch {
+    async fn run(mut self) {
+        let task = self.find_task().await;
+        self.matcher.change(&self.poll.queue, |queue| queue.workers.remove(&self.poll.id));
+        if let Err(Ok(Some(task))) = self.caller.send(task)
+            && let Err(error) = return_task(&self.router, &task).await
+        {
+            // No retry is needed: the task is attempted again after its timeout.
+            tracing::debug!(%error, "can't return a task that didn't reach its worker");
         }
-        std::future::pending().await
-    };
-    tokio::select! {
-        reply = router.call::<PollReply>(shard, &call) => Ok(reply?.task),
-        never = cancel => never,
+    }
+
+    async fn find_task(&mut self) -> ApiResult<Option<DispatchedTask>> {
+        let mut backoff = Backoff::REQUEST;
+        while !self.caller.is_closed() && Instant::now() < self.until {
+            let task = match self.router.shards()[..] {
+                [shard] => self.wait_at_shard(shard).await,
+                _ => self.take_turn().await,
+            };
+            match task {
+                Ok(None) => {}
+                // Workers pause for seconds after an error, so retry here.
+                Err(error) if error.is_temporary() => backoff.wait().await,
+                task => return task,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes a task from the next shard that has one. If there is no such shard, waits for a change.
+    async fn take_turn(&mut self) -> ApiResult<Option<DispatchedTask>> {
+        let shards = self.router.shards();
+        let poll = TaskPoll { wait_ms: 0, ..self.poll.clone() };
+        let (turn, changed) = self.matcher.change(&poll.queue, |queue| {
+            queue.workers.entry(poll.id).or_insert_with(|| poll.identities.concat());
+            self.start_peeks(queue, &shards);
+            (queue.next_turn(), queue.changed.clone().notified_owned())
+        });
+        let Some(shard) = turn else {
+            tokio::select! {
+                _ = tokio::time::timeout_at(self.until, changed) => {}
+                () = self.caller.closed() => {}
+            }
+            return Ok(None);
+        };
+        let reply = self.router.call::<PollReply>(shard, &ShardCall::Poll(poll.clone())).await;
+        // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
+        let backlog = reply.as_ref().ok().filter(|it| it.task.is_some()).map_or(0, |it| it.backlog);
+        self.matcher.end_call(&poll.queue, shard, backlog);
+        Ok(reply?.task)
+    }
+
+    fn start_peeks(&self, queue: &mut WatchedQueue, shards: &[u8]) {
+        for (index, &shard) in shards.iter().enumerate() {
+            let end = shards.get(index + 1).map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
+            let tasks = queue.shards.entry(shard).or_default();
+            if tasks.backlog > 0 || tasks.calls > 0 {
+                continue;
+            }
+            tasks.calls += 1;
+            let mut identities = Vec::from_iter(queue.workers.values().cloned());
+            identities.sort_unstable();
+            identities.dedup();
+            let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..self.poll.clone() };
+            let (matcher, router, name) =
+                (self.matcher.clone(), self.router.clone(), self.poll.queue.clone());
+            kvorum_durable::spawn(async move {
+                let backlog = router.call(shard, &ShardCall::Peek(peek, end)).await;
+                if let Err(error) = &backlog {
+                    tracing::debug!(%error, "can't ask a shard for tasks; retrying");
+                    tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
+                }
+                matcher.end_call(&name, shard, backlog.unwrap_or(0));
+            });
+        }
+    }
+
+    async fn wait_at_shard(&mut self, shard: u8) -> ApiResult<Option<DispatchedTask>> {
+        let wait = self.until.saturating_duration_since(Instant::now()).min(SHARD_WAIT);
+        let wait_ms = wait.as_micros().div_ceil(1000) as u64;
+        let call = ShardCall::Poll(TaskPoll { wait_ms, ..self.poll.clone() });
+        let cancel = async {
+            self.caller.closed().await;
+            if let Err(error) = self.router.call::<()>(shard, &ShardCall::CancelPoll(self.poll.id)).await {
+                tracing::debug!(%error, "can't cancel a poll");
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            reply = self.router.call::<PollReply>(shard, &call) => Ok(reply?.task),
+            never = cancel => never,
+        }
     }
 }
 
-async fn return_task(router: &EngineRouter, task: &DispatchedTask) {
-    let returned = async {
-        let token = WorkerToken::decode(task.token(), "")?;
-        router.workflow::<()>(&token.workflow.clone(), WorkflowCall::ReturnTask(token)).await
-    };
-    // No retry is needed: the task is attempted again after its timeout.
-    returned.await.unwrap_or_else(
-        |error: ApiError| tracing::debug!(%error, "can't return a task that didn't reach its worker"),
-    );
+async fn return_task(router: &EngineRouter, task: &DispatchedTask) -> ApiResult<()> {
+    let token = WorkerToken::decode(task.token(), "")?;
+    router.workflow(&token.workflow.clone(), WorkflowCall::ReturnTask(token)).await
 }

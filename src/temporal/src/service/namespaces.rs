@@ -4,16 +4,16 @@ use super::call::{NamespaceAccess, TemporalCall};
 use super::nexus::endpoints::check_not_target;
 use crate::calls::{NamespaceChange, ShardCall};
 use crate::listing::{check_page_token, page_entries};
+use crate::namespaces::MAX_AGE;
 use kvorum_types::codec;
 use kvorum_visibility::ListPage;
 use kvorum_workflow::api::{operator, service as rpc};
 use kvorum_workflow::attributes::built_in_attributes;
-use kvorum_workflow::checks::require;
 use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, check_namespace_name, namespace_id, namespace_not_found,
 };
 use kvorum_workflow::summary::CHANGELOG_PREFIX;
-use kvorum_workflow::{ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiError, ApiResult, Proto, require};
 
 /// The prefix is part of keys, which also contain a workflow id and a run id.
 const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
@@ -22,13 +22,12 @@ const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
 pub(super) async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
     check_namespace_name(name)?;
     let affects_engines = matches!(change, NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_));
-    let namespace =
-        call.router.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await?;
-    call.api.namespaces.forget(name);
+    let namespace = call.router.change_namespace(name, change).await?;
+    call.router.namespaces.forget(name);
     if affects_engines {
-        let refresh = call.router.call_all::<()>(|_| ShardCall::RefreshNamespace(name.to_owned()));
+        let refresh = ShardCall::RefreshNamespace(name.to_owned());
         // A shard that misses this call sees the change when its cache expires.
-        let _is_refreshed = tokio::time::timeout(crate::namespaces::MAX_AGE, refresh).await;
+        let _is_refreshed = tokio::time::timeout(MAX_AGE, call.router.call_all::<()>(&refresh)).await;
     }
     Ok(namespace)
 }
@@ -42,7 +41,7 @@ async fn check_changelog_prefix(
     let Some(prefix) = prefix else { return Ok(()) };
     call.check(NamespaceAccess::Cluster, namespace).await?;
     let message = format!("{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes");
-    require(prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES, &message)
+    require!(prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES, "{message}")
 }
 
 /// Returns the namespaces of one page that the caller may read, and the token for the next page.
@@ -61,21 +60,19 @@ async fn readable_page(
             namespaces.extend(call.may_read(&namespace.name).then_some(namespace));
         }
         token = page.next_token();
+        if token.is_empty() {
+            return Ok((namespaces, token));
+        }
         // A token is the name of a namespace, so it must not be one that is hidden from the caller.
-        match namespaces.last() {
-            _ if token.is_empty() => return Ok((namespaces, token)),
-            Some(Namespace { name, .. }) => {
-                let token = name.clone().into_bytes();
-                return Ok((namespaces, token));
-            }
-            None => {}
+        if let Some(name) = namespaces.last().map(|last| last.name.clone()) {
+            return Ok((namespaces, name.into_bytes()));
         }
     }
 }
 
 /// Returns the name of the namespace that a request gives by name or by id.
 async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<String> {
-    require(!name.is_empty() || !id.is_empty(), "Namespace not set on request.")?;
+    require!(!name.is_empty() || !id.is_empty(), "Namespace not set on request.")?;
     if !name.is_empty() {
         return Ok(name);
     }
@@ -124,12 +121,8 @@ pub async fn update(
 ) -> ApiResult<rpc::UpdateNamespaceResponse> {
     let name = request.namespace.clone();
     call.authorize(&name).await?;
-    check_changelog_prefix(
-        call,
-        &name,
-        request.update_info.as_ref().and_then(|info| info.data.get(CHANGELOG_PREFIX)),
-    )
-    .await?;
+    let prefix = request.update_info.as_ref().and_then(|info| info.data.get(CHANGELOG_PREFIX));
+    check_changelog_prefix(call, &name, prefix).await?;
     let rpc::DescribeNamespaceResponse { namespace_info, config, replication_config, .. } =
         change(call, &name, NamespaceChange::Update(Box::new(Proto(request)))).await?.describe();
     Ok(rpc::UpdateNamespaceResponse { namespace_info, config, replication_config, ..Default::default() })

@@ -1,9 +1,7 @@
 //! The calls about schedules. The engine of the schedule's shard validates their contents.
 
-use serde::de::DeserializeOwned;
-
 use super::call::{Encoded, TemporalCall, ensure_id};
-use crate::calls::{ListKind, ListScan, ScheduleCall, ShardCall};
+use crate::calls::{ListKind, ListScan, ScheduleCall};
 use crate::listing::page_entries;
 use kvorum_scheduler::schedule::check_schedule_id;
 use kvorum_workflow::api::schedule::ScheduleListEntry;
@@ -17,14 +15,6 @@ async fn check(call: &TemporalCall, namespace: &str, id: &str) -> ApiResult<Obje
     check_schedule_id(id).map(|()| ObjectName::new(namespace, id))
 }
 
-async fn send<R: DeserializeOwned>(
-    call: &TemporalCall,
-    name: ObjectName,
-    request: ScheduleCall,
-) -> ApiResult<R> {
-    call.router.call(name.partition(), &ShardCall::Schedule(name, Box::new(request))).await
-}
-
 pub async fn create(
     call: &TemporalCall,
     request: rpc::CreateScheduleRequest,
@@ -32,7 +22,7 @@ pub async fn create(
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     Ok(rpc::CreateScheduleResponse {
-        conflict_token: send(call, name, ScheduleCall::Create(Proto(request), namespace)).await?,
+        conflict_token: call.router.schedule(name, ScheduleCall::Create(Proto(request), namespace)).await?,
     })
 }
 
@@ -40,18 +30,18 @@ pub async fn update(call: &TemporalCall, mut request: rpc::UpdateScheduleRequest
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     ensure_id("RequestId", &mut request.request_id)?;
-    send(call, name, ScheduleCall::Update(Proto(request), namespace)).await
+    call.router.schedule(name, ScheduleCall::Update(Proto(request), namespace)).await
 }
 
 pub async fn patch(call: &TemporalCall, mut request: rpc::PatchScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     ensure_id("RequestId", &mut request.request_id)?;
-    send(call, name, ScheduleCall::Patch(Proto(request))).await
+    call.router.schedule(name, ScheduleCall::Patch(Proto(request))).await
 }
 
 pub async fn describe(call: &TemporalCall, request: rpc::DescribeScheduleRequest) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send(call, name, ScheduleCall::Describe).await
+    call.router.schedule(name, ScheduleCall::Describe).await
 }
 
 pub async fn matching_times(
@@ -59,23 +49,20 @@ pub async fn matching_times(
     request: rpc::ListScheduleMatchingTimesRequest,
 ) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send(call, name, ScheduleCall::MatchingTimes(Proto(request))).await
+    call.router.schedule(name, ScheduleCall::MatchingTimes(Proto(request))).await
 }
 
 pub async fn delete(call: &TemporalCall, request: rpc::DeleteScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send(call, name, ScheduleCall::Delete).await
+    call.router.schedule(name, ScheduleCall::Delete).await
 }
 
 pub async fn list(
     call: &TemporalCall,
     request: rpc::ListSchedulesRequest,
 ) -> ApiResult<rpc::ListSchedulesResponse> {
-    let scan = ListScan::new(
-        ListKind::Schedules,
-        &*call.current_namespace(&request.namespace).await?,
-        &request.query,
-    );
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let scan = ListScan::new(ListKind::Schedules, &namespace, &request.query);
     let (schedules, next_page_token) =
         call.router.list(scan.page(request.next_page_token, page_entries(request.maximum_page_size))).await?;
     Ok(rpc::ListSchedulesResponse { schedules, next_page_token })
@@ -85,11 +72,8 @@ pub async fn count(
     call: &TemporalCall,
     request: rpc::CountSchedulesRequest,
 ) -> ApiResult<rpc::CountSchedulesResponse> {
-    let mut scan = ListScan::new(
-        ListKind::Schedules,
-        &*call.current_namespace(&request.namespace).await?,
-        &request.query,
-    );
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let mut scan = ListScan::new(ListKind::Schedules, &namespace, &request.query);
     let mut count = 0;
     loop {
         let (schedules, next_token) = call.router.list::<ScheduleListEntry>(scan.clone()).await?;

@@ -7,34 +7,30 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations, WorkflowCall};
-use crate::namespaces::NamespaceCache;
 use crate::router::EngineRouter;
-use kvorum_client::Client;
+use kvorum_node::CommitDraft;
 use kvorum_rpc::v1::{self, workflow_operation::What};
-use kvorum_types::{Conflict, ConflictReason, Error, Result, TxnId, TxnPart};
+use kvorum_types::{Conflict, ConflictReason, Error, Result};
 use kvorum_workflow::api::common::{Payload, Payloads, WorkflowType};
 use kvorum_workflow::api::{execution, normal_queue, service as rpc};
 use kvorum_workflow::machine::ActivityReport;
 use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
-/// Adds the reads and writes of `operations` to the transaction `id`.
+/// Adds the reads and writes of a transaction's operations on workflows.
 ///
 /// # Errors
 ///
 /// `Invalid` if an operation is malformed, or if a workflow id is in use. `Denied` if the workflow has closed, doesn't
 /// exist, or no longer waits for the activity. Nothing was committed in these cases.
-pub async fn add_to_commit(
-    client: Client,
-    namespaces: &NamespaceCache,
-    operations: Vec<v1::WorkflowOperation>,
-    id: TxnId,
-    part: &mut TxnPart,
-) -> Result<()> {
-    let router = EngineRouter::new(client);
+pub async fn add_to_commit(router: &EngineRouter, draft: &mut CommitDraft) -> Result<()> {
+    let (id, part) = (draft.commit.id, &mut draft.commit.part);
+    let operations = std::mem::take(&mut draft.operations.workflows);
+    // The request was within the limits for users. The rows of its workflows may exceed them.
+    draft.has_internal_limits |= !operations.is_empty();
     let mut by_workflow: BTreeMap<ObjectName, Vec<TxnOperation>> = BTreeMap::new();
     for operation in operations {
-        let (name, operation) = convert(&router, namespaces, operation).await.map_err(to_error)?;
+        let (name, operation) = convert(router, operation).await.map_err(to_error)?;
         by_workflow.entry(name).or_default().push(operation);
     }
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
@@ -49,10 +45,9 @@ pub async fn add_to_commit(
 
 async fn convert(
     router: &EngineRouter,
-    namespaces: &NamespaceCache,
     operation: v1::WorkflowOperation,
 ) -> ApiResult<(ObjectName, TxnOperation)> {
-    let namespace = namespaces.get(router, &operation.namespace).await?;
+    let namespace = router.namespace(&operation.namespace).await?;
     let mut name = ObjectName::new(&operation.namespace, &operation.workflow_id);
     checks::id("WorkflowId", &name.id)?;
     let payload = |it: v1::WorkflowPayload| Payload {
@@ -61,8 +56,9 @@ async fn convert(
         ..Payload::default()
     };
     let input = Payloads { payloads: operation.payloads.into_iter().map(payload).collect() };
-    let operation = match operation.what {
-        Some(What::Start(start)) => {
+    let empty = "a workflow operation is empty: set one of start, signal, complete_activity";
+    let operation = match operation.what.ok_or_else(|| ApiError::invalid(empty))? {
+        What::Start(start) => {
             let options = rpc::StartWorkflowExecutionRequest::decode(start.options);
             let mut request = rpc::StartWorkflowExecutionRequest {
                 workflow_id: name.id.clone(),
@@ -75,10 +71,10 @@ async fn convert(
                 })?
             };
             checks::start(&mut request)?;
-            namespaces.check_attributes(router, &namespace, &mut request.search_attributes).await?;
+            router.check_attributes(&namespace, &mut request.search_attributes).await?;
             TxnOperation::Start(Box::new(Proto(request)))
         }
-        Some(What::Signal(signal_name)) => {
+        What::Signal(signal_name) => {
             let (workflow_execution, input) = (execution(&name.id, ""), Some(input));
             let request = rpc::SignalWorkflowExecutionRequest {
                 workflow_execution,
@@ -89,19 +85,12 @@ async fn convert(
             checks::signal(&request)?;
             TxnOperation::Signal(Box::new(Proto(request)))
         }
-        Some(What::CompleteActivity(token)) => {
+        What::CompleteActivity(token) => {
             let token = WorkerToken::decode(&token, &name.namespace)?;
-            checks::require(
-                token.workflow.public_id() == name.id,
-                "the task token belongs to another workflow",
-            )?;
+            let is_own = token.workflow.public_id() == name.id;
+            require!(is_own, "the task token belongs to another workflow")?;
             name.clone_from(&token.workflow);
             TxnOperation::CompleteActivity(token, ActivityReport::Completed(Some(Proto(input))))
-        }
-        None => {
-            return Err(ApiError::invalid(
-                "a workflow operation is empty: set one of start, signal, complete_activity",
-            ));
         }
     };
     Ok((name, operation))

@@ -16,11 +16,10 @@ use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind};
 use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::queue::TaskQueue;
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::deployment::WorkerVersion;
 use kvorum_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
 use kvorum_workflow::token::{self, TokenTask, WorkerToken};
-use kvorum_workflow::{ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const LONG_POLL: Duration = Duration::from_secs(60);
 const MIN_POLL: Duration = Duration::from_secs(2);
@@ -66,9 +65,8 @@ pub async fn poll_workflow_task(
     let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
     let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let kind = if is_sticky { QueueKind::Sticky } else { QueueKind::Workflow };
-    match poll(call, (request.namespace, kind, &request.task_queue), (request.identity, version), None)
-        .await?
-    {
+    let queue = (request.namespace, kind, &request.task_queue);
+    match poll(call, queue, (request.identity, version), None).await? {
         Some(DispatchedTask::Workflow(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -84,14 +82,8 @@ pub async fn poll_activity_task(
         .task_queue_metadata
         .and_then(|it| it.max_tasks_per_second)
         .filter(|rate| rate.is_finite() && *rate >= 0.0);
-    match poll(
-        call,
-        (request.namespace, QueueKind::Activity, &request.task_queue),
-        (request.identity, version),
-        rate_per_s,
-    )
-    .await?
-    {
+    let queue = (request.namespace, QueueKind::Activity, &request.task_queue);
+    match poll(call, queue, (request.identity, version), rate_per_s).await? {
         Some(DispatchedTask::Activity(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -105,14 +97,8 @@ pub async fn poll_nexus_task(
     let namespace = call.namespace(&request.namespace).await?;
     record_attached(call, &namespace, request.worker_heartbeat).await;
     let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
-    match poll(
-        call,
-        (request.namespace, QueueKind::Nexus, &request.task_queue),
-        (request.identity, version),
-        None,
-    )
-    .await?
-    {
+    let queue = (request.namespace, QueueKind::Nexus, &request.task_queue);
+    match poll(call, queue, (request.identity, version), None).await? {
         Some(DispatchedTask::Nexus(task)) => Ok(task.0),
         _ => Ok(Default::default()),
     }
@@ -137,7 +123,7 @@ pub async fn complete_task(
             Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
             _ => continue,
         };
-        match call.check_attributes(&namespace, attributes).await {
+        match call.router.check_attributes(&namespace, attributes).await {
             Err(error) if !error.is_temporary() => {
                 rejection = Some(CommandRejection(error.message));
                 break;
@@ -178,21 +164,12 @@ async fn report(
     call.send(&token.workflow.clone(), WorkflowCall::ReportActivity(token, identity, report?)).await
 }
 
-async fn token_by_id(
-    call: &TemporalCall,
-    namespace: &str,
-    [workflow_id, run_id, activity_id]: [String; 3],
-) -> ApiResult<WorkerToken> {
-    let workflow = call.activity(namespace, [&workflow_id, &run_id, &activity_id]).await?;
-    Ok(WorkerToken { workflow, run_id, task: TokenTask::ActivityId(activity_id) })
-}
-
 fn failure_report(failure: Option<Failure>, details: Option<Payloads>) -> ApiResult<ActivityReport> {
     use kvorum_workflow::api::failure::failure::FailureInfo::ApplicationFailureInfo;
     let is_valid = failure
         .as_ref()
         .is_none_or(|failure| matches!(failure.failure_info, Some(ApplicationFailureInfo(_))));
-    require(is_valid, "Failure must have ApplicationFailureInfo.")?;
+    require!(is_valid, "Failure must have ApplicationFailureInfo.")?;
     Ok(ActivityReport::Failed(Box::new(Proto(failure.unwrap_or_default())), details.map(Proto)))
 }
 
@@ -212,8 +189,9 @@ macro_rules! activity_handlers {
 
         #[allow(clippy::needless_update, reason = "only some responses have further fields")]
         pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
-            let ids = [$request.workflow_id, $request.run_id, $request.activity_id];
-            let token = token_by_id(call, &$request.namespace, ids).await?;
+            let (run_id, id) = ($request.run_id, $request.activity_id);
+            let workflow = call.activity(&$request.namespace, [&$request.workflow_id, &run_id, &id]).await?;
+            let token = WorkerToken { workflow, run_id, task: TokenTask::ActivityId(id) };
             let _status = report(call, token, $request.identity, $report).await?;
             Ok(rpc::$id_response { $($field: _status.$flag,)* ..Default::default() })
         }
@@ -258,5 +236,5 @@ pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest)
     record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
     let queue =
         QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
-    call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await.map(drop)
+    call.router.call_all::<()>(&ShardCall::CloseQueue(queue)).await.map(drop)
 }

@@ -9,11 +9,10 @@ use kvorum_workflow::api::details::PermissionDeniedFailure;
 use kvorum_workflow::api::enums::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
 use kvorum_workflow::api::service::{self as rpc, execute_multi_operation_request::operation::Operation};
 use kvorum_workflow::api::{execution, update};
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::nexus::{callback::check_callbacks, links::request_link};
 use kvorum_workflow::time::duration_ms;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// The longest wait for new events, or for the next stage of an update. The client then calls again.
 const LONG_POLL: Duration = Duration::from_secs(20);
@@ -26,7 +25,7 @@ pub(super) async fn check_start(
     let namespace = call.namespace(&request.namespace).await?;
     checks::start(request)?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.check_attributes(&namespace, &mut request.search_attributes).await?;
+    call.router.check_attributes(&namespace, &mut request.search_attributes).await?;
     Ok(ObjectName::new(&request.namespace, &request.workflow_id))
 }
 
@@ -206,28 +205,25 @@ pub async fn update_with_start(
     request: rpc::ExecuteMultiOperationRequest,
 ) -> ApiResult<Encoded> {
     call.namespace(&request.namespace).await?;
-    let mut operations = request.operations.into_iter().map(|operation| operation.operation);
-    let (
-        Some(Some(Operation::StartWorkflow(mut start))),
-        Some(Some(Operation::UpdateWorkflow(mut update))),
-        None,
-    ) = (operations.next(), operations.next(), operations.next())
+    let operations = <[_; 2]>::try_from(request.operations).map(|both| both.map(|it| it.operation));
+    let Ok([Some(Operation::StartWorkflow(mut start)), Some(Operation::UpdateWorkflow(mut update))]) =
+        operations
     else {
         return Err(ApiError::invalid("Operations have to be exactly [Start, Update]."));
     };
     start.namespace = request.namespace;
     let checked = async {
-        require(start.cron_schedule.is_empty(), "CronSchedule is not allowed.")?;
-        require(!start.request_eager_execution, "RequestEagerExecution is not supported.")?;
-        require(duration_ms(&start.workflow_start_delay) == 0, "WorkflowStartDelay is not supported.")?;
+        require!(start.cron_schedule.is_empty(), "CronSchedule is not allowed.")?;
+        require!(!start.request_eager_execution, "RequestEagerExecution is not supported.")?;
+        require!(duration_ms(&start.workflow_start_delay) == 0, "WorkflowStartDelay is not supported.")?;
         check_start(call, &mut start).await
     };
     let name = checked.await.map_err(|error| multi_operation_error(0, error))?;
-    let checked = require(
+    let checked = require!(
         update.workflow_execution == execution(&name.id, ""),
         "WorkflowId is not consistent with previous operation(s).",
     )
-    .and(require(update.first_execution_run_id.is_empty(), "FirstExecutionRunId is not allowed."))
+    .and(require!(update.first_execution_run_id.is_empty(), "FirstExecutionRunId is not allowed."))
     .and(check_update(&mut update));
     checked.map_err(|error| multi_operation_error(1, error))?;
     call.send(&name, WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call))).await

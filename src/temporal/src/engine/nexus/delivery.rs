@@ -10,11 +10,11 @@ use kvorum_workflow::api::service::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
 use kvorum_workflow::deployment::versioned_queue;
-use kvorum_workflow::machine::{MessageKey, WorkflowTransition};
+use kvorum_workflow::machine::MessageKey;
 use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
 use kvorum_workflow::nexus::endpoint::target_of;
 use kvorum_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// The maximum number of callbacks of one message that are sent before the progress is stored.
 const BATCH_CALLBACKS: usize = 64;
@@ -30,7 +30,7 @@ impl WorkflowEngine {
         match message {
             NexusMessage::FindEndpoint { id, name } => {
                 let target = self.find_target(sender, id, name).await?;
-                self.confirm(sender, |it| it.confirm_endpoint(key, target.as_ref())).await
+                self.advance(sender, |it| it.confirm_endpoint(key, target.as_ref())).await
             }
             NexusMessage::SignalWithStart { request_id, link, input } => {
                 let answer = match self.signal_with_start(&sender.namespace, request_id, link, input).await {
@@ -39,7 +39,7 @@ impl WorkflowEngine {
                     }
                     answer => answer?,
                 };
-                self.confirm(sender, |it| it.confirm_system_operation(key, answer.clone())).await
+                self.advance(sender, |it| it.confirm_system_operation(key, answer.clone())).await
             }
             NexusMessage::Callbacks { outcome, receivers } => {
                 let mut receipts = Vec::new();
@@ -50,21 +50,9 @@ impl WorkflowEngine {
                         receipt => receipts.push((receiver.number, receipt)),
                     }
                 }
-                self.confirm(sender, |it| it.confirm_callbacks(key, &receipts)).await
+                self.advance(sender, |it| it.confirm_callbacks(key, &receipts)).await
             }
         }
-    }
-
-    async fn confirm(
-        &self,
-        sender: &ObjectName,
-        mut confirm: impl FnMut(&mut WorkflowTransition<'_>) + Send,
-    ) -> ApiResult<()> {
-        let confirmed = self.change(sender, |transition| {
-            confirm(transition);
-            Ok(())
-        });
-        confirmed.await.map(drop)
     }
 
     async fn find_target(&self, caller: &ObjectName, id: &str, name: &str) -> ApiResult<Option<NexusTarget>> {
@@ -106,12 +94,12 @@ impl WorkflowEngine {
         let mut request = SignalWithStartWorkflowExecutionRequest::decode(&input.data[..])
             .map_err(|error| ApiError::invalid(format!("the input is malformed: {error}")))?;
         let is_own = request.namespace.is_empty() || request.namespace == namespace;
-        checks::require(is_own, "Namespace in request does not match the namespace of the caller")?;
+        require!(is_own, "Namespace in request does not match the namespace of the caller")?;
         (request.namespace, request.request_id) = (namespace.to_owned(), request_id.to_owned());
         request.links = vec![link.clone()];
         let (mut start, signal) = checks::signal_with_start(request)?;
-        let namespace = self.namespaces.get(&self.router, namespace).await?;
-        self.namespaces.check_attributes(&self.router, &namespace, &mut start.search_attributes).await?;
+        let namespace = self.router.namespace(namespace).await?;
+        self.router.check_attributes(&namespace, &mut start.search_attributes).await?;
         let response = self.router.signal_with_start(start, signal).await?;
         let metadata = [
             ("encoding".to_owned(), b"binary/protobuf".to_vec()),
@@ -119,9 +107,7 @@ impl WorkflowEngine {
         ];
         let result =
             Payload { metadata: metadata.into(), data: response.encode_to_vec(), ..Payload::default() };
-        Ok(NexusAnswer::Finished(
-            NexusOutcome::Completed(Some(Proto(result))),
-            Vec::from_iter(response.signal_link),
-        ))
+        let outcome = NexusOutcome::Completed(Some(Proto(result)));
+        Ok(NexusAnswer::Finished(outcome, Vec::from_iter(response.signal_link)))
     }
 }

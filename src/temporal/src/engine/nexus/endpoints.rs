@@ -24,25 +24,22 @@ fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
 
 impl WorkflowEngine {
     pub(crate) async fn serve_endpoints(&self, call: EndpointCall) -> ApiResult<Bytes> {
-        match call {
+        let endpoint = match call {
             EndpointCall::Find { id, name } => {
-                let (_, endpoint) =
-                    self.read_endpoint(&[id_key(&id), name_key(&name)], ReadAt::Latest).await?;
-                Ok(encode(&endpoint.map(Proto)))
+                self.read_endpoint(&[id_key(&id), name_key(&name)], ReadAt::Latest).await?.1
             }
+            EndpointCall::Change(id, change) => self.change_endpoint(&id, *change).await?,
             EndpointCall::List { from_id, max_entries } => {
-                Ok(encode(&Proto(self.list_endpoints(&from_id, max_entries).await?)))
+                return Ok(encode(&Proto(self.list_endpoints(&from_id, max_entries).await?)));
             }
-            EndpointCall::Change(id, change) => {
-                Ok(encode(&self.change_endpoint(&id, *change).await?.map(Proto)))
-            }
-        }
+        };
+        Ok(encode(&endpoint.map(Proto)))
     }
 
     /// Returns the endpoint under the first of the keys that exists.
     async fn read_endpoint(&self, keys: &[Bytes], at: ReadAt) -> ApiResult<(Timestamp, Option<Endpoint>)> {
-        let (at, rows) = self.store.read(keys, at).await?;
-        Ok((at, rows.into_iter().flatten().next().map(|row| decode(&row.value)).transpose()?))
+        let (at, row) = self.store.find(keys, at).await?;
+        Ok((at, row.map(|row| decode(&row.value)).transpose()?))
     }
 
     async fn list_endpoints(
@@ -59,10 +56,8 @@ impl WorkflowEngine {
                 let endpoint = decode(&row.value)?;
                 size_bytes += row.value.len();
                 if page.endpoints.len() == max_entries || size_bytes > MAX_PAGE_BYTES {
-                    return Ok(ListNexusEndpointsResponse {
-                        next_page_token: endpoint.id.into_bytes(),
-                        ..page
-                    });
+                    page.next_page_token = endpoint.id.into_bytes();
+                    return Ok(page);
                 }
                 page.endpoints.push(endpoint);
             }

@@ -20,11 +20,15 @@ impl WorkflowEngine {
     pub(crate) async fn serve_nexus(&self, name: &ObjectName, call: NexusCall) -> ApiResult<Bytes> {
         match call {
             NexusCall::Complete(token, namespace, response) => {
-                self.answer_nexus_task(&token, &namespace, NexusAnswer::of_response(response.0)?).await?;
+                let answer = NexusAnswer::of_response(response.0)?;
+                self.change(&token.workflow, |it| it.answer_nexus_task(&token, &namespace, answer.clone()))
+                    .await?;
             }
             NexusCall::Fail(token, request) => {
                 let namespace = request.namespace.clone();
-                self.answer_nexus_task(&token, &namespace, NexusAnswer::of_failure(request.0)?).await?;
+                let answer = NexusAnswer::of_failure(request.0)?;
+                self.change(&token.workflow, |it| it.answer_nexus_task(&token, &namespace, answer.clone()))
+                    .await?;
             }
             NexusCall::Callback(namespace, receiver, outcome) => {
                 self.change(name, |it| it.receive_callback(&namespace, &receiver, outcome.clone())).await?;
@@ -43,17 +47,6 @@ impl WorkflowEngine {
             }
         }
         Ok(encode(&()))
-    }
-
-    async fn answer_nexus_task(
-        &self,
-        token: &WorkerToken,
-        namespace: &str,
-        answer: NexusAnswer,
-    ) -> ApiResult<()> {
-        self.change(&token.workflow, |it| it.answer_nexus_task(token, namespace, answer.clone()))
-            .await
-            .map(drop)
     }
 
     pub(in crate::engine) async fn add_nexus_input(

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use crate::calls::{BatchOperationCall, ListKind, ListScan, WorkflowCall};
+use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall, WorkflowCall};
 use crate::engine::state::{WorkflowEngine, encode};
 use kvorum_scheduler::batch::{
     BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
@@ -13,9 +13,8 @@ use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
 use kvorum_workflow::api::common::WorkflowExecution;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
 
 const CONCURRENT_WORKFLOWS: usize = 16;
 /// The request for each workflow copies the operation's payloads. Fewer run at a time if they would exceed this size.
@@ -55,12 +54,9 @@ impl WorkflowEngine {
         };
         let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
         let Some(batch) = &mut loaded.value else { return Ok(()) };
-        let namespace = match self.namespaces.read(&self.router, &name.namespace).await {
-            Err(error) if error.code == ApiCode::NotFound => {
-                loaded.value = None;
-                return Ok(self.driver.save_record(&mut loaded).await?);
-            }
-            found => found?,
+        let Some(namespace) = ignore_not_found(self.router.current_namespace(&name.namespace).await)? else {
+            loaded.value = None;
+            return Ok(self.driver.save_record(&mut loaded).await?);
         };
         let due_ms = batch.due_ms(namespace.retention_ms);
         if due_ms > self.clock.now_ms() {
@@ -95,13 +91,8 @@ impl WorkflowEngine {
                 let scan = ListScan::new(ListKind::of(batch.target_kind()), namespace, &query)
                     .page(batch.page_token.clone(), batch.page_size());
                 let (runs, next_token) = self.router.list::<WorkflowExecutionInfo>(scan).await?;
-                (
-                    runs.into_iter()
-                        .filter(|run| batch.includes(run))
-                        .filter_map(|run| run.execution)
-                        .collect(),
-                    next_token,
-                )
+                let runs = runs.into_iter().filter(|run| batch.includes(run));
+                (runs.filter_map(|run| run.execution).collect(), next_token)
             }
         };
         let concurrent = (CONCURRENT_BYTES / encode(&*batch).len().max(1)).clamp(1, CONCURRENT_WORKFLOWS);
@@ -121,56 +112,25 @@ impl WorkflowEngine {
         let call = match batch.effect(&run)? {
             BatchOperationEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
             BatchOperationEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
-            BatchOperationEffect::Signal(request) => {
-                return self
-                    .router
-                    .workflow::<String>(&name, WorkflowCall::Signal(Proto(request)))
-                    .await
-                    .map(drop);
-            }
-            BatchOperationEffect::UpdateOptions(request) => {
-                return self
-                    .router
-                    .workflow::<Bytes>(&name, WorkflowCall::UpdateOptions(Proto(request)))
-                    .await
-                    .map(drop);
-            }
+            BatchOperationEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
+            BatchOperationEffect::UpdateOptions(request) => WorkflowCall::UpdateOptions(Proto(request)),
+            BatchOperationEffect::ControlActivities(control) => WorkflowCall::ControlActivities(control),
+            BatchOperationEffect::Delete => WorkflowCall::Delete(run.run_id),
             BatchOperationEffect::Reset(mut request, BatchOperationResetPoint::Build) => {
                 let description: Proto<rpc::DescribeWorkflowExecutionResponse> =
                     self.router.workflow(&name, WorkflowCall::Describe(run.run_id)).await?;
-                let point = batch.build_reset_point(
-                    description.0.workflow_execution_info.unwrap_or_default(),
-                    self.clock.now_ms(),
-                )?;
-                request.workflow_execution =
-                    Some(WorkflowExecution { workflow_id: run.workflow_id, run_id: point.run_id });
+                let info = description.0.workflow_execution_info.unwrap_or_default();
+                let point = batch.build_reset_point(info, self.clock.now_ms())?;
+                request.workflow_execution = Some(WorkflowExecution { run_id: point.run_id, ..run });
                 request.workflow_task_finish_event_id = point.first_workflow_task_completed_id;
-                return self
-                    .router
-                    .workflow::<String>(&name, WorkflowCall::Reset(Proto(request)))
-                    .await
-                    .map(drop);
-            }
-            BatchOperationEffect::Delete(request) => {
-                WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
-            }
-            BatchOperationEffect::ControlActivities(control) => {
-                return self
-                    .router
-                    .workflow::<Bytes>(&name, WorkflowCall::ControlActivities(control))
-                    .await
-                    .map(drop);
+                WorkflowCall::Reset(Proto(request))
             }
             BatchOperationEffect::Reset(mut request, point) => {
                 request.workflow_task_finish_event_id = self.find_reset_point(&name, run, point).await?;
-                return self
-                    .router
-                    .workflow::<String>(&name, WorkflowCall::Reset(Proto(request)))
-                    .await
-                    .map(drop);
+                WorkflowCall::Reset(Proto(request))
             }
         };
-        self.router.workflow(&name, call).await
+        self.router.send(name.partition(), &ShardCall::Workflow(name, Box::new(call))).await.map(drop)
     }
 
     async fn find_reset_point(

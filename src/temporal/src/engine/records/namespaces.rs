@@ -20,7 +20,7 @@ use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.
 const DELETION_DELAY_MS: u64 = 3_000;
@@ -28,6 +28,35 @@ const CONCURRENT_DELETIONS: usize = 16;
 
 fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
     stored.or_else(|| (name == DEFAULT_NAMESPACE).then(Namespace::default_namespace))
+}
+
+fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> ApiResult<Namespace> {
+    let (name, deleted_ms) = (&namespace.name, namespace.deleted_ms);
+    match change {
+        NamespaceChange::Delete => namespace.deleted_ms = deleted_ms.or(Some(now_ms)),
+        NamespaceChange::Register(_) if deleted_ms.is_some() => {
+            let message = format!("the previous namespace {name:?} is still being deleted: retry later");
+            return Err(ApiError::new(ApiCode::Unavailable, message));
+        }
+        _ if deleted_ms.is_some() => return Err(namespace_not_found(name)),
+        NamespaceChange::Register(new) if new.registration_id == namespace.registration_id => {}
+        NamespaceChange::Register(_) => return Err(namespace_already_exists(name)),
+        NamespaceChange::Deployment(request) => {
+            namespace.deployments = namespace.deployments.changed(&request, now_ms)?
+        }
+        NamespaceChange::ReplaceVersion(unused, request) => {
+            namespace.deployments = namespace.deployments.replaced(&unused, &request, now_ms)?
+        }
+        NamespaceChange::Propagated(revision) => {
+            let all = &mut namespace.deployments;
+            all.propagated_revision = revision.max(all.propagated_revision).min(all.revision);
+        }
+        NamespaceChange::ConfigureQueue(request) => namespace.queues.update(&request, now_ms)?,
+        NamespaceChange::Update(request) => return namespace.updated(&request),
+        NamespaceChange::AddAttributes(attributes) => return namespace.with_search_attributes(&attributes),
+        NamespaceChange::RemoveAttributes(names) => return namespace.without_search_attributes(&names),
+    }
+    Ok(namespace)
 }
 
 impl WorkflowEngine {
@@ -73,39 +102,7 @@ impl WorkflowEngine {
         let namespace = match (change, or_implicit(loaded.value.take(), name)) {
             (NamespaceChange::Register(new), None) => new,
             (_, None) => return Err(namespace_not_found(name)),
-            (NamespaceChange::Delete, Some(mut old)) => {
-                old.deleted_ms.get_or_insert(self.clock.now_ms());
-                old
-            }
-            (NamespaceChange::Register(_), Some(old)) if old.deleted_ms.is_some() => {
-                let message = format!("the previous namespace {name:?} is still being deleted: retry later");
-                return Err(ApiError::new(ApiCode::Unavailable, message));
-            }
-            (_, Some(old)) if old.deleted_ms.is_some() => return Err(namespace_not_found(name)),
-            (NamespaceChange::Register(new), Some(old)) if new.registration_id == old.registration_id => old,
-            (NamespaceChange::Register(_), Some(_)) => return Err(namespace_already_exists(name)),
-            (NamespaceChange::Deployment(request), Some(mut old)) => {
-                old.deployments = old.deployments.changed(&request, self.clock.now_ms())?;
-                old
-            }
-            (NamespaceChange::ReplaceVersion(unused, request), Some(mut old)) => {
-                old.deployments = old.deployments.replaced(&unused, &request, self.clock.now_ms())?;
-                old
-            }
-            (NamespaceChange::Propagated(revision), Some(mut old)) => {
-                let all = &mut old.deployments;
-                all.propagated_revision = revision.max(all.propagated_revision).min(all.revision);
-                old
-            }
-            (NamespaceChange::Update(request), Some(old)) => old.updated(&request)?,
-            (NamespaceChange::ConfigureQueue(request), Some(mut old)) => {
-                old.queues.update(&request, self.clock.now_ms())?;
-                old
-            }
-            (NamespaceChange::AddAttributes(attributes), Some(old)) => {
-                old.with_search_attributes(&attributes)?
-            }
-            (NamespaceChange::RemoveAttributes(names), Some(old)) => old.without_search_attributes(&names)?,
+            (change, Some(old)) => changed(old, change, self.clock.now_ms())?,
         };
         loaded.value = Some(namespace.clone());
         self.driver.save_record(&mut loaded).await?;
@@ -162,10 +159,7 @@ impl WorkflowEngine {
     async fn send_deletions(&self, calls: Vec<ShardCall>) -> ApiResult<usize> {
         let count = calls.len();
         let send = |call: ShardCall| async move {
-            match self.router.call::<()>(call.partition().unwrap_or(0), &call).await {
-                Err(error) if error.code == ApiCode::NotFound => Ok(()),
-                deleted => deleted,
-            }
+            ignore_not_found(self.router.call::<()>(call.partition().unwrap_or(0), &call).await).map(drop)
         };
         stream::iter(calls).map(Ok).try_for_each_concurrent(CONCURRENT_DELETIONS, send).await?;
         Ok(count)

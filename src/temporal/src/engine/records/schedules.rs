@@ -14,7 +14,7 @@ use kvorum_scheduler::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunPro
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// After this time, a schedule with more work releases its lock, so that waiting requests are served.
 const MAX_TURN: Duration = Duration::from_millis(500);
@@ -34,22 +34,19 @@ fn apply_call(
     loaded: &mut LoadedSchedule,
     now_ms: u64,
 ) -> ApiResult<Bytes> {
-    Ok(match (call, &mut loaded.value) {
-        (ScheduleCall::Create(request, namespace), None) => encode(
-            &loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?).conflict_token(),
-        ),
+    match (call, &mut loaded.value) {
+        (ScheduleCall::Create(request, namespace), None) => {
+            let schedule = loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?);
+            return Ok(encode(&schedule.conflict_token()));
+        }
         (ScheduleCall::Import(imported), stored) => {
             let is_free = stored.as_ref().is_none_or(ScheduleRecord::is_held);
-            checks::require(is_free, "kvorum has another schedule with this id")?;
+            require!(is_free, "kvorum has another schedule with this id")?;
             *stored = Some(*imported);
-            encode(&())
         }
         (_, None) => return Err(schedule_not_found(&name.id)),
-        (ScheduleCall::IsHeld, Some(schedule)) => encode(&schedule.is_held()),
-        (ScheduleCall::Release, Some(schedule)) => {
-            schedule.release();
-            encode(&())
-        }
+        (ScheduleCall::IsHeld, Some(schedule)) => return Ok(encode(&schedule.is_held())),
+        (ScheduleCall::Release, Some(schedule)) => schedule.release(),
         (ScheduleCall::Update(..) | ScheduleCall::Patch(_), Some(schedule)) if schedule.is_held() => {
             let message =
                 "the schedule is being imported. Nothing was done: retry when the import has finished";
@@ -57,26 +54,22 @@ fn apply_call(
         }
         (ScheduleCall::Create(request, _), Some(schedule)) => {
             schedule.check_repeated_create(&request.request_id)?;
-            encode(&schedule.conflict_token())
+            return Ok(encode(&schedule.conflict_token()));
         }
         (ScheduleCall::Update(request, namespace), Some(schedule)) => {
             schedule.update(request.0, &namespace, now_ms)?;
-            encode(&())
         }
         (ScheduleCall::Patch(Proto(request)), Some(schedule)) => {
             schedule.patch(request.patch.unwrap_or_default(), &request.request_id, now_ms)?;
-            encode(&())
         }
         (ScheduleCall::MatchingTimes(request), Some(schedule)) => {
             let start_time = schedule.matching_times(&request.start_time, &request.end_time);
-            encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time }))
+            return Ok(encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time })));
         }
-        (ScheduleCall::Describe, Some(schedule)) => encode(&Proto(schedule.describe(now_ms))),
-        (ScheduleCall::Delete, Some(_)) => {
-            loaded.value = None;
-            encode(&())
-        }
-    })
+        (ScheduleCall::Describe, Some(schedule)) => return Ok(encode(&Proto(schedule.describe(now_ms)))),
+        (ScheduleCall::Delete, Some(_)) => loaded.value = None,
+    }
+    Ok(encode(&()))
 }
 
 impl WorkflowEngine {
@@ -87,27 +80,21 @@ impl WorkflowEngine {
     ) -> ApiResult<Bytes> {
         let _lock = self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)).await;
         let mut loaded: LoadedSchedule = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
-        let now_ms = self.clock.now_ms();
-        if matches!(call, ScheduleCall::Describe) {
-            return self.describe_schedule(name, loaded).await;
+        // Do the pending work first, because clients expect to see the effect of a trigger immediately.
+        if matches!(call, ScheduleCall::Describe)
+            && let Err(error) = self.drive_schedule(name, &mut loaded).await
+        {
+            tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
+            loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         }
-        let is_read = matches!(call, ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld);
+        let now_ms = self.clock.now_ms();
+        let is_read =
+            matches!(call, ScheduleCall::Describe | ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld);
         let reply = REQUEST_SEARCHES.run(|| apply_call(name, call, &mut loaded, now_ms)).await?;
         if !is_read {
             self.driver.save_record(&mut loaded).await?;
         }
         Ok(reply)
-    }
-
-    /// Does the pending work first, because clients expect to see the effect of a trigger immediately.
-    async fn describe_schedule(&self, name: &ObjectName, mut loaded: LoadedSchedule) -> ApiResult<Bytes> {
-        if let Err(error) = self.drive_schedule(name, &mut loaded).await {
-            tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
-            loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
-        }
-        REQUEST_SEARCHES
-            .run(|| apply_call(name, ScheduleCall::Describe, &mut loaded, self.clock.now_ms()))
-            .await
     }
 
     /// The caller must hold the schedule's lock.
@@ -177,10 +164,8 @@ impl WorkflowEngine {
             ScheduleEffect::Cancel(request) => WorkflowCall::Cancel(Proto(*request)),
             ScheduleEffect::Terminate(request) => WorkflowCall::Terminate(Proto(*request)),
         };
-        let name = ObjectName::new(
-            &schedule.name.namespace,
-            &schedule.tracked_run().unwrap_or_default().workflow_id,
-        );
+        let run = schedule.tracked_run().unwrap_or_default();
+        let name = ObjectName::new(&schedule.name.namespace, &run.workflow_id);
         match self.call_briefly(&name, call).await {
             Ok(()) => {}
             Err(error) if error.is_temporary() => return Err(error),

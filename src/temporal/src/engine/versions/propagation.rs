@@ -1,6 +1,6 @@
 //! The background work on the deployments of a namespace: propagating their routing, and draining old versions.
 
-use crate::calls::{NamespaceChange, ShardCall};
+use crate::calls::NamespaceChange;
 use crate::engine::state::WorkflowEngine;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::VersioningOverride;
@@ -10,17 +10,14 @@ use kvorum_workflow::deployment::{
 use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::machine::{pinned_runs_query, run_id_in};
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ObjectName};
+use kvorum_workflow::{ApiResult, ExecutionKind, ObjectName};
 
 /// The time after which the shards are asked again whether their tasks have moved.
 const PROPAGATION_PAUSE_MS: u64 = 100;
 
 fn note_runs(version: &WorkerVersion, has_runs: bool, at_ms: u64) -> NamespaceChange {
-    NamespaceChange::Deployment(DeploymentRequest::for_version(
-        version,
-        "",
-        DeploymentChange::NoteRuns { has_runs, at_ms },
-    ))
+    let change = DeploymentChange::NoteRuns { has_runs, at_ms };
+    NamespaceChange::Deployment(DeploymentRequest::for_version(version, "", change))
 }
 
 impl WorkflowEngine {
@@ -35,7 +32,8 @@ impl WorkflowEngine {
             }
         } else if let Some((due_ms, version)) = all.next_drainage_check() {
             if due_ms <= now_ms {
-                let runs = self.router.count_runs(namespace, &pinned_runs_query(&version)).await?;
+                let query = pinned_runs_query(&version);
+                let runs = self.router.count(ExecutionKind::Workflow, namespace, &query).await?;
                 self.change_namespace(name, note_runs(&version, runs.total() > 0, now_ms)).await?;
             } else {
                 self.driver.wake_record(&namespace_key(name), due_ms);
@@ -75,10 +73,7 @@ impl WorkflowEngine {
         let Some(version) = override_version(it) else { return Ok(()) };
         let (settings, now_ms) = (self.read_routing(namespace).await?, self.clock.now_ms());
         if settings.deployments.version(&version).is_some_and(|it| it.may_miss_override(now_ms)) {
-            let change = Box::new(note_runs(&version, true, now_ms));
-            self.router
-                .call::<Namespace>(0, &ShardCall::ChangeNamespace(namespace.to_owned(), change))
-                .await?;
+            self.router.change_namespace(namespace, note_runs(&version, true, now_ms)).await?;
         }
         Ok(())
     }

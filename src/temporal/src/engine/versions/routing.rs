@@ -8,7 +8,7 @@ use futures::future::join_all;
 use crate::calls::QueueKind;
 use crate::engine::state::{ShardRouting, WorkflowEngine, workflow_key};
 use crate::engine::workers::queue_key;
-use kvorum_durable::{Freshness, ProcessEngine};
+use kvorum_durable::Freshness;
 use kvorum_pacing::Backoff;
 use kvorum_workflow::machine::Workflow;
 use kvorum_workflow::namespace::Namespace;
@@ -22,17 +22,10 @@ const CONCURRENT_QUEUES: usize = 4;
 impl WorkflowEngine {
     /// Returns the cached settings of a namespace. Their routing is never older than in an earlier result.
     pub(in crate::engine) async fn routed_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
-        let cached = self
-            .namespaces
-            .get(&self.router, name)
-            .await
-            .inspect_err(|error| self.forget_deleted(name, error))?;
-        let is_known = self
-            .routings
-            .lock()
-            .get(name)
-            .is_some_and(|it| it.namespace.registration_id == cached.registration_id);
-        if is_known {
+        let cached =
+            self.router.namespace(name).await.inspect_err(|error| self.forget_deleted(name, error))?;
+        let known_id = self.routings.lock().get(name).map(|it| it.namespace.registration_id);
+        if known_id == Some(cached.registration_id) {
             return Ok(self.follow(cached));
         }
         let read = Box::pin(self.read_routing(name));
@@ -46,7 +39,7 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn read_routing(&self, name: &str) -> ApiResult<Arc<Namespace>> {
-        let read = self.namespaces.read(&self.router, name).await;
+        let read = self.router.current_namespace(name).await;
         Ok(self.follow(read.inspect_err(|error| self.forget_deleted(name, error))?))
     }
 
@@ -95,10 +88,8 @@ impl WorkflowEngine {
                 .map(|(queue, kind)| queue_key(&namespace.name, QueueKind::from(kind), &queue))
                 .collect();
             for keys in keys.chunks(CONCURRENT_QUEUES) {
-                if join_all(Vec::from_iter(keys.iter().map(|key| self.wake_queue(key))))
-                    .await
-                    .contains(&false)
-                {
+                let wakes = Vec::from_iter(keys.iter().map(|key| self.wake_queue(key)));
+                if join_all(wakes).await.contains(&false) {
                     return;
                 }
             }
@@ -127,15 +118,8 @@ impl WorkflowEngine {
     pub(in crate::engine) fn recheck_routes(&self, workflow: &Workflow) {
         let is_newer =
             |it: &ShardRouting| it.namespace.deployments.revision > workflow.settings.deployments.revision;
-        let is_outdated = self.routings.lock().get(&workflow.name.namespace).is_some_and(is_newer);
-        if is_outdated && let Ok(engine) = self.driver.engine() {
-            let key = workflow_key(&workflow.name);
-            kvorum_durable::spawn(async move {
-                if let Err(error) = engine.tick(&key, Freshness::Cached).await {
-                    // A failed transition sets a timer for another attempt.
-                    tracing::debug!(%error, "can't move tasks to another version now");
-                }
-            });
+        if self.routings.lock().get(&workflow.name.namespace).is_some_and(is_newer) {
+            kvorum_durable::spawn(self.driver.clone().tick(workflow_key(&workflow.name), Freshness::Cached));
         }
     }
 }

@@ -5,10 +5,9 @@ use crate::calls::{EndpointCall, EndpointChange, ShardCall};
 use crate::service::call::TemporalCall;
 use kvorum_workflow::api::nexus::{Endpoint, EndpointSpec};
 use kvorum_workflow::api::{normal_queue, operator as rpc};
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::namespace::derived_uuid;
 use kvorum_workflow::nexus::endpoint::{MAX_NAME_BYTES, check_id, check_spec, name_of, target_of};
-use kvorum_workflow::{ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const DEFAULT_PAGE_ENTRIES: usize = 100;
 const MAX_PAGE_ENTRIES: usize = 1_000;
@@ -27,7 +26,7 @@ async fn checked(call: &TemporalCall, spec: Option<EndpointSpec>) -> ApiResult<P
     let spec = spec.unwrap_or_default();
     authorize(call, &spec.name).await?;
     let target = check_spec(&spec)?;
-    match call.api.namespaces.read(&call.router, &target.namespace).await {
+    match call.router.current_namespace(&target.namespace).await {
         Err(error) if !error.is_temporary() => {
             let problem = "could not verify namespace referenced by target exists";
             return Err(ApiError::precondition(format!("{problem}: {}", error.message)));
@@ -65,7 +64,7 @@ pub async fn update(
 /// As in Temporal, the version doesn't have to be the current one.
 pub async fn delete(call: &TemporalCall, request: rpc::DeleteNexusEndpointRequest) -> ApiResult<()> {
     authorize(call, &request.id).await?;
-    require(request.version > 0, "endpoint version is non-positive")?;
+    require!(request.version > 0, "endpoint version is non-positive")?;
     change(call, request.id, EndpointChange::Delete).await.map(drop)
 }
 

@@ -12,11 +12,10 @@ use kvorum_workflow::api::service::{
     self as rpc, describe_nexus_operation_execution_response::Outcome,
     poll_nexus_operation_execution_response::Outcome as PolledOutcome,
 };
-use kvorum_workflow::checks::{self, require};
 use kvorum_workflow::machine::listed_operation;
 use kvorum_workflow::nexus::callback::check_callbacks;
 use kvorum_workflow::nexus::operation::ENDPOINT_ID_HEADER;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require};
 
 const KIND: ExecutionKind = ExecutionKind::NexusOperation;
 const LONG_POLL: Duration = Duration::from_secs(20);
@@ -26,7 +25,7 @@ type DescribedOperation = Option<Proto<rpc::DescribeNexusOperationExecutionRespo
 /// Authorizes the call, and returns the name of the operation's run.
 async fn operation(call: &TemporalCall, namespace: &str, id: &str, run_id: &str) -> ApiResult<ObjectName> {
     call.namespace(namespace).await?;
-    require(!id.is_empty(), "operation_id is required")?;
+    require!(!id.is_empty(), "operation_id is required")?;
     checks::id("operation_id", id)?;
     checks::run_id(run_id)?;
     Ok(ObjectName::new(namespace, &KIND.stored_id(id)))
@@ -47,18 +46,18 @@ pub async fn start(
 ) -> ApiResult<Encoded> {
     let name = operation(call, &request.namespace, &request.operation_id, "").await?;
     let namespace = call.namespace(&request.namespace).await?;
-    require(!request.endpoint.is_empty(), "endpoint is required")?;
-    require(!request.service.is_empty(), "service is required")?;
-    require(!request.operation.is_empty(), "operation is required")?;
+    require!(!request.endpoint.is_empty(), "endpoint is required")?;
+    require!(!request.service.is_empty(), "service is required")?;
+    require!(!request.operation.is_empty(), "operation is required")?;
     checks::length("endpoint", &request.endpoint)?;
     checks::length("identity", &request.identity)?;
-    require(!checks::is_oversized(request.input.as_ref()), "input exceeds size limit")?;
+    require!(!checks::is_oversized(request.input.as_ref()), "input exceeds size limit")?;
     ensure_id("request_id", &mut request.request_id)?;
     check_callbacks(&mut [], &request.links)?;
     if !request.completion_callbacks.is_empty() {
         return Err(ApiError::unimplemented("completion callbacks of standalone Nexus operations"));
     }
-    call.check_attributes(&namespace, &mut request.search_attributes).await?;
+    call.router.check_attributes(&namespace, &mut request.search_attributes).await?;
     let endpoint = call.router.find_endpoint("", &request.endpoint).await?.ok_or_else(|| {
         ApiError::not_found(format!("could not find Nexus endpoint by name: {}", request.endpoint))
     })?;
@@ -75,7 +74,7 @@ pub async fn describe(
     let (seen, wait_ms) = if request.long_poll_token.is_empty() {
         (-1, 0)
     } else {
-        require(!request.run_id.is_empty(), "run_id is required when long_poll_token is provided")?;
+        require!(!request.run_id.is_empty(), "run_id is required when long_poll_token is provided")?;
         let token =
             request.long_poll_token.try_into().map_err(|_| ApiError::invalid("invalid long poll token"))?;
         (i64::from_be_bytes(token), call.wait_ms(LONG_POLL))
