@@ -11,13 +11,15 @@ use kvorum_types::{Error, KeyRange, Result, Timestamp};
 /// The name of the file with the manifest.
 pub const MANIFEST: &str = "manifest";
 
-/// Whether a backup depends on an earlier one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum BackupKind {
-    /// The changes since the previous backup.
-    Incremental,
-    /// All keys.
-    Full,
+kvorum_types::named_enum! {
+    /// Whether a backup depends on an earlier one. The name is part of the id of a backup.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum BackupKind {
+        /// The changes since the previous backup.
+        Incremental = "incremental",
+        /// All keys.
+        Full = "full",
+    }
 }
 
 impl BackupKind {
@@ -30,14 +32,6 @@ impl BackupKind {
         ranges.push((Section::Sagas, keyspace::saga_range()));
         ranges
     }
-
-    /// The name in the ids of backups.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Incremental => "incremental",
-            Self::Full => "full",
-        }
-    }
 }
 
 pub fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
@@ -46,11 +40,10 @@ pub fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
 
 /// Parses the id of a backup. Returns `None` for any other text.
 pub fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
-    let ts = Timestamp(id.split_once('-')?.0.parse().ok().filter(|ts| *ts <= Timestamp::MAX.0)?);
-    [BackupKind::Full, BackupKind::Incremental]
-        .into_iter()
-        .map(|kind| (ts, kind))
-        .find(|(ts, kind)| backup_id(*ts, *kind) == id)
+    let (digits, name) = id.split_once('-')?;
+    let ts = Timestamp(digits.parse().ok().filter(|ts| *ts <= Timestamp::MAX.0)?);
+    let kind = BackupKind::from_name(name)?;
+    (backup_id(ts, kind) == id).then_some((ts, kind))
 }
 
 /// What a data file contains.

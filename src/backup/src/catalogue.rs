@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt};
+use itertools::{Either, Itertools};
 
 use crate::location::{BackupLocation, ManifestFile, PROGRESS};
 use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, parse_id};
@@ -69,39 +70,28 @@ async fn list_with_discarded(
     let mut ids: Vec<_> = directories.filter_map(|id| Some((parse_id(&id)?, id))).collect();
     ids.sort();
     let read = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
-        Ok::<_, Error>((read_directory(location, &id).await?, id, ts, kind))
+        let state = match location.read_manifest(&id, MANIFEST).await? {
+            Ok(ManifestFile::Present(manifest)) => Some(BackupState::Complete(manifest)),
+            Ok(ManifestFile::Missing) => unfinished_state(location, &id).await?,
+            Ok(ManifestFile::Discarded) => return Ok(Some(Either::Right((ts, id)))),
+            Err(error) => Some(BackupState::Unreadable(error)),
+        };
+        Ok::<_, Error>(state.map(|state| Either::Left(BackupEntry { id, ts, kind, state })))
     };
-    let mut found = std::pin::pin!(futures::stream::iter(ids).map(read).buffered(MANIFESTS_AT_A_TIME));
-    let (mut entries, mut discarded) = (Vec::new(), Vec::new());
-    while let Some((directory, id, ts, kind)) = found.try_next().await? {
-        match directory {
-            BackupDirectory::Backup(state) => entries.push(BackupEntry { id, ts, kind, state }),
-            BackupDirectory::Discarded => discarded.push((ts, id)),
-            BackupDirectory::Empty => {}
-        }
+    let found: Vec<_> =
+        futures::stream::iter(ids).map(read).buffered(MANIFESTS_AT_A_TIME).try_collect().await?;
+    Ok(found.into_iter().flatten().partition_map(|either| either))
+}
+
+/// Returns the state of a backup without a manifest, or `None` if it has no files. A bucket with versioning still lists
+/// a directory after all of its files have been deleted.
+async fn unfinished_state(location: &BackupLocation, id: &str) -> Result<Option<BackupState>> {
+    if location.file_names(id).await?.is_empty() {
+        return Ok(None);
     }
-    Ok((entries, discarded))
-}
-
-enum BackupDirectory {
-    Backup(BackupState),
-    Discarded,
-    /// A bucket with versioning still lists a directory after all of its files have been deleted.
-    Empty,
-}
-
-async fn read_directory(location: &BackupLocation, id: &str) -> Result<BackupDirectory> {
-    Ok(BackupDirectory::Backup(match location.read_manifest(id, MANIFEST).await? {
-        Ok(ManifestFile::Present(manifest)) => BackupState::Complete(manifest),
-        Ok(ManifestFile::Discarded) => return Ok(BackupDirectory::Discarded),
-        Ok(ManifestFile::Missing) if location.file_names(id).await?.is_empty() => {
-            return Ok(BackupDirectory::Empty);
-        }
-        Ok(ManifestFile::Missing) => match location.read_manifest(id, PROGRESS).await? {
-            Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
-            Ok(_) => BackupState::Incomplete(None),
-            Err(error) => BackupState::Unreadable(error),
-        },
+    Ok(Some(match location.read_manifest(id, PROGRESS).await? {
+        Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
+        Ok(_) => BackupState::Incomplete(None),
         Err(error) => BackupState::Unreadable(error),
     }))
 }

@@ -10,7 +10,7 @@ use crate::location::{BackupLocation, ManifestFile};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, ResumePoint, Section};
-use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, Since, SubscribeOptions};
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
@@ -48,22 +48,13 @@ pub struct CreatedBackup {
 /// - `Conflict` if another command has discarded or pruned the backup.
 /// - `Unavailable` if the cluster or the storage fails. The backup can then be continued.
 pub async fn create(
-    client: &Client,
-    location: &BackupLocation,
-    options: BackupOptions,
-    progress: ReportProgress<'_>,
-) -> Result<CreatedBackup> {
-    create_from(BackupSource::Cluster(client), location, options, progress).await
-}
-
-/// Like [`create`], for any source.
-pub async fn create_from(
     source: BackupSource<'_>,
     location: &BackupLocation,
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    if source.is_restoring().await? {
+    let restore_record = KeyRange::single(keyspace::RESTORE_PROGRESS.into());
+    if !source.read(&restore_record, Timestamp::ZERO).await?.rows.is_empty() {
         return Err(Error::invalid(
             "the cluster's data is incomplete, because a restore is unfinished: finish or abandon it first",
         ));
@@ -196,7 +187,7 @@ impl BackupWriter<'_> {
 
     async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
-        loop {
+        while !range.is_empty() {
             let page = match self.source.read(&range, self.manifest.ts).await {
                 // A node with an older release rejects this range. The cluster then has no leases.
                 Err(error) if error.kind == ErrorKind::Invalid && range == keyspace::lease_records() => {
@@ -208,24 +199,20 @@ impl BackupWriter<'_> {
             rows.extend(page.rows);
             range.start = page.next.or(range.end.clone()).unwrap_or_default();
             if range.is_empty() || size_bytes >= self.file_bytes {
-                self.store(
-                    section,
-                    std::mem::take(&mut rows),
-                    ResumePoint::SnapshotFrom(range.start.to_vec()),
-                )
-                .await?;
+                let resume = ResumePoint::SnapshotFrom(range.start.to_vec());
+                self.store(section, std::mem::take(&mut rows), resume).await?;
                 size_bytes = 0;
             }
-            if range.is_empty() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     async fn copy_changes(&mut self, after: Timestamp) -> Result<()> {
+        let BackupSource::Cluster(client) = self.source else {
+            return Err(Error::invalid("an incremental backup needs a running cluster: create a full one"));
+        };
         let until = self.manifest.ts;
-        let mut stream =
-            self.source.client()?.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        let mut stream = client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
         stream.request_progress(until);
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
         loop {

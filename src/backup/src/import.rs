@@ -8,7 +8,9 @@ use bytes::Bytes;
 use crate::restore_record::{
     IMPORT, RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
-use crate::target::{MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, next_rows, plain_row};
+use crate::target::{
+    MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, next_rows, plain_row,
+};
 use kvorum_client::Client;
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1::{BackupReply, BackupRow};
@@ -32,15 +34,8 @@ impl<'a> ImportTarget<'a> {
         revision: u64,
         replaces: bool,
     ) -> Result<Self> {
-        let state = RestoreProgress {
-            cluster_id: source,
-            backup: IMPORT.into(),
-            options: RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() },
-            files_done: 0,
-            target_id: client.connection().cluster_id(),
-            discards_history: false,
-            is_abandoned: false,
-        };
+        let options = RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() };
+        let state = RestoreProgress::new(client, source, IMPORT.into(), options);
         let checked_ts = client.timestamp().await?;
         let mut target = Self { writer: RestoreWriter::open(client, Some(&prefix)).await?, state, prefix };
         target.check(revision, replaces).await?;
@@ -139,11 +134,6 @@ impl<'a> ImportTarget<'a> {
     }
 
     fn stored_rows(&self, rows: Vec<BackupRow>) -> BTreeMap<Bytes, BackupRow> {
-        let mut stored = BTreeMap::new();
-        for row in rows {
-            let key = self.stored_key(&row.key);
-            stored.insert(key.clone(), BackupRow { key, ..row });
-        }
-        stored
+        last_of_each_key(rows.into_iter().map(|row| BackupRow { key: self.stored_key(&row.key), ..row }))
     }
 }

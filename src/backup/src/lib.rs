@@ -36,7 +36,7 @@ mod restore;
 
 pub use abandon::{abandon_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, list, prune};
-pub use create::{BackupOptions, CreatedBackup, create, create_from};
+pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;
 pub use kvorum_backup_format::envelope::{EncryptionKey, seal, unseal};
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};

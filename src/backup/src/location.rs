@@ -69,12 +69,7 @@ impl BackupLocation {
         if !create && std::path::Path::new(directory).is_file() {
             let archive = ArchiveReader::open(directory.as_ref())
                 .map_err(|error| Error::new(error.kind, format!("the file {directory} {error}")))?;
-            return Ok(Self {
-                medium: BackupMedium::Archive(archive),
-                root: Path::default(),
-                directory: None,
-                key,
-            });
+            return Ok(Self::new(BackupMedium::Archive(archive), key));
         }
         if !directory.contains("://") {
             let exists = if create {
@@ -84,13 +79,8 @@ impl BackupLocation {
             };
             exists.map_err(|error| unusable(&error))?;
             let store = LocalFileSystem::new_with_prefix(directory).map_err(|error| unusable(&error))?;
-            let store = store.with_fsync(true);
-            return Ok(Self {
-                medium: BackupMedium::Store(Arc::new(store)),
-                root: Path::default(),
-                directory: Some(directory.into()),
-                key,
-            });
+            let medium = BackupMedium::Store(Arc::new(store.with_fsync(true)));
+            return Ok(Self { directory: Some(directory.into()), ..Self::new(medium, key) });
         }
         let url = Url::parse(location).map_err(|error| unusable(&error))?;
         if !["s3", "gs", "az"].contains(&url.scheme()) {
@@ -105,8 +95,11 @@ impl BackupLocation {
 
     /// Returns an empty location in memory, for tests.
     pub fn in_memory() -> Self {
-        let medium = BackupMedium::Store(Arc::new(object_store::memory::InMemory::new()));
-        Self { medium, root: Path::default(), directory: None, key: None }
+        Self::new(BackupMedium::Store(Arc::new(object_store::memory::InMemory::new())), None)
+    }
+
+    fn new(medium: BackupMedium, key: Option<EncryptionKey>) -> Self {
+        Self { medium, root: Path::default(), directory: None, key }
     }
 
     fn store(&self) -> Result<&Arc<dyn ObjectStore>> {

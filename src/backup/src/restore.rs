@@ -6,15 +6,15 @@
 //! 4. Discard the cluster's history, and write the leases and the definitions.
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
 
-use std::collections::BTreeMap;
-
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
-use crate::progress::ReportProgress;
+use crate::progress::{ReportProgress, file_counter};
 use crate::restore_record::{
     RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
-use crate::target::{MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, read_value};
+use crate::target::{
+    MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, read_value,
+};
 use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
@@ -22,7 +22,7 @@ use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 const UNIQUE_BUILD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
@@ -95,7 +95,11 @@ pub async fn restore(
         None => new_restore(client, last, options).await?,
     };
     let remaining = files.get(state.files_done..).unwrap_or_default();
-    verify_files(location, remaining, progress).await?;
+    let mut count = file_counter(progress, "verifying", remaining.iter().map(|(_, file)| *file).collect());
+    for (id, file) in remaining {
+        location.read_rows(id, file).await??;
+        count(file);
+    }
     let advanced_ms = advance_time(client, &entries, at, &state).await?;
     if was_resumed {
         writer.store(&state).await?;
@@ -146,34 +150,8 @@ async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) 
         }
         None => true,
     };
-    let (cluster_id, backup) = (last.cluster_id.clone(), last.id());
-    Ok(RestoreProgress {
-        cluster_id,
-        backup,
-        options,
-        files_done: 0,
-        target_id: client.connection().cluster_id(),
-        discards_history,
-        is_abandoned: false,
-    })
-}
-
-fn total_bytes(files: &[(String, &DataFile)]) -> u64 {
-    files.iter().fold(0, |sum, (_, file)| sum.saturating_add(file.size_bytes))
-}
-
-async fn verify_files(
-    location: &BackupLocation,
-    files: &[(String, &DataFile)],
-    progress: ReportProgress<'_>,
-) -> Result<()> {
-    let (mut done_bytes, total_bytes) = (0, total_bytes(files));
-    for (id, file) in files {
-        location.read_rows(id, file).await??;
-        done_bytes += file.size_bytes;
-        progress("verifying", done_bytes, Some(total_bytes));
-    }
-    Ok(())
+    let state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
+    Ok(RestoreProgress { discards_history, ..state })
 }
 
 struct RunningRestore<'a> {
@@ -191,12 +169,11 @@ impl RunningRestore<'_> {
     ) -> Result<RestoreReport> {
         let (data, system) =
             files.split_at(files.partition_point(|(_, file)| file.section != Section::System));
-        let (mut done_bytes, total_bytes) = (0, total_bytes(files));
+        let mut count = file_counter(progress, "restoring", files.iter().map(|(_, file)| *file).collect());
         self.writer.discard_history(&self.state).await?;
         for (id, file) in data {
             self.write_data(id, file).await?;
-            done_bytes += file.size_bytes;
-            progress("restoring", done_bytes, Some(total_bytes));
+            count(file);
         }
         // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
         self.writer.discard_history(&self.state).await?;
@@ -204,8 +181,7 @@ impl RunningRestore<'_> {
         let mut users = None;
         for (id, file) in system {
             users = self.write_system(id, file).await?.or(users);
-            done_bytes += file.size_bytes;
-            progress("restoring", done_bytes, Some(total_bytes));
+            count(file);
         }
         if let Some(users) = &users {
             self.report.collisions = collisions(self.writer.client, users).await?;
@@ -217,7 +193,9 @@ impl RunningRestore<'_> {
     async fn write_data(&mut self, id: &str, file: &DataFile) -> Result<()> {
         let mut rows = self.location.read_rows(id, file).await??;
         if file.section != Section::Sagas {
-            rows = newest_rows(rows, self.report.at, &key_range(self.state.options.prefix.as_ref()));
+            let range = key_range(self.state.options.prefix.as_ref());
+            rows.retain(|row| row.commit_ts <= self.report.at.0 && range.contains(&row.key));
+            rows = last_of_each_key(rows).into_values().collect();
             self.report.writes += rows.len() as u64;
             self.report.has_new_versions |= rows.iter().any(|row| row.value.is_some() && row.version == 0);
         }
@@ -357,13 +335,4 @@ async fn interrupted_restore(
              only some keys with --prefix",
         )),
     }
-}
-
-/// Returns the last version of each key in `range` that was committed at or before `at`, in key order.
-fn newest_rows(rows: Vec<BackupRow>, at: Timestamp, range: &KeyRange) -> Vec<BackupRow> {
-    let mut newest = BTreeMap::new();
-    for row in rows.into_iter().filter(|row| row.commit_ts <= at.0 && range.contains(&row.key)) {
-        newest.insert(row.key.clone(), row);
-    }
-    newest.into_values().collect()
 }

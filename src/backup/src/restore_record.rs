@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use itertools::Itertools;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +33,7 @@ pub struct RestoreOptions {
     pub without_sagas: bool,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct RestoreProgress {
     pub cluster_id: String,
     /// The id of the last backup that the restore uses.
@@ -54,6 +55,10 @@ struct ProgressRow(u128, RestoreProgress);
 kvorum_types::stored!(ProgressRow);
 
 impl RestoreProgress {
+    pub fn new(target: &Client, cluster_id: String, backup: String, options: RestoreOptions) -> Self {
+        Self { cluster_id, backup, options, target_id: target.connection().cluster_id(), ..Self::default() }
+    }
+
     fn decode(value: &[u8]) -> Result<Self> {
         codec::decode(value, "the progress of a restore").map(|ProgressRow(_, progress)| progress)
     }
@@ -168,11 +173,11 @@ fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
         while !rest.is_empty() {
             let mut size_bytes = 0;
             let has_room = |row: &&BackupRow| {
-                let was_below = size_bytes < BATCH_BYTES;
                 size_bytes += row.encoded_len();
-                was_below
+                size_bytes < BATCH_BYTES
             };
-            let (batch, after) = rest.split_at(rest.iter().take(BATCH_ROWS).take_while(has_room).count());
+            let (batch, after) =
+                rest.split_at(rest.iter().take(BATCH_ROWS).take_while_inclusive(has_room).count());
             batches.push(batch);
             rest = after;
         }

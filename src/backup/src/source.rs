@@ -2,8 +2,7 @@
 
 use kvorum_client::Client;
 use kvorum_rpc::v1::BackupReply;
-use kvorum_types::codec::keyspace;
-use kvorum_types::{ClusterId, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{ClusterId, KeyRange, Result, Timestamp};
 
 /// The source of a backup.
 #[derive(Clone, Copy)]
@@ -21,16 +20,7 @@ pub enum BackupSource<'a> {
     },
 }
 
-impl<'a> BackupSource<'a> {
-    pub(crate) fn client(self) -> Result<&'a Client> {
-        match self {
-            Self::Cluster(client) => Ok(client),
-            Self::Fixed { .. } => {
-                Err(Error::invalid("an incremental backup needs a running cluster: create a full one"))
-            }
-        }
-    }
-
+impl BackupSource<'_> {
     pub(crate) fn cluster_id(self) -> String {
         match self {
             Self::Cluster(client) => client.connection().cluster_id(),
@@ -42,16 +32,6 @@ impl<'a> BackupSource<'a> {
         match self {
             Self::Cluster(client) => client.timestamp().await,
             Self::Fixed { ts, .. } => Ok(ts),
-        }
-    }
-
-    pub(crate) async fn is_restoring(self) -> Result<bool> {
-        match self {
-            Self::Cluster(client) => Ok(client.connection().restore_progress().await?.is_some()),
-            Self::Fixed { page, .. } => {
-                let records = page(&KeyRange::prefix(keyspace::RESTORE_PROGRESS))?.rows;
-                Ok(records.iter().any(|row| row.key == keyspace::RESTORE_PROGRESS))
-            }
         }
     }
 

@@ -1,11 +1,13 @@
 //! Reads and writes the cluster into which rows are restored or imported.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use kvorum_client::Client;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
 /// How many times a transaction is retried after a conflict.
 const CONFLICT_RETRIES: usize = 5;
@@ -14,6 +16,12 @@ pub(crate) const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 
 pub(crate) fn plain_row(key: Bytes, value: Option<Bytes>) -> BackupRow {
     BackupRow { key, value, ..BackupRow::default() }
+}
+
+pub(crate) fn last_of_each_key(rows: impl IntoIterator<Item = BackupRow>) -> BTreeMap<Bytes, BackupRow> {
+    let mut last = BTreeMap::new();
+    last.extend(rows.into_iter().map(|row| (row.key.clone(), row)));
+    last
 }
 
 pub(crate) fn key_range(prefix: Option<&Bytes>) -> KeyRange {
@@ -42,15 +50,13 @@ pub(crate) async fn has_rows(client: &Client, ranges: impl IntoIterator<Item = K
 }
 
 pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
-    let range = KeyRange::new(key.clone(), Some(key_after(key)));
+    let range = KeyRange::single(key.clone());
     Ok(client.connection().read_for_backup(&range, at).await?.rows.pop().and_then(|row| row.value))
 }
 
 /// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
 pub(crate) async fn has_keys_outside(client: &Client, prefix: &Bytes) -> Result<bool> {
-    let (all, inside) = (key_range(None), key_range(Some(prefix)));
-    let after = KeyRange::new(inside.end.unwrap_or_default(), all.end);
-    has_rows(client, [KeyRange::new(all.start, Some(inside.start)), after]).await
+    has_rows(client, key_range(None).without([&key_range(Some(prefix))])).await
 }
 
 /// Writes rows with their original metadata, atomically, if the record of the restore still has the value of `guard`.

@@ -2,7 +2,7 @@
 
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
-use crate::progress::ReportProgress;
+use crate::progress::{ReportProgress, file_counter};
 use kvorum_types::{Error, Result};
 
 /// A reason why a backup can't be restored.
@@ -25,8 +25,9 @@ pub async fn verify(
     progress: ReportProgress<'_>,
 ) -> Result<Vec<BackupProblem>> {
     let complete = entries.iter().filter_map(|entry| entry.manifest().ok());
-    let total_bytes = complete.fold(0_u64, |sum, manifest| sum.saturating_add(manifest.size_bytes()));
-    let (mut problems, mut read_bytes) = (Vec::<BackupProblem>::new(), 0_u64);
+    let mut count =
+        file_counter(progress, "verifying", complete.flat_map(|manifest| &manifest.files).collect());
+    let mut problems = Vec::<BackupProblem>::new();
     for entry in entries {
         let mut errors = Vec::new();
         match catalogue::chain(entries, entry) {
@@ -41,8 +42,7 @@ pub async fn verify(
         }
         for file in entry.manifest().iter().flat_map(|manifest| &manifest.files) {
             errors.extend(location.read_rows(&entry.id, file).await?.err());
-            read_bytes = read_bytes.saturating_add(file.size_bytes);
-            progress("verifying", read_bytes, Some(total_bytes));
+            count(file);
         }
         problems.extend(errors.into_iter().map(|error| BackupProblem { backup: entry.id.clone(), error }));
     }

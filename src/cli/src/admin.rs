@@ -10,9 +10,8 @@ use kvorum_routing::endpoints::{ChosenCluster, choose_cluster};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_MESSAGE_BYTES;
-use kvorum_types::{Error, ErrorKind};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// Connects to a node. `deadline` is the time limit for each call.
 pub async fn connect(
@@ -89,17 +88,12 @@ pub async fn try_in_turn<T>(endpoints: &[String], call: impl AsyncFn(&str) -> Re
 pub async fn checked_map(context: &CliContext, address: &str) -> Result<GetMapReply> {
     let reply = connect(context, address, context.deadline).await?.get_map(GetMapRequest {}).await;
     let map = read_reply(context, address, reply).await?;
-    check_cluster(context, &map.cluster_id, address)?;
-    Ok(map)
-}
-
-fn check_cluster(context: &CliContext, found: &str, endpoint: &str) -> Result<()> {
     match context.cluster_id {
-        Some(wanted) if found != wanted.to_string() => Err(Error::denied(format!(
-            "the node at {endpoint} belongs to cluster {found}, not to {wanted}: correct --endpoints or \
-             --cluster-id"
+        Some(wanted) if map.cluster_id != wanted.to_string() => Err(Error::denied(format!(
+            "the node at {address} belongs to cluster {}, not to {wanted}: correct --endpoints or --cluster-id",
+            map.cluster_id
         ))),
-        _ => Ok(()),
+        _ => Ok(map),
     }
 }
 

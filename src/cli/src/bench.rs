@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
 use futures::{StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
+use itertools::Itertools;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde_json::json;
@@ -20,10 +20,8 @@ use crate::exit::{CliError, Exit};
 use crate::output::{self, cells};
 use crate::reads::{self, ReadArgs};
 use kvorum_client::{CasResult, Client, ScanOptions};
-use kvorum_types::Error;
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_VALUE_BYTES;
-use kvorum_types::{Expect, ReadAt, ReadInfo};
+use kvorum_types::{Error, Expect, ReadAt, ReadInfo, Result};
 
 /// The largest latency that the histogram can record, in microseconds. The smallest is 1 us. The histogram
 /// keeps three significant digits of each latency.
@@ -94,12 +92,11 @@ pub struct Args {
     reads: ReadArgs,
 }
 
-/// The configuration and error count that the clients share.
+/// The configuration that the clients share.
 struct BenchRun {
     client: Client,
     args: Args,
     at: ReadAt,
-    errors: AtomicU64,
 }
 
 /// The measurements of one client, or the merged measurements of all clients.
@@ -107,55 +104,40 @@ struct BenchStats {
     latencies: Histogram<u64>,
     /// The number of reads that each node served.
     served_by: BTreeMap<u64, u64>,
+    errors: u64,
 }
 
 impl BenchStats {
-    fn new() -> Result<Self> {
-        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)
-            .map_err(|error| Error::invalid(format!("can't create a histogram: {error}")))?;
-        Ok(Self { latencies, served_by: BTreeMap::new() })
+    fn new() -> Self {
+        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are valid");
+        Self { latencies, served_by: BTreeMap::new(), errors: 0 }
     }
 
-    fn add(&mut self, other: Self) -> Result<()> {
-        self.latencies
-            .add(other.latencies)
-            .map_err(|error| Error::invalid(format!("can't merge the latency histograms: {error}")))?;
+    fn add(&mut self, other: Self) {
+        self.latencies += other.latencies;
+        self.errors += other.errors;
         for (node, reads) in other.served_by {
             *self.served_by.entry(node).or_default() += reads;
         }
-        Ok(())
     }
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let (client, at) = (args.reads.client(context).await?, args.reads.read_at(None)?);
-    let run = Arc::new(BenchRun { client, args, at, errors: AtomicU64::new(0) });
+    let run = Arc::new(BenchRun { client, args, at });
     let args = &run.args;
     if matches!(args.load, BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed) && !args.no_load {
         run.write_all_keys().await?;
     }
-    let (stats, elapsed) = measure(&run, args).await?;
-    report(context, &stats, elapsed, run.errors.load(Ordering::Relaxed))?;
-    Ok(Exit::Success)
-}
-
-/// Runs all clients for the duration of the measurement. Returns the merged measurements and the elapsed
-/// time.
-async fn measure(run: &Arc<BenchRun>, args: &Args) -> Result<(BenchStats, Duration)> {
     let started = Instant::now();
     let end = started + Duration::from_secs(args.seconds);
-    let mut clients = JoinSet::new();
-    for seed in 0..u64::from(args.clients) {
-        let run = run.clone();
-        clients.spawn(async move { run.run_client(seed, end).await });
-    }
-    let mut total = BenchStats::new()?;
+    let mut clients: JoinSet<_> =
+        (0..args.clients).map(|seed| run.clone().run_client(seed.into(), end)).collect();
+    let mut total = BenchStats::new();
     while let Some(joined) = clients.join_next().await {
-        let stats =
-            joined.map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))??;
-        total.add(stats)?;
+        total.add(joined.map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?);
     }
-    Ok((total, started.elapsed()))
+    report(context, &total, started.elapsed())
 }
 
 impl BenchRun {
@@ -177,13 +159,13 @@ impl BenchRun {
         futures::stream::iter(puts).buffer_unordered(LOAD_IN_FLIGHT).try_collect().await
     }
 
-    async fn run_client(&self, seed: u64, end: Instant) -> Result<BenchStats> {
+    async fn run_client(self: Arc<Self>, seed: u64, end: Instant) -> BenchStats {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mut stats, mut version) = (BenchStats::new()?, 0);
+        let (mut stats, mut version) = (BenchStats::new(), 0);
         loop {
             let started = Instant::now();
             if started >= end {
-                return Ok(stats);
+                return stats;
             }
             match self.run_operation(&mut random, &mut version).await {
                 Ok(served) => {
@@ -194,7 +176,7 @@ impl BenchRun {
                     }
                 }
                 Err(error) => {
-                    self.errors.fetch_add(1, Ordering::Relaxed);
+                    stats.errors += 1;
                     tracing::debug!(%error, kind = %error.kind, "an operation failed");
                     // Errors may be returned immediately. Pause, so that the client doesn't retry in a tight
                     // loop.
@@ -242,8 +224,8 @@ impl BenchRun {
     }
 }
 
-fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration, errors: u64) -> Result<(), CliError> {
-    let latencies = &stats.latencies;
+fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result<Exit, CliError> {
+    let BenchStats { latencies, served_by, errors } = stats;
     let ops = latencies.len();
     #[allow(clippy::cast_precision_loss, reason = "a rate")]
     let ops_per_s = ops as f64 / elapsed.as_secs_f64();
@@ -251,13 +233,13 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration, errors: u
     let (p50, p95, p99) = (quantile(0.5), quantile(0.95), quantile(0.99));
     let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
     let mut text = table.add_row(cells![ops, format!("{ops_per_s:.0}"), p50, p95, p99, errors]).to_string();
-    if !stats.served_by.is_empty() {
-        let reads = stats.served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
-        text += &format!("\nreads served by {}", output::join(reads, ", "));
+    if !served_by.is_empty() {
+        let reads = served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
+        text += &format!("\nreads served by {}", reads.format(", "));
     }
     let json = json!({
         "ops": ops, "ops_per_s": ops_per_s, "p50_us": p50, "p95_us": p95, "p99_us": p99, "errors": errors,
-        "served_by": stats.served_by,
+        "served_by": served_by,
     });
-    context.print(text, json)
+    context.finish(text, json)
 }

@@ -1,9 +1,10 @@
 //! `kvorum completion`: print a shell completion script.
 
+use std::io::Write;
+
 use clap_complete::Shell;
 
 use crate::exit::{CliError, Exit};
-use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,8 +22,6 @@ pub struct Args {
 pub fn run(command: &mut clap::Command, args: &Args) -> Result<Exit, CliError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, command, "kvorum", &mut script);
-    let mut out = output::stdout();
-    std::io::Write::write_all(&mut out, &script)?;
-    std::io::Write::flush(&mut out)?;
+    std::io::stdout().write_all(&script)?;
     Ok(Exit::Success)
 }

@@ -12,7 +12,6 @@ pub fn ask(question: &str, refusal: &str) -> Result<bool, CliError> {
         return Err(Error::invalid(refusal).into());
     }
     write!(io::stderr(), "{question} [y/N] ")?;
-    io::stderr().flush()?;
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)

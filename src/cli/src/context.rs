@@ -10,18 +10,16 @@ use serde_json::{Value, json};
 use crate::exit::{CliError, Exit};
 use kvorum_client::{Client, ClientBuilder, Credentials, TlsFiles};
 use kvorum_routing::GrpcDialer;
-use kvorum_types::ClusterId;
-use kvorum_types::Error;
-use kvorum_types::Result;
-use kvorum_types::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS};
+use kvorum_types::limits::MAX_DEADLINE_MS;
+use kvorum_types::{ClusterId, Error, Result};
 
 use crate::logging::LogFormat;
 use crate::output::{OutputFormat, print_line};
 
 /// The flags that every command accepts.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, derive_more::Debug)]
 #[command(next_help_heading = "Global options")]
-pub struct GlobalArgs {
+pub struct CliContext {
     /// Addresses of nodes to connect to. One reachable node is enough, because it returns the addresses of
     /// all other nodes.
     #[arg(
@@ -39,7 +37,8 @@ pub struct GlobalArgs {
     /// The time limit for one operation and its retries, for example 500ms or 10s. The maximum is 5m.
     /// [default: 10s]
     #[arg(long, global = true, env = "KVORUM_DEADLINE", value_name = "TIME", value_parser = deadline)]
-    pub deadline: Option<Duration>,
+    #[arg(default_value = "10s", hide_default_value = true)]
+    pub deadline: Duration,
     /// Fail unless the cluster has this ID (32 hexadecimal digits).
     #[arg(long, global = true, env = "KVORUM_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
@@ -58,6 +57,10 @@ pub struct GlobalArgs {
     /// The format of the log on standard error. KVORUM_LOG sets the log level, such as kvorum=debug.
     #[arg(long, global = true, env = "KVORUM_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
+    /// Created at its first use, because many commands need no certificates and no password.
+    #[arg(skip)]
+    #[debug(skip)]
+    dialer: OnceLock<Result<GrpcDialer>>,
 }
 
 // The files for TLS. Nodes and clients use the same flags.
@@ -91,41 +94,17 @@ pub fn deadline(text: &str) -> std::result::Result<Duration, String> {
     Ok(time)
 }
 
-/// The validated global flags.
-#[derive(Clone)]
-pub struct CliContext {
-    /// Addresses of nodes to connect to, as `host:port`.
-    pub endpoints: Vec<String>,
-    pub output: OutputFormat,
-    /// The time limit for one operation, including retries.
-    pub deadline: Duration,
-    pub cluster_id: Option<ClusterId>,
-    /// Whether keys and values are read and printed in hexadecimal.
-    pub hex: bool,
-    pub tls: TlsArgs,
-    pub user: Option<String>,
-    /// Created at its first use, because many commands need no certificates and no password.
-    dialer: OnceLock<Result<GrpcDialer>>,
-}
-
 impl CliContext {
     /// Validates the flags.
     ///
     /// # Errors
     /// `Invalid` if an endpoint is not `host:port`.
-    pub fn new(args: &GlobalArgs) -> Result<Self> {
-        let endpoints: Vec<String> = args.endpoints.iter().map(|one| one.trim().to_owned()).collect();
-        endpoints.iter().try_for_each(|endpoint| check_address(endpoint, "--endpoints"))?;
-        Ok(Self {
-            endpoints,
-            output: args.output,
-            deadline: args.deadline.unwrap_or(Duration::from_millis(DEFAULT_DEADLINE_MS)),
-            cluster_id: args.cluster_id,
-            hex: args.hex,
-            tls: args.tls.clone(),
-            user: args.user.clone(),
-            dialer: OnceLock::new(),
-        })
+    pub fn validate(mut self) -> Result<Self> {
+        for endpoint in &mut self.endpoints {
+            *endpoint = endpoint.trim().to_owned();
+            check_address(endpoint, "--endpoints")?;
+        }
+        Ok(self)
     }
 
     /// Prints `text` or `json`, depending on `--output`.
@@ -138,14 +117,19 @@ impl CliContext {
 
     /// Prints the result of a successful command.
     pub fn finish(&self, text: impl Display, json: Value) -> Result<Exit, CliError> {
-        self.print(text, json).map(|()| Exit::Success)
+        self.answer(true, text, json)
+    }
+
+    /// Prints the result of a command whose exit code tells whether the answer is positive.
+    pub fn answer(&self, is_positive: bool, text: impl Display, json: Value) -> Result<Exit, CliError> {
+        self.print(text, json)?;
+        Ok(if is_positive { Exit::Success } else { Exit::Negative })
     }
 
     /// Prints the result of dropping something, such as `consumer mail`.
     pub fn finish_drop(&self, what: &str, existed: bool) -> Result<Exit, CliError> {
         let text = if existed { format!("dropped {what}") } else { format!("{what} does not exist") };
-        self.print(text, json!({ "existed": existed }))?;
-        Ok(if existed { Exit::Success } else { Exit::Negative })
+        self.answer(existed, text, json!({ "existed": existed }))
     }
 
     pub async fn client(&self) -> Result<Client> {
@@ -182,7 +166,8 @@ impl CliContext {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
+/// Returns an environment variable, unless it is empty.
+pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -213,6 +198,12 @@ pub fn check_address(address: &str, flag: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_deadline_is_that_of_the_client_library() {
+        let cli = <crate::Cli as clap::Parser>::parse_from(["kvorum", "status"]);
+        assert_eq!(cli.context.deadline, Duration::from_millis(kvorum_types::limits::DEFAULT_DEADLINE_MS));
+    }
 
     #[test]
     fn addresses_and_deadlines_are_validated() {

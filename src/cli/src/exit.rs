@@ -8,40 +8,24 @@ use serde_json::{Value, json};
 use crate::objects::ObjectExt;
 use crate::output::OutputFormat;
 use kvorum_types::Error;
-use kvorum_types::ErrorKind;
 
-/// The result of a command that ran without an error.
+/// The exit code of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// Exit code 0.
-    Success,
-    /// A negative answer, such as a missing key or an unmet condition: exit code 1.
-    Negative,
-}
-
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
-        match exit {
-            Exit::Success => ExitCode::SUCCESS,
-            Exit::Negative => ExitCode::from(1),
-        }
-    }
+    Success = 0,
+    /// A negative answer, such as a missing key or an unmet condition.
+    Negative = 1,
 }
 
 /// Why a command stopped early.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum CliError {
     /// An error to report. Its kind determines the exit code.
+    #[from]
     Error(Error),
     /// The reader of standard output has closed the pipe, as in `kvorum scan | head`. Not reported; the exit
     /// code is 0.
     ClosedPipe,
-}
-
-impl From<Error> for CliError {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
 }
 
 /// Converts errors of writing to standard output or standard error. For errors of other files, use
@@ -85,8 +69,8 @@ fn to_json(error: &Error) -> Value {
 
 /// Returns an `invalid` error for a file that the user named, such as "can't open FILE: REASON". `action` is
 /// the verb, such as "open".
-pub fn file_error(path: &std::path::Path, action: &str, error: &io::Error) -> CliError {
-    Error::new(ErrorKind::Invalid, format!("can't {action} {}: {error}", path.display())).into()
+pub fn file_error(path: &std::path::Path, action: &str, error: &io::Error) -> Error {
+    Error::invalid(format!("can't {action} {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -2,13 +2,14 @@
 //! can be hexadecimal.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::exit::{CliError, file_error};
+use crate::exit::file_error;
 use kvorum_rpc::validate;
 use kvorum_types::limits::MAX_VALUE_BYTES;
 use kvorum_types::{Error, Result, tuple};
@@ -37,19 +38,19 @@ pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Byte
 /// Parses a value: `-` reads it from standard input, `@FILE` reads it from a file, and `@@TEXT` is the text
 /// `@TEXT`. Any other argument is the value itself. If `hex` is set, the value is decoded from hexadecimal
 /// digits.
-pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes, CliError> {
+pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes> {
+    let max_bytes = if hex { 2 * MAX_VALUE_BYTES + 3 } else { MAX_VALUE_BYTES };
     let content = match argument.as_bytes() {
-        b"-" => read_limited(io::stdin().lock(), hex)
-            .map_err(|error| file_error(Path::new("standard input"), "read", &error))?,
+        b"-" => read_limited(io::stdin(), Path::new("standard input"), max_bytes)?,
         [b'@', path @ ..] if !path.starts_with(b"@") => {
             // Don't convert the path to text, because a path on Unix can contain any bytes.
             let path = Path::new(OsStr::from_bytes(path));
-            let file = std::fs::File::open(path).map_err(|error| file_error(path, "open", &error))?;
-            read_limited(file, hex).map_err(|error| file_error(path, "read", &error))?
+            let file = File::open(path).map_err(|error| file_error(path, "open", &error))?;
+            read_limited(file, path, max_bytes)?
         }
-        [b'@', text @ ..] | text => return Ok(literal(text, "value", hex)?),
+        [b'@', text @ ..] | text => return literal(text, "value", hex),
     };
-    Ok(literal(if hex { content.trim_ascii() } else { &content }, "value", hex)?)
+    literal(if hex { content.trim_ascii() } else { &content }, "value", hex)
 }
 
 /// Returns the bytes of a key or value, which `what` names in errors.
@@ -64,13 +65,16 @@ pub fn literal(text: &[u8], what: &str, hex: bool) -> Result<Bytes> {
     })
 }
 
-/// Reads a value from a file or from standard input. Stops slightly above the maximum size. The later size
-/// check then rejects the value.
-fn read_limited(source: impl Read, hex: bool) -> io::Result<Vec<u8>> {
-    let limit = if hex { 2 * MAX_VALUE_BYTES + 4 } else { MAX_VALUE_BYTES + 1 };
+/// Opens a file. The path `-` is standard input.
+pub fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
+    Ok(if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) })
+}
+
+/// Reads up to one byte more than `max_bytes`, so that a later size check can reject the content.
+pub fn read_limited(source: impl Read, name: &Path, max_bytes: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    source.take(limit as u64).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    let read = source.take(max_bytes as u64 + 1).read_to_end(&mut bytes);
+    read.map(|_| bytes).map_err(|error| file_error(name, "read", &error))
 }
 
 pub fn pair(text: &str) -> Result<(String, String), String> {

@@ -34,7 +34,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind as UsageKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use tracing::{Instrument, Span};
 
-use context::{CliContext, GlobalArgs};
+use context::CliContext;
 use exit::{CliError, Exit};
 use kvorum_rpc::trace::TRACE_TARGET;
 use kvorum_types::Error;
@@ -75,7 +75,7 @@ Exit codes:
 #[command(name = "kvorum", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    global: GlobalArgs,
+    context: CliContext,
     #[command(subcommand)]
     command: Command,
 }
@@ -85,7 +85,8 @@ enum Command {
     /// Run a node.
     Serve(Box<serve::Args>),
     /// Bootstrap a cluster, add and remove nodes, or run a development cluster on this machine.
-    Cluster(cluster::Args),
+    #[command(subcommand)]
+    Cluster(cluster::Command),
     /// Show the nodes, the shards and their leaders.
     Status(cluster::status::Args),
     /// Find the problems of a cluster or of a stopped node's directory, and show how to fix them.
@@ -103,21 +104,26 @@ enum Command {
     /// Add to a counter.
     Add(data::add::Args),
     /// Grant, renew and revoke leases, which let keys expire.
-    Lease(data::lease::Args),
+    #[command(subcommand)]
+    Lease(data::lease::Command),
     /// Subscribe to changes: committed transactions, in commit order.
     Watch(watch::Args),
     /// List and manage the named consumers of the changelog.
-    Consumer(watch::consumer::Args),
+    #[command(subcommand)]
+    Consumer(watch::consumer::Command),
     /// Create, inspect, rebuild and drop secondary indexes.
-    Index(index::Args),
+    #[command(subcommand)]
+    Index(index::Command),
     /// Query a secondary index.
     Query(index::query::Args),
     /// Define, start, inspect and control sagas.
-    Saga(saga::Args),
+    #[command(subcommand)]
+    Saga(saga::Command),
     /// Run a script as one transaction, over any keys and shards.
     Txn(txn::Args),
     /// Print a new timestamp, for consistent reads of several keys or ranges.
-    Timestamp(data::timestamp::Args),
+    #[command(after_help = data::timestamp::EXAMPLES)]
+    Timestamp,
     /// Import the records of a file, the keys of an etcd, or the workflows of a Temporal server.
     Import(import::Args),
     /// Write all rows, or only rows with a prefix, to standard output.
@@ -129,13 +135,16 @@ enum Command {
     /// Check that every replica has the records of an imported file.
     Verify(data::verify::Args),
     /// Create, verify and restore backups.
-    Backup(backup::Args),
+    #[command(subcommand)]
+    Backup(backup::Command),
     /// Create certificates for TLS.
     Cert(access::cert::Args),
     /// Manage users, their passwords and their quotas.
-    User(access::user::Args),
+    #[command(subcommand)]
+    User(access::user::Command),
     /// Manage roles and their permissions.
-    Role(access::role::Args),
+    #[command(subcommand)]
+    Role(access::role::Command),
     /// Exchange a password for a token.
     Login(access::login::Args),
     /// Print a completion script for a shell.
@@ -148,25 +157,26 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage_error(&error),
     };
-    let context = match CliContext::new(&cli.global) {
-        Ok(context) => context,
-        Err(error) => return CliError::from(error).report(cli.global.output),
-    };
+    let output = cli.context.output;
+    match start(cli) {
+        Ok(exit) => ExitCode::from(exit as u8),
+        Err(error) => error.report(output),
+    }
+}
+
+/// Starts the runtime and the log, and runs the command.
+fn start(cli: Cli) -> Result<Exit, CliError> {
+    let context = cli.context.validate()?;
     let serves = matches!(cli.command, Command::Serve(_));
     if let Command::Serve(args) = &cli.command {
         serve::allocator::restart_with_settings(serve::memory_mib(args));
     }
-    let runtime = match build_runtime(serves) {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            let error = Error::unavailable(format!("can't start the runtime's threads: {error}"));
-            return CliError::from(error).report(cli.global.output);
-        }
-    };
+    let runtime = build_runtime(serves)
+        .map_err(|error| Error::unavailable(format!("can't start the runtime's threads: {error}")))?;
     let done = runtime.block_on(async {
         let traces =
-            cli.global.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
-        logging::init(cli.global.log_format, traces.as_ref());
+            context.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
+        logging::init(context.log_format, traces.as_ref());
         // A node has a trace for each request. Other commands have one trace.
         let span = if serves {
             Span::none()
@@ -187,10 +197,7 @@ pub fn main() -> ExitCode {
         // Don't wait for a thread that is blocked on standard input.
         runtime.shutdown_background();
     }
-    match done {
-        Ok(done) => done.into(),
-        Err(failure) => failure.report(cli.global.output),
-    }
+    done
 }
 
 /// Builds the Tokio runtime. A node gets one worker thread for each core except one. That core is left for
@@ -208,7 +215,7 @@ fn build_runtime(serves: bool) -> std::io::Result<tokio::runtime::Runtime> {
 async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
     match command {
         Command::Serve(args) => serve::run(context, *args).await,
-        Command::Cluster(args) => cluster::run(context, args).await,
+        Command::Cluster(command) => cluster::run(context, command).await,
         Command::Status(args) => cluster::status::run(context, args).await,
         Command::Doctor(args) => doctor::run(context, args).await,
         Command::Put(args) => data::put::run(context, args).await,
@@ -217,23 +224,23 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Scan(args) => data::scan::run(context, args).await,
         Command::Cas(args) => data::cas::run(context, args).await,
         Command::Add(args) => data::add::run(context, args).await,
-        Command::Lease(args) => data::lease::run(context, args).await,
+        Command::Lease(command) => data::lease::run(context, command).await,
         Command::Watch(args) => watch::run(context, args).await,
-        Command::Consumer(args) => watch::consumer::run(context, args).await,
-        Command::Index(args) => index::run(context, args).await,
+        Command::Consumer(command) => watch::consumer::run(context, command).await,
+        Command::Index(command) => index::run(context, command).await,
         Command::Query(args) => index::query::run(context, args).await,
-        Command::Saga(args) => saga::run(context, args).await,
+        Command::Saga(command) => saga::run(context, command).await,
         Command::Txn(args) => txn::run(context, args).await,
-        Command::Timestamp(args) => data::timestamp::run(context, args).await,
+        Command::Timestamp => data::timestamp::run(context).await,
         Command::Import(args) => import::run(context, args).await,
         Command::Export(args) => data::export::run(context, args).await,
         Command::Bench(args) => bench::run(context, args).await,
         Command::Checksum(args) => cluster::checksum::run(context, args).await,
         Command::Verify(args) => data::verify::run(context, args).await,
-        Command::Backup(args) => backup::run(context, args).await,
+        Command::Backup(command) => backup::run(context, command).await,
         Command::Cert(args) => access::cert::run(context, args),
-        Command::User(args) => access::user::run(context, args).await,
-        Command::Role(args) => access::role::run(context, args).await,
+        Command::User(command) => access::user::run(context, command).await,
+        Command::Role(command) => access::role::run(context, command).await,
         Command::Login(args) => access::login::run(context, args).await,
         Command::Completion(args) => completion::run(&mut Cli::command(), &args),
     }

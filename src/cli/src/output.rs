@@ -10,10 +10,9 @@ use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_types::Record;
 
 /// The format of the output.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum OutputFormat {
     /// Readable text.
-    #[default]
     Text,
     /// One JSON object; for scans and other streams, one object per line.
     Json,
@@ -52,9 +51,7 @@ pub fn line_bytes(bytes: &[u8], hex: bool) -> String {
                 character => text.push(character),
             }
         }
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     text
 }
@@ -96,10 +93,6 @@ pub fn shard_cells(start: &[u8], end: Option<&[u8]>, leader: u64) -> [String; 3]
 /// Formats a value that may be unknown.
 pub fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
-pub fn join(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }
 
 pub fn time(unix_ms: u64) -> String {

@@ -5,11 +5,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::context::CliContext;
-use crate::exit::CliError;
 use kvorum_client::{Client, ReadPolicy, Scan, ScanOptions};
-use kvorum_types::Error;
-use kvorum_types::Result;
-use kvorum_types::{ReadAt, Timestamp, limits};
+use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -70,12 +67,11 @@ impl ReadArgs {
     ///
     /// # Errors
     /// `Invalid` for `--policy nearest` without `--zone`.
-    pub async fn client(&self, context: &CliContext) -> Result<Client, CliError> {
+    pub async fn client(&self, context: &CliContext) -> Result<Client> {
         if self.policy == ReadPolicy::Nearest && self.zone.is_empty() {
-            return Err(Error::invalid("--policy nearest needs the zone of this client: set --zone").into());
+            return Err(Error::invalid("--policy nearest needs the zone of this client: set --zone"));
         }
-        let builder = context.builder()?.read_policy(self.policy).zone(self.zone.clone());
-        Ok(builder.connect().await?)
+        context.builder()?.read_policy(self.policy).zone(self.zone.clone()).connect().await
     }
 }
 

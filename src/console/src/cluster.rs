@@ -50,8 +50,16 @@ pub struct ShardSurvey {
 }
 
 impl ShardSurvey {
-    pub fn replica(&self, node: u64, shard: u64) -> Option<&ReplicaSample> {
+    pub fn node(&self, id: u64) -> Option<&v1::PlacedNode> {
+        self.placement.nodes.iter().find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
+    }
+
+    fn replica(&self, node: u64, shard: u64) -> Option<&ReplicaSample> {
         self.replicas.get(&node)?.get(&shard)
+    }
+
+    pub fn has_stopped(&self, shard: &v1::PlacedShard, node: u64) -> bool {
+        self.replica(node, shard.id).is_some_and(|replica| replica.fault.is_some())
     }
 
     /// Returns the number of log entries by which a replica is behind its leader, or 0 if it keeps up.

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::cluster::ClusterCache;
 use crate::text::parse_key;
+use kvorum_client::Client;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_gateway::{AdmittedCall, lacks};
 use kvorum_types::{Error, Result, Timestamp};
@@ -65,8 +66,12 @@ impl ApiRequest {
         }
     }
 
-    pub fn timestamp(&self, name: &str) -> Result<Option<Timestamp>> {
-        Some(self.text(name)).filter(|text| !text.is_empty()).map(str::parse).transpose()
+    /// Returns a parameter, or a new timestamp if it is missing.
+    pub async fn timestamp(&self, name: &str, client: &Client) -> Result<Timestamp> {
+        match self.text(name) {
+            "" => client.timestamp().await,
+            text => text.parse(),
+        }
     }
 
     pub fn page_token(&self) -> Result<Vec<u8>> {

@@ -1,9 +1,10 @@
 //! Splits a JSON array into its elements. Only one element at a time is in memory, so an array of any size
 //! can be imported.
 
-use std::io;
+use std::io::{self, BufRead};
 
 use super::input::{LineReader, MAX_LINE_BYTES};
+use super::json::StringTracker;
 
 /// Finds the elements of an array. It does not check that an element is valid JSON.
 #[derive(Default, Debug)]
@@ -29,19 +30,19 @@ impl ArrayScanner {
     pub fn next(&mut self, input: &mut LineReader) -> io::Result<Option<ArrayElement>> {
         loop {
             let first = input.peek()?;
-            // `input.line()` is the number of the last complete line, so the current line is the next one.
-            let line = input.line() + 1;
+            // `input.line` is the number of the last complete line, so the current line is the next one.
+            let line = input.line + 1;
             let reason = match (&self, first) {
                 (Self::Done, _) | (Self::After, None) => return Ok(None),
                 (Self::After, Some(_)) => "there is text after the end of the JSON array",
                 (_, None) => "the JSON array is not closed: the file may be incomplete",
                 (Self::Start, Some(_)) => {
-                    input.reader().consume(1);
+                    input.consume(1);
                     *self = Self::Inside;
                     continue;
                 }
                 (Self::Inside, Some(b']')) => {
-                    input.reader().consume(1);
+                    input.consume(1);
                     *self = Self::After;
                     continue;
                 }
@@ -67,15 +68,14 @@ struct PartialElement {
     text: Vec<u8>,
     length: usize,
     depth: usize,
-    in_string: bool,
-    after_backslash: bool,
+    strings: StringTracker,
 }
 
 impl PartialElement {
     /// Reads up to and including the comma or bracket after the element, and returns that byte.
     fn read(&mut self, input: &mut LineReader) -> io::Result<Option<u8>> {
         loop {
-            let buffer = input.reader().fill_buf()?;
+            let buffer = input.fill_buf()?;
             if buffer.is_empty() {
                 return Ok(None);
             }
@@ -88,8 +88,8 @@ impl PartialElement {
             let line_ends = content.iter().filter(|byte| **byte == b'\n').count();
             let after = end.map(|end| buffer[end]);
             let used = content.len() + usize::from(after.is_some());
-            input.reader().consume(used);
-            input.count_lines(line_ends as u64);
+            input.consume(used);
+            input.line += line_ends as u64;
             if after.is_some() {
                 return Ok(after);
             }
@@ -99,18 +99,8 @@ impl PartialElement {
     /// Processes the next byte of the array. Returns whether this byte is the comma or bracket after the
     /// element.
     fn ends_at(&mut self, byte: u8) -> bool {
-        if self.in_string {
-            let is_escaped = std::mem::replace(&mut self.after_backslash, false);
-            match byte {
-                _ if is_escaped => {}
-                b'\\' => self.after_backslash = true,
-                b'"' => self.in_string = false,
-                _ => {}
-            }
-            return false;
-        }
         match byte {
-            b'"' => self.in_string = true,
+            _ if self.strings.is_inside_after(byte.into()) => {}
             b'[' | b'{' => self.depth += 1,
             b',' | b']' if self.depth == 0 => return true,
             b']' | b'}' => self.depth = self.depth.saturating_sub(1),

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use super::input::{BadLine, LineReader, MAX_LINE_BYTES, RawLine, trim_line_break};
+use super::input::{BadLine, LineReader, MAX_LINE_BYTES, trim_line_break};
 
 /// The line on which a row starts, and the row's fields.
 pub type CsvRow = (u64, Vec<String>);
@@ -18,18 +18,16 @@ pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Resu
     let mut line = 0;
     let mut after_first_line = Vec::new();
     let reason = loop {
-        let next = input.read_line()?;
-        let is_first = row.is_empty();
+        let next = input.next_line()?;
+        let is_first = row.length == 0;
         if is_first {
-            line = input.line();
+            line = input.line;
         }
         let bytes = match next {
-            Some(RawLine::Read(bytes)) => bytes,
-            Some(RawLine::TooLong) if is_first => {
-                break format!("the line is longer than the limit of {MAX_LINE_BYTES} bytes");
-            }
+            Some(Ok(bytes)) => bytes,
+            Some(Err(reason)) if is_first => break reason,
             None if is_first => return Ok(None),
-            Some(RawLine::TooLong) | None => break row.unclosed_quote(),
+            Some(Err(_)) | None => break row.unclosed_quote(),
         };
         let content = trim_line_break(&bytes);
         if is_first && content.is_empty() {
@@ -77,10 +75,6 @@ struct RowParser {
 }
 
 impl RowParser {
-    fn is_empty(&self) -> bool {
-        self.length == 0
-    }
-
     /// Parses a line without its line break. If a quoted field continues on the next line, adds the line
     /// break `end` to the field.
     fn add_line(&mut self, line: &[u8], end: &[u8], delimiter: u8) -> Result<(), String> {

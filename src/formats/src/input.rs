@@ -14,32 +14,26 @@ pub const BOM: &[u8] = b"\xef\xbb\xbf";
 pub const UTF_16_BOMS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
 pub struct LineReader {
-    reader: Rewind,
-    line: u64,
-    is_utf_16: bool,
-}
-
-/// A reader to which bytes can be returned, so that they are read again.
-struct Rewind {
+    /// The number of the last line that was read, starting at 1. Callers that read through [`BufRead`] must add
+    /// the number of line breaks.
+    pub line: u64,
+    pub is_utf_16: bool,
+    /// The bytes to read again, before `rest`.
     returned: Cursor<Vec<u8>>,
     rest: Box<dyn BufRead + Send>,
     /// A lower bound for the number of unread bytes in the buffer of `rest`.
     buffered: usize,
 }
 
-impl Read for Rewind {
+impl Read for LineReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.returned.read(buffer)? {
-            0 => {
-                self.buffered = 0;
-                self.rest.read(buffer)
-            }
-            count => Ok(count),
-        }
+        let count = self.fill_buf()?.read(buffer)?;
+        self.consume(count);
+        Ok(count)
     }
 }
 
-impl BufRead for Rewind {
+impl BufRead for LineReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if !self.returned.fill_buf()?.is_empty() {
             return self.returned.fill_buf();
@@ -61,13 +55,6 @@ impl BufRead for Rewind {
     }
 }
 
-pub enum RawLine {
-    /// The line, including its line break.
-    Read(Vec<u8>),
-    /// The line was longer than [`MAX_LINE_BYTES`] and was skipped.
-    TooLong,
-}
-
 impl LineReader {
     /// Starts reading, and skips a UTF-8 byte order mark.
     pub fn new(mut reader: Box<dyn BufRead + Send>) -> io::Result<Self> {
@@ -77,73 +64,48 @@ impl LineReader {
         if start == BOM {
             start.clear();
         }
-        Ok(Self {
-            reader: Rewind { returned: Cursor::new(start), rest: reader, buffered: 0 },
-            line: 0,
-            is_utf_16,
-        })
+        Ok(Self { returned: Cursor::new(start), rest: reader, buffered: 0, line: 0, is_utf_16 })
     }
 
     /// Goes back to the end of the line with the number `line`. `bytes` must contain everything that was read
     /// after this line.
     pub fn go_back(&mut self, line: u64, mut bytes: Vec<u8>) {
-        let returned = &self.reader.returned;
-        let position = usize::try_from(returned.position()).unwrap_or(usize::MAX);
-        bytes.extend_from_slice(returned.get_ref().get(position..).unwrap_or_default());
-        self.reader.returned = Cursor::new(bytes);
+        bytes.extend_from_slice(self.returned.fill_buf().unwrap_or_default());
+        self.returned = Cursor::new(bytes);
         self.line = line;
-    }
-
-    pub fn is_utf_16(&self) -> bool {
-        self.is_utf_16
-    }
-
-    /// The number of the last line that was read, starting at 1.
-    pub fn line(&self) -> u64 {
-        self.line
-    }
-
-    /// Increases the line number by the number of line breaks that were read through
-    /// [`reader`](Self::reader).
-    pub fn count_lines(&mut self, lines: u64) {
-        self.line += lines;
-    }
-
-    /// The unread part of the file. After reading from it, call `count_lines` with the number of line breaks.
-    pub fn reader(&mut self) -> &mut dyn BufRead {
-        &mut self.reader
     }
 
     /// Returns whether a line can be read without waiting for input.
     pub fn has_buffered_line(&mut self) -> bool {
         // `fill_buf` returns the remaining buffer without reading from the file, unless the buffer is empty.
-        self.reader.buffered > 0 && self.reader.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
+        self.buffered > 0 && self.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
     }
 
-    pub fn read_line(&mut self) -> io::Result<Option<RawLine>> {
+    /// Returns the next line with its line break, or the reason why the line was skipped.
+    pub fn next_line(&mut self) -> io::Result<Option<Result<Vec<u8>, String>>> {
         let mut bytes = Vec::new();
-        self.reader.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut bytes)?;
+        self.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut bytes)?;
         if bytes.is_empty() {
             return Ok(None);
         }
         self.line += 1;
         if bytes.len() <= MAX_LINE_BYTES {
-            return Ok(Some(RawLine::Read(bytes)));
+            return Ok(Some(Ok(bytes)));
         }
         if !bytes.ends_with(b"\n") {
-            self.reader.skip_until(b'\n')?;
+            self.skip_until(b'\n')?;
         }
-        Ok(Some(RawLine::TooLong))
+        Ok(Some(Err(format!("the line is longer than the limit of {MAX_LINE_BYTES} bytes"))))
     }
 
     /// Skips whitespace and returns the next byte without consuming it.
     pub fn peek(&mut self) -> io::Result<Option<u8>> {
         loop {
-            let Some(byte) = self.reader.fill_buf()?.first().copied() else { return Ok(None) };
+            let Some(byte) = self.fill_buf()?.first().copied() else { return Ok(None) };
             if !byte.is_ascii_whitespace() {
                 return Ok(Some(byte));
             }
-            self.reader.consume(1);
+            self.consume(1);
             self.line += u64::from(byte == b'\n');
         }
     }

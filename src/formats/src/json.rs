@@ -8,8 +8,8 @@ use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, Se
 use serde_json::{Map, Value};
 
 /// The fields of a row in the output of `export` and `scan --output json`.
-const EXPORTED_FIELDS: [&str; 7] =
-    ["key", "key_hex", "value", "value_hex", "commit_ts", "create_ts", "version"];
+const EXPORTED_FIELDS: [&str; 8] =
+    ["key", "key_hex", "key_tuple", "value", "value_hex", "commit_ts", "create_ts", "version"];
 
 /// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
 /// unique, because most programs would read only one of two fields with the same name.
@@ -89,16 +89,24 @@ fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, St
 
 /// Removes whitespace between the tokens of valid JSON.
 pub fn compact(json: &str) -> String {
-    let (mut in_string, mut after_backslash) = (false, false);
-    let keep = |character: &char| {
-        let is_escaped = after_backslash;
-        after_backslash = in_string && !is_escaped && *character == '\\';
-        if *character == '"' && !is_escaped {
-            in_string = !in_string;
-        }
-        in_string || !character.is_ascii_whitespace()
-    };
-    json.chars().filter(keep).collect()
+    let mut strings = StringTracker::default();
+    json.chars().filter(|next| strings.is_inside_after(*next) || !next.is_ascii_whitespace()).collect()
+}
+
+/// Finds the strings in JSON text.
+#[derive(Default)]
+pub(crate) struct StringTracker {
+    is_inside: bool,
+    is_escaped: bool,
+}
+
+impl StringTracker {
+    /// Processes the next character, and returns whether a string is open after it.
+    pub fn is_inside_after(&mut self, next: char) -> bool {
+        self.is_inside ^= next == '"' && !self.is_escaped;
+        self.is_escaped = self.is_inside && next == '\\' && !self.is_escaped;
+        self.is_inside
+    }
 }
 
 /// Returns the JSON text of the field `name` of an object, or of the element with the index `name` of an
@@ -237,6 +245,12 @@ mod tests {
         assert!(exported_row(r#"{"key":"a","value":"b","phone":"c"}"#).expect_err("lost").contains("phone"));
         assert!(exported_row(r#"{"key":"a","key_hex":"61","value":"b"}"#).is_err());
         assert!(exported_row(r#"{"key":"a","value":7}"#).expect_err("a number").contains("--key"));
+    }
+
+    #[test]
+    fn a_scanned_row_with_a_tuple_key_is_accepted() {
+        let row = r#"{"key":"\u0002a\u0000","key_tuple":"(\"a\")","value":"b","version":1}"#;
+        assert_eq!(exported_row(row), Ok((b"\x02a\x00".to_vec(), b"b".to_vec())));
     }
 
     #[test]

@@ -15,8 +15,7 @@
 
 use serde::de::IgnoredAny;
 
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 /// The characters that a backslash can escape outside quotes. They include all characters that `printf %q` in
 /// bash escapes with a backslash.

@@ -1,6 +1,4 @@
 //! Parses saga definitions in YAML or JSON. YAML is a superset of JSON, so one parser reads both.
-//!
-//! The fuzzer includes this file, so it must not use other modules of this crate.
 
 use kvorum_definitions::saga::{Definition, SagaSpec};
 use kvorum_types::{Error, limits};

@@ -91,11 +91,11 @@ impl Embedded {
     pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
         const MAX_CONNECTIONS: usize = 256;
         let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
-        let slots = kvorum_gateway::ConnectionSlots::new(MAX_CONNECTIONS, Some(self.core.memory().clone()));
-        let settings = kvorum_gateway::PortSettings::new(self.core.security().acceptor.clone(), slots);
+        let slots = kvorum_gateway::ConnectionSlots::new(MAX_CONNECTIONS, Some(self.core.memory.clone()));
+        let settings = kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
         let settings = kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
         let (port, stopping) =
-            (kvorum_temporal::TemporalApi::new(self.gateway.clone()).port(), self.core.stopping());
+            (kvorum_temporal::TemporalApi::new(self.gateway.clone()).port(), &self.core.stopping);
         let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());
         // Don't wait for workers to disconnect when the store is closed.
         kvorum_raft::task::spawn(stopping.clone().run_until_cancelled_owned(served));

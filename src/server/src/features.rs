@@ -64,7 +64,7 @@ mod tests {
                 change_rules(&member, name, change).await?;
             }
         }
-        store.core.gate()?.rules().latest().await?;
+        store.core.gate()?.rules.latest().await?;
         let (author, stranger) =
             (store.core.client_of("author").await?, store.core.client_of("stranger").await?);
         let key = feature_key("probe", b"a");

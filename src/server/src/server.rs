@@ -11,18 +11,15 @@ use crate::features::FEATURES;
 use crate::http::NodeHandle;
 use kvorum_api::GatewayHost;
 use kvorum_client::Client;
-use kvorum_cluster::consumer_lag;
-use kvorum_cluster::identity;
 use kvorum_cluster::lifecycle::{DiagnosticsSource, NodeLifecycle};
 use kvorum_cluster::membership::rebuild;
-use kvorum_cluster::store;
+use kvorum_cluster::{consumer_lag, identity, store};
 use kvorum_gateway::{ConnectionSlots, FileBudget, GatewayNode, PortSettings};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::memory_plan::{MemoryPlan, check_memory_mib};
 use kvorum_node::security::{NodeSecurity, check_exposure};
 use kvorum_platform::net::TcpListener;
 use kvorum_raft::task;
-use kvorum_rpc::v1;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
 /// The time for which a shutdown waits for open gRPC calls to end.
@@ -73,14 +70,13 @@ impl Node {
                 #[cfg(feature = "temporal")]
                 temporal.map(|(listener, _)| {
                     let port = kvorum_temporal::TemporalApi::new(gateway.clone()).port();
-                    let settings =
-                        kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
-                    kvorum_gateway::serve(listener, settings, port, core.stopping().clone())
+                    let settings = PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
+                    kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
                 }),
             ];
             let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
-            task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
-            task::spawn(core.security().clone().reload_certificates(core.stopping().clone()));
+            task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping.clone()));
+            task::spawn(core.security.clone().reload_certificates(core.stopping.clone()));
             let server = task::spawn(async { drop(ports.await) });
             Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
@@ -99,21 +95,6 @@ impl Node {
     /// The address of the listener for the Temporal API, if there is one.
     pub fn temporal_addr(&self) -> Option<SocketAddr> {
         self.temporal_addr
-    }
-
-    /// The gRPC address at which clients and other nodes reach this node, as `host:port`.
-    pub fn advertised_addr(&self) -> String {
-        self.core.record().grpc_addr
-    }
-
-    /// The node ID, or `None` while the node waits for its cluster.
-    pub fn id(&self) -> Option<NodeId> {
-        self.core.member().ok().map(|member| member.record().id)
-    }
-
-    /// The current status of the node and its replicas.
-    pub fn status(&self) -> v1::GetStatusReply {
-        self.core.status()
     }
 
     /// Sets where `kvorum doctor` gets the metrics and the log of this node. Only the first call has an effect.
@@ -220,9 +201,9 @@ pub(crate) async fn open(
 
 /// Returns the settings that the gRPC ports share. Their connections count towards one limit.
 fn port_settings(core: &NodeLifecycle, files: FileBudget) -> PortSettings {
-    let max_connections = files.connections.min(MemoryPlan::new(core.config().memory_mib).max_connections());
-    let slots = ConnectionSlots::new(max_connections, Some(core.memory().clone()));
-    PortSettings::new(core.security().acceptor.clone(), slots)
+    let max_connections = files.connections.min(MemoryPlan::new(core.config.memory_mib).max_connections());
+    let slots = ConnectionSlots::new(max_connections, Some(core.memory.clone()));
+    PortSettings::new(core.security.acceptor.clone(), slots)
 }
 
 async fn bind_optional(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, RestoreOptions};
+use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, RestoreOptions};
 use kvorum_client::Client;
 use kvorum_jepsen::hosts::{BackupCommand, ClusterHosts, Crash, HarnessError, Partition, Result, RowDamage};
 use kvorum_sim::plan::ExtremeSettings;
@@ -355,7 +355,7 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
         }
     };
     kvorum_backup::create(
-        &client,
+        BackupSource::Cluster(&client),
         location,
         BackupOptions { kind, at: None, file_bytes: 4096 },
         &|_, _, _| {},

@@ -7,15 +7,14 @@ pub mod user;
 
 use serde_json::{Value, json};
 
-use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output;
+use crate::{admin, output};
 use kvorum_routing::AuthenticatedChannel;
+use kvorum_rpc::v1;
 use kvorum_rpc::v1::access_client::AccessClient;
 use kvorum_rpc::v1::change_access_request::What;
-use kvorum_rpc::{convert, v1};
 use kvorum_types::Result;
 
 async fn connect(context: &CliContext, address: &str) -> Result<AccessClient<AuthenticatedChannel>> {
@@ -39,7 +38,7 @@ async fn change(context: &CliContext, name: String, what: What, done: String) ->
     })
     .await?;
     let request = v1::ChangeAccessRequest { name, what: Some(what) };
-    node.change_access(request).await.map_err(|status| convert::error_from_status(&status))?;
+    admin::message(node.change_access(request).await)?;
     if context.tls.tls_ca.is_none() {
         tracing::warn!("the cluster doesn't use TLS, so it doesn't check users and roles yet");
     }

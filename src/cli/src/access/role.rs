@@ -28,15 +28,9 @@ Examples:
 
 Each level includes the lower ones: read, write, admin. docs/guides/access.md lists what each level allows.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// List all roles and their permissions.
     List,
     /// Create a role without permissions.
@@ -69,7 +63,7 @@ enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-struct TargetArgs {
+pub struct TargetArgs {
     /// The kind of objects.
     #[arg(value_parser = PossibleValuesParser::new(GrantScope::ALL.map(GrantScope::name)))]
     scope: String,
@@ -109,8 +103,8 @@ pub fn parse_grant(context: &CliContext, text: &str) -> Result<v1::Grant> {
     TargetArgs { scope, target: parts.next() }.grant(context, level)
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let (done, what, name) = match args.command {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    let (done, what, name) = match command {
         Command::List => return list(context).await,
         Command::Create { name } => (format!("created role {name}"), What::CreateRole(true), name),
         Command::Drop { name } => (format!("dropped role {name}"), What::DropRole(true), name),

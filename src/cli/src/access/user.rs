@@ -3,10 +3,9 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output;
+use crate::{admin, output};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_access_request::What;
 use kvorum_types::{Error, Result};
@@ -24,15 +23,9 @@ Examples:
 
 Changes take effect on all nodes within a second. Nodes check users only if they use TLS.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// List all users.
     List,
     /// Show your own name and permissions.
@@ -95,7 +88,7 @@ enum Command {
 
 #[derive(clap::Args, Debug)]
 #[group(multiple = false)]
-struct PasswordArgs {
+pub struct PasswordArgs {
     /// Read the password from the first line of standard input, instead of asking for it.
     #[arg(long)]
     password_stdin: bool,
@@ -133,8 +126,8 @@ impl PasswordArgs {
     }
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let (done, what, name) = match args.command {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    let (done, what, name) = match command {
         Command::List => return list(context).await,
         Command::Whoami => return whoami(context).await,
         Command::Create { name, role, grant, password } => {

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::exit::{CliError, file_error};
+use crate::exit::file_error;
 use kvorum_backup::{BackupLocation, EncryptionKey};
+use kvorum_types::Result;
 
 pub const DEFAULT_FILE_MIB: u16 = 16;
 
@@ -18,11 +19,11 @@ pub struct LocationArgs {
 }
 
 impl LocationArgs {
-    pub fn open(&self, create: bool) -> Result<BackupLocation, CliError> {
+    pub fn open(&self, create: bool) -> Result<BackupLocation> {
         let read =
             |path: &Path| std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error));
         let text = self.key_file.as_deref().map(read).transpose()?;
         let key = text.as_deref().map(EncryptionKey::parse).transpose()?;
-        Ok(BackupLocation::open(&self.location, key, create)?)
+        BackupLocation::open(&self.location, key, create)
     }
 }

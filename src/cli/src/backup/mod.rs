@@ -11,14 +11,16 @@ use std::time::{Duration, SystemTime};
 
 use clap::Subcommand;
 use indicatif::ProgressBar;
+use itertools::Itertools;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::backup::location::{DEFAULT_FILE_MIB, LocationArgs};
+use crate::cluster::recover;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
 use crate::progress::{self, Unit};
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, EncryptionKey, RestoreOptions};
+use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions};
 use kvorum_types::{Error, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -38,15 +40,9 @@ Examples:
 If `create` or `restore` is interrupted, run the same command again to continue. docs/guides/backups.md describes what \
 backups contain, and the settings for object storage.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// Back up the whole cluster at one timestamp, while clients continue to write.
     Create {
         #[command(flatten)]
@@ -131,34 +127,35 @@ fn timestamp_before(period: Duration) -> Timestamp {
     SystemTime::now().checked_sub(period).map_or(Timestamp::ZERO, timestamp_at)
 }
 
-/// Runs work that reports its progress, and shows one progress bar for each of its phases.
-async fn with_progress<T>(work: impl AsyncFnOnce(kvorum_backup::ReportProgress<'_>) -> T) -> T {
+/// Returns a function that shows one progress bar for each phase. Dropping it clears the last bar.
+fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
     let current = Mutex::new(None::<ProgressBar>);
-    let update = |phase: &'static str, done_bytes, total_bytes| {
+    move |phase, done_bytes, total_bytes| {
         let mut current = current.lock();
         current.take_if(|bar| bar.message() != phase);
         let create = || progress::bar(total_bytes, Unit::Bytes).with_message(phase);
         current.get_or_insert_with(create).set_position(done_bytes);
-    };
-    work(&update).await
+    }
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    match args.command {
-        Command::Create { location, file_mib, data, allow_missing, .. } if !data.is_empty() => {
-            let data = crate::cluster::recover::read(context, &data)?;
-            if !allow_missing {
-                crate::cluster::recover::check_complete(&data)?;
-            }
-            create_offline(context, &data, &location.open(true)?, file_mib).await?;
-        }
-        Command::Create { location, incremental, file_mib, .. } => {
-            let (client, location) = (context.client().await?, location.open(!incremental)?);
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    match command {
+        Command::Create { location, incremental, file_mib, data, allow_missing } => {
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
             let options = BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20 };
-            let created =
-                with_progress(async |bar| kvorum_backup::create(&client, &location, options, bar).await)
-                    .await?;
+            let created = if data.is_empty() {
+                let (client, location) = (context.client().await?, location.open(!incremental)?);
+                let source = BackupSource::Cluster(&client);
+                kvorum_backup::create(source, &location, options, &progress_bars()).await?
+            } else {
+                let data = recover::read(context, &data)?;
+                if !allow_missing {
+                    recover::check_complete(&data)?;
+                }
+                let (cluster, ts) = (data.backup_cluster_id(), data.last_write_ts());
+                let source = BackupSource::Fixed { cluster, ts, page: &|range| data.backup_page(range) };
+                kvorum_backup::create(source, &location.open(true)?, options, &progress_bars()).await?
+            };
             show::created(context, &created)?;
         }
         Command::List(location) => show::list(context, &kvorum_backup::list(&location.open(false)?).await?)?,
@@ -168,9 +165,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                 prefix.map(|prefix| crate::input::bound(prefix.as_ref(), context.hex)).transpose()?;
             let (location, client) = (location.open(false)?, context.client().await?);
             let options = RestoreOptions { at, prefix, without_sagas };
-            let report =
-                with_progress(async |bar| kvorum_backup::restore(&client, &location, options, bar).await)
-                    .await?;
+            let report = kvorum_backup::restore(&client, &location, options, &progress_bars()).await?;
             show::restored(context, &report)?;
         }
         Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
@@ -182,20 +177,6 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::CreateKey { file } => create_key(context, &file)?,
     }
     Ok(Exit::Success)
-}
-
-async fn create_offline(
-    context: &CliContext,
-    data: &kvorum_server::SurvivingData,
-    location: &BackupLocation,
-    file_mib: u16,
-) -> Result<(), CliError> {
-    let (cluster, ts) = (data.backup_cluster_id(), data.last_write_ts());
-    let source = kvorum_backup::BackupSource::Fixed { cluster, ts, page: &|range| data.backup_page(range) };
-    let options = BackupOptions { kind: BackupKind::Full, at: None, file_bytes: usize::from(file_mib) << 20 };
-    let created =
-        with_progress(async |bar| kvorum_backup::create_from(source, location, options, bar).await).await?;
-    show::created(context, &created)
 }
 
 async fn abandon_restore(
@@ -213,9 +194,9 @@ async fn abandon_restore(
     if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
-    with_progress(async |bar| kvorum_backup::abandon_restore(&client, prefix.as_ref(), bar).await).await?;
-    show::abandoned(context, &backup, &which)?;
-    Ok(Exit::Success)
+    kvorum_backup::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
+    let text = format!("abandoned the restore of backup {backup}, and deleted {which}");
+    context.finish(text, json!({ "abandoned": backup }))
 }
 
 async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit, CliError> {
@@ -223,9 +204,15 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
     if entries.is_empty() {
         return Err(Error::invalid("the location contains no backups").into());
     }
-    let problems = with_progress(async |bar| kvorum_backup::verify(location, &entries, bar).await).await?;
-    show::verified(context, entries.len(), &problems)?;
-    Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
+    let problems = kvorum_backup::verify(location, &entries, &progress_bars()).await?;
+    let text = if problems.is_empty() {
+        format!("all backups are complete and intact ({} checked)", entries.len())
+    } else {
+        problems.iter().map(|problem| format!("{}: {}", problem.backup, problem.error)).join("\n")
+    };
+    let objects = problems.iter().map(|one| json!({ "backup": one.backup, "error": one.error.message }));
+    let json = json!({ "backups": entries.len(), "problems": objects.collect_vec() });
+    context.answer(problems.is_empty(), text, json)
 }
 
 fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {

@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-
 use super::location::{DEFAULT_FILE_MIB, LocationArgs};
 use super::show;
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions};
+use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource};
 use kvorum_server::ChangelogRetention;
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
@@ -43,8 +41,7 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
         );
     }
     let location = args.location.open(true)?;
-    let stop = CancellationToken::new();
-    stop_on_signals(&stop)?;
+    let stop = stop_on_signals()?;
     let repeat = async {
         loop {
             let began = tokio::time::Instant::now();
@@ -77,7 +74,7 @@ async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -
     let mut needs_full = last_full.is_none_or(|full| full.ts <= timestamp_before(args.full_every));
     let create = async |kind| {
         let options = BackupOptions { kind, at: Some(now), file_bytes: usize::from(DEFAULT_FILE_MIB) << 20 };
-        kvorum_backup::create(&client, location, options, &|_, _, _| {}).await
+        kvorum_backup::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {}).await
     };
     // Even if a full backup is due, first create an incremental one at the same timestamp. Otherwise, no backup would
     // cover the time just before the full one.

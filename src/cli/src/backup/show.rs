@@ -1,12 +1,12 @@
 //! The output of `kvorum backup`.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells, or_dash};
-use kvorum_backup::{BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, RestoreReport};
+use kvorum_backup::{BackupEntry, BackupKind, BackupState, CreatedBackup, RestoreReport};
 use kvorum_types::Timestamp;
 
 fn time(ts: Timestamp) -> String {
@@ -55,19 +55,6 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
     context.print(table.trim_fmt(), json!({ "backups": objects }))
 }
 
-pub fn verified(context: &CliContext, backups: usize, problems: &[BackupProblem]) -> Result<(), CliError> {
-    let lines: Vec<String> =
-        problems.iter().map(|problem| format!("{}: {}", problem.backup, problem.error)).collect();
-    let text = if lines.is_empty() {
-        format!("all backups are complete and intact ({backups} checked)")
-    } else {
-        lines.join("\n")
-    };
-    let problems: Vec<Value> =
-        problems.iter().map(|one| json!({ "backup": one.backup, "error": one.error.message })).collect();
-    context.print(text, json!({ "backups": backups, "problems": problems }))
-}
-
 pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {
     let mut text = format!("restored the state at {} (timestamp {})", time(report.at), report.at);
     if report.writes == 0 && !report.was_resumed {
@@ -102,13 +89,6 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         .and(fields!(collisions => kept_users, renamed_roles))
         .and(json!({ "ts": report.at.0, "resumed": report.was_resumed, "new_versions": has_new_versions }));
     context.print(text, object)
-}
-
-pub fn abandoned(context: &CliContext, backup: &str, deleted: &str) -> Result<(), CliError> {
-    context.print(
-        format!("abandoned the restore of backup {backup}, and deleted {deleted}"),
-        json!({ "abandoned": backup }),
-    )
 }
 
 pub fn pruned(context: &CliContext, ids: &[String], dry_run: bool) -> Result<(), CliError> {

@@ -13,8 +13,7 @@ use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells};
 use kvorum_rpc::v1::{ChecksumRequest, Node, ReplicaChecksum};
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,16 +34,18 @@ pub struct Args {
 /// For each shard ID, the checksums of the shard's replicas. Each checksum has the ID of its node.
 type ShardChecksums = BTreeMap<u64, Vec<(u64, ReplicaChecksum)>>;
 
-/// The result of comparing the replicas of a shard. Only replicas that have applied the same log index can be
-/// compared.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ReplicaAgreement {
-    /// All replicas have applied the same log index and are equal.
-    Equal,
-    /// Some replicas lag behind. Replicas that have applied the same log index are equal.
-    Behind,
-    /// Two replicas that have applied the same log index differ.
-    Differ,
+kvorum_types::named_enum! {
+    /// The result of comparing the replicas of a shard, from best to worst. Only replicas that have applied the
+    /// same log index can be compared.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    enum ReplicaAgreement {
+        /// All replicas have applied the same log index and are equal.
+        Equal = "equal",
+        /// Some replicas lag behind. Replicas that have applied the same log index are equal.
+        Behind = "behind",
+        /// Two replicas that have applied the same log index differ.
+        Differ = "DIFFER",
+    }
 }
 
 impl ReplicaAgreement {
@@ -58,14 +59,6 @@ impl ReplicaAgreement {
             }
         }
         if first_at.len() <= 1 { Self::Equal } else { Self::Behind }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Equal => "equal",
-            Self::Behind => "behind",
-            Self::Differ => "DIFFER",
-        }
     }
 }
 
@@ -81,12 +74,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
-    let verdicts: Vec<ReplicaAgreement> =
-        shards.values().map(|replicas| ReplicaAgreement::of(replicas)).collect();
-    print(context, &shards, verdicts.iter().all(|verdict| *verdict == ReplicaAgreement::Equal))?;
-    let worst = if args.wait.is_some() { ReplicaAgreement::Behind } else { ReplicaAgreement::Differ };
-    let bad = verdicts.iter().any(|verdict| *verdict == ReplicaAgreement::Differ || *verdict == worst);
-    Ok(if bad { Exit::Negative } else { Exit::Success })
+    let verdicts = shards.values().map(|replicas| ReplicaAgreement::of(replicas));
+    let worst = verdicts.max().unwrap_or(ReplicaAgreement::Equal);
+    print(context, &shards, worst == ReplicaAgreement::Equal)?;
+    let accepted = if args.wait.is_some() { ReplicaAgreement::Equal } else { ReplicaAgreement::Behind };
+    Ok(if worst <= accepted { Exit::Success } else { Exit::Negative })
 }
 
 /// Returns the checksums of all replicas.
@@ -118,17 +110,9 @@ fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Resu
     for (shard, replicas) in shards {
         let (verdict, mut objects) = (ReplicaAgreement::of(replicas).name(), Vec::new());
         for (node, replica) in replicas {
-            let [checksum, running] =
-                [replica.rows_checksum, replica.running].map(|sum| format!("{sum:016x}"));
-            table.add_row(cells![
-                shard,
-                node,
-                replica.applied_index,
-                replica.rows,
-                checksum,
-                running,
-                verdict
-            ]);
+            let ReplicaChecksum { applied_index, rows, rows_checksum, running, .. } = replica;
+            let [checksum, running] = [rows_checksum, running].map(|sum| format!("{sum:016x}"));
+            table.add_row(cells![shard, node, applied_index, rows, checksum, running, verdict]);
             let object = json!({ "node": node, "rows_checksum": checksum, "running": running });
             objects.push(object.and(fields!(replica => applied_index, rows)));
         }

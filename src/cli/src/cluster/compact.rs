@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use indicatif::ProgressBar;
 use serde_json::json;
 
 use crate::admin;
@@ -46,13 +45,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let mut results = Vec::new();
     for (number, node) in nodes.iter().enumerate() {
-        let shards = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
-        let shards: Vec<u64> =
-            shards.filter(|shard| shard.replicas.contains(&node.id)).map(|shard| shard.id).collect();
-        let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
-        bar.set_message(format!("node {} ({} of {})", node.id, number + 1, nodes.len()));
-        results.push((node.id, compact_node(context, &map, node, &shards, &bar).await));
-        bar.finish_and_clear();
+        let title = format!("node {} ({} of {})", node.id, number + 1, nodes.len());
+        results.push((node.id, compact_node(context, &map, node, title).await));
     }
     report(context, &results)?;
     results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
@@ -64,16 +58,19 @@ async fn compact_node(
     context: &CliContext,
     map: &GetMapReply,
     node: &Node,
-    shards: &[u64],
-    bar: &ProgressBar,
+    title: String,
 ) -> Result<CompactReply> {
+    let shards = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
+    let shards: Vec<_> = shards.filter(|shard| shard.replicas.contains(&node.id)).collect();
+    let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
+    bar.set_message(title);
     // This fails quickly if the node hangs, or if another node has its address.
     admin::checked_status(context, map, node).await?;
     let mut client = admin::connect(context, &node.grpc_addr, context.deadline.max(STEP_TIMEOUT)).await?;
     let reply = client.compact(CompactRequest { shard: None }).await;
     let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
     for shard in shards {
-        let reply = client.compact(CompactRequest { shard: Some(*shard) }).await;
+        let reply = client.compact(CompactRequest { shard: Some(shard.id) }).await;
         sizes.after_bytes = admin::read_reply(context, &node.grpc_addr, reply).await?.after_bytes;
         bar.inc(1);
     }

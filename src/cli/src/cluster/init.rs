@@ -12,9 +12,8 @@ use crate::exit::{CliError, Exit};
 use crate::records::{FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
 use kvorum_rpc::v1::{InitReply, InitRequest};
-use kvorum_types::Error;
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_SHARDS;
+use kvorum_types::{Error, Result};
 
 /// The maximum number of sample keys that are sent. If the file has more keys, only every n-th key is sent.
 const MAX_SAMPLE_KEYS: usize = 8_192;
@@ -54,33 +53,15 @@ pub struct Args {
     replicas: Option<u32>,
 }
 
-impl Args {
-    fn request(&self, context: &CliContext) -> Result<InitRequest, CliError> {
-        let nodes = if self.nodes.is_empty() { context.endpoints.clone() } else { self.nodes.clone() };
-        nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
-        let split_keys: Vec<Bytes> =
-            self.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?;
-        let sample_keys = self.sample_keys.clone().map(sample_keys).transpose()?.unwrap_or_default();
-        Ok(InitRequest {
-            nodes,
-            split_keys,
-            shards: self.shards.unwrap_or(0),
-            sample_keys,
-            replicas: self.replicas.unwrap_or(0),
-        })
-    }
-}
-
 /// Reads at most [`MAX_SAMPLE_KEYS`] sample keys from a file. If the file has more keys, they are taken at
 /// regular intervals.
-pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
+pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
     let format = Some(FileFormat::Lines);
     let source = SourceArgs { file, format, key: None, prefix: OsString::new(), delimiter: None };
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
     for (at, next) in RecordReader::open(&source, false)?.enumerate() {
-        let next = next.map_err(|error| crate::exit::file_error(&source.file, "read", &error))?;
-        let record = next.map_err(|bad| {
+        let record = next?.map_err(|bad| {
             Error::invalid(format!("line {} of {}: {}", bad.line, source.file.display(), bad.reason))
         })?;
         if at % keep_every == 0 {
@@ -95,7 +76,15 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let request = args.request(context)?;
+    let nodes = if args.nodes.is_empty() { context.endpoints.clone() } else { args.nodes };
+    nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
+    let request = InitRequest {
+        nodes,
+        split_keys: args.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?,
+        shards: args.shards.unwrap_or(0),
+        sample_keys: args.sample_keys.map(sample_keys).transpose()?.unwrap_or_default(),
+        replicas: args.replicas.unwrap_or(0),
+    };
     let reply = init(context, request, context.deadline).await?;
     let (cluster_id, shards) = (reply.cluster_id, reply.shards.len());
     let mut text = format!("created cluster {cluster_id}: {} nodes, {shards} shards", reply.nodes.len());

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use itertools::Itertools;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::access::cert;
 use crate::cluster::init;
@@ -21,9 +21,8 @@ use crate::serve;
 use kvorum_client::TlsFiles;
 use kvorum_core::access::ROOT_USER;
 use kvorum_rpc::v1::InitRequest;
-use kvorum_types::Error;
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_SHARDS;
+use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -82,19 +81,19 @@ pub struct ClusterFile {
 }
 
 impl ClusterFile {
-    fn read(path: &Path) -> Result<Option<Self>, CliError> {
+    fn read(path: &Path) -> Result<Option<Self>> {
         let text = match std::fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(file_error(path, "read", &error)),
         };
-        let file = serde_json::from_slice(&text)
-            .map_err(|error| Error::corrupt(format!("{} is damaged: {error}", path.display())))?;
-        Ok(Some(file))
+        serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|error| Error::corrupt(format!("{} is damaged: {error}", path.display())))
     }
 
     /// Replaces the file atomically.
-    pub fn write(&self, path: &Path) -> Result<(), CliError> {
+    pub fn write(&self, path: &Path) -> Result<()> {
         let next = path.with_extension("json.next");
         let text = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::invalid(format!("can't encode cluster.json: {error}")))?;
@@ -109,8 +108,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let _lock = lock(&dir)?;
     let path = dir.join("cluster.json");
     let existing = ClusterFile::read(&path)?;
-    let stop = CancellationToken::new();
-    serve::stop_on_signals(&stop)?;
+    let stop = serve::stop_on_signals()?;
     if args.tls && existing.is_none() {
         cert::create_for_local_cluster(&dir.join(CERTIFICATES))?;
     }
@@ -118,7 +116,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let context =
         &context.without_credentials(certificates.as_ref().map(|dir| TlsFiles::in_directory(dir, ROOT_USER)));
     let entries = configure_nodes(&dir, &args, existing.as_ref()).await?;
-    let join = output::join(entries.iter().map(|entry| &entry.grpc), ",");
+    let join = entries.iter().map(|entry| &entry.grpc).join(",");
     let nodes = entries.into_iter().map(|entry| NodeProcess::new(entry, &join, certificates.as_deref()));
     let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
     let supervise = async {
@@ -144,14 +142,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 /// Locks the directory, so that a second supervisor can't start the same nodes.
-fn lock(dir: &Path) -> Result<File, CliError> {
+fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("supervisor.lock");
     let file = File::create(&path).map_err(|error| file_error(&path, "create", &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
-            Err(Error::denied(format!("another `kvorum cluster local` is running in {}", dir.display()))
-                .into())
+            Err(Error::denied(format!("another `kvorum cluster local` is running in {}", dir.display())))
         }
         Err(std::fs::TryLockError::Error(error)) => Err(file_error(&path, "lock", &error)),
     }
@@ -204,11 +201,7 @@ async fn bind(preferred: Option<&str>) -> Result<tokio::net::TcpListener> {
 }
 
 /// Waits until all nodes reply, bootstraps the cluster if it is new, and waits until it is ready.
-async fn bootstrap(
-    context: &CliContext,
-    args: &Args,
-    nodes: &mut [NodeProcess],
-) -> Result<ClusterFile, CliError> {
+async fn bootstrap(context: &CliContext, args: &Args, nodes: &mut [NodeProcess]) -> Result<ClusterFile> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut is_new = true;
     for node in &mut *nodes {
@@ -237,13 +230,13 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
         let console = format!("{}://{}/", if certificates.is_some() { "https" } else { "http" }, node.http);
         table.add_row(cells![node.id, node.pid, node.grpc, console, node.log.display()]);
     }
-    let endpoints = output::join(cluster.nodes.iter().map(|node| &node.grpc), ",");
+    let endpoints = cluster.nodes.iter().map(|node| &node.grpc).join(",");
     let mut variables = vec![format!("KVORUM_ENDPOINTS={endpoints}")];
     if let Some(dir) = certificates {
         let files = [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")];
         variables.extend(files.map(|(name, file)| format!("KVORUM_TLS_{name}={}", dir.join(file).display())));
     }
-    let etcd = output::join(cluster.nodes.iter().flat_map(|node| &node.etcd), ",");
+    let etcd = cluster.nodes.iter().flat_map(|node| &node.etcd).join(",");
     variables.extend((!etcd.is_empty()).then(|| format!("ETCDCTL_ENDPOINTS={etcd}")));
     let temporal = cluster.nodes.iter().find_map(|node| node.temporal.as_deref());
     variables.extend(temporal.map(|address| format!("TEMPORAL_ADDRESS={address}")));

@@ -17,14 +17,8 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use kvorum_rpc::v1::NodeState;
 
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+pub enum Command {
     /// Bootstrap a cluster from nodes that were started with `serve --join`.
     Init(init::Args),
     /// Run a development cluster on this machine, one process per node.
@@ -59,8 +53,8 @@ enum Command {
     Settings(placement::SettingsArgs),
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    match args.command {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    match command {
         Command::Init(args) => init::run(context, args).await,
         Command::Local(args) => local::run(context, args).await,
         Command::Nodes => placement::nodes(context).await,

@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, join, or_dash, print_line};
+use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
@@ -134,9 +135,9 @@ async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> 
     let began = Instant::now();
     loop {
         let obstacle = get(context).await.map(|placement| {
-            let mut nodes = placement.nodes.into_iter();
-            let node = nodes.find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id));
-            node.map(|node| node.stop_obstacle).filter(|obstacle| !obstacle.is_empty())
+            find_node(&placement, id)
+                .map(|node| node.stop_obstacle.clone())
+                .filter(|obstacle| !obstacle.is_empty())
         });
         let is_final =
             obstacle.as_ref().map_or_else(|error| error.kind == ErrorKind::Denied, Option::is_none);
@@ -147,10 +148,13 @@ async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> 
     }
 }
 
+fn find_node(placement: &GetPlacementReply, id: u64) -> Option<&PlacedNode> {
+    placement.nodes.iter().find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
+}
+
 fn refuse_stop(context: &CliContext, node: u64, obstacle: &str, effect: &str) -> Result<Exit, CliError> {
     let text = format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later");
-    context.print(text, json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }))?;
-    Ok(Exit::Negative)
+    context.answer(false, text, json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }))
 }
 
 pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
@@ -197,18 +201,17 @@ async fn wait(
     id: u64,
     state: NodeState,
     left: impl Fn(&PlacedNode) -> u32,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
     let mut last_progress = Instant::now();
     loop {
         match get(context).await {
             Ok(placement) => {
-                let is_wanted = |node: &&PlacedNode| node.node.as_ref().is_some_and(|node| node.id == id);
-                let Some(node) = placement.nodes.iter().find(is_wanted) else { break };
+                let Some(node) = find_node(&placement, id) else { break };
                 if node.state() != state {
                     let now = state_name(node);
                     let message = format!("node {id} is {now} now: another command has changed its state");
-                    return Err(Error::new(ErrorKind::Conflict, message).into());
+                    return Err(Error::new(ErrorKind::Conflict, message));
                 }
                 let count = left(node);
                 if count == 0 {
@@ -224,8 +227,7 @@ async fn wait(
                          whether changes are paused. The cluster retries automatically, so you don't have to repeat \
                          the command",
                         state_name(node)
-                    ))
-                    .into());
+                    )));
                 }
                 bar.set_position(count.into());
                 bar.set_message("");
@@ -296,10 +298,11 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
     }
     let mut text = format!("{table}{}", upgrade_text(placement));
     if !placement.moving.is_empty() {
-        text += &format!("\n\nmoving now: replicas or leaders of shards {}", join(&placement.moving, ", "));
+        text +=
+            &format!("\n\nmoving now: replicas or leaders of shards {}", placement.moving.iter().join(", "));
     }
     if !placement.next.is_empty() {
-        text += &format!("\n\nnext steps:\n{}", join(placement.next.iter().map(step_text), "\n"));
+        text += &format!("\n\nnext steps:\n{}", placement.next.iter().map(step_text).join("\n"));
     }
     text
 }
@@ -313,12 +316,11 @@ fn upgrade_text(placement: &GetPlacementReply) -> String {
         return String::new();
     };
     let behind = placement.nodes.iter().filter(|placed| placed.max_cluster_version != Some(newest));
-    let behind: Vec<String> =
-        behind.filter_map(|placed| Some(placed.node.as_ref()?.id.to_string())).collect();
+    let behind = behind.filter_map(|placed| Some(placed.node.as_ref()?.id)).join(", ");
     let condition = if behind.is_empty() {
         "in a moment".to_owned()
     } else {
-        format!("when these nodes are upgraded and running: {}", behind.join(", "))
+        format!("when these nodes are upgraded and running: {behind}")
     };
     format!("\n\nthe cluster version is {current}, and will rise to {newest} {condition}")
 }

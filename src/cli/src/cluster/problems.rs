@@ -1,28 +1,29 @@
 //! The problems of a whole cluster, as `kvorum status` and `kvorum doctor` show them.
 
+use itertools::Itertools;
+
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_rpc::v1::{GetStatusReply, Node, NodeProblem};
 use kvorum_server::node_down;
-use kvorum_types::{ErrorKind, NodeId, Result};
+use kvorum_types::{Error, ErrorKind, NodeId, Result};
 
 /// A problem, and the nodes that report it. The list is empty if the command has found the problem itself.
 pub type ReportedProblem = (NodeProblem, Vec<u64>);
 
+/// Returns a problem that the command has found itself.
+pub fn own(problem: Problem) -> ReportedProblem {
+    (problem_to_proto(problem), Vec::new())
+}
+
 /// Returns each problem of the nodes once, with the warnings last.
 pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<ReportedProblem> {
-    let unreachable = nodes.iter().zip(statuses).filter(|(_, status)| status.is_err());
-    let mut found: Vec<ReportedProblem> =
-        unreachable.map(|(node, _)| (problem_to_proto(node_down(NodeId(node.id))), Vec::new())).collect();
+    let down = nodes.iter().zip(statuses).filter_map(|(node, status)| status.is_err().then_some(node.id));
+    let mut found: Vec<_> = down.map(|id| own(node_down(NodeId(id)))).collect();
     for (node, status) in nodes.iter().zip(statuses) {
-        if let Err(error) = status
-            && error.kind == ErrorKind::Conflict
-        {
+        if let Err(Error { kind: ErrorKind::Conflict, message, .. }) = status {
             let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
-            found.push((
-                problem_to_proto(Problem::new(ProblemKind::ForeignCluster, &error.message, fix)),
-                Vec::new(),
-            ));
+            found.push(own(Problem::new(ProblemKind::ForeignCluster, message, fix)));
         }
         for problem in status.iter().flat_map(|status| &status.problems) {
             match found.iter_mut().find(|(known, _)| known == problem) {
@@ -51,8 +52,7 @@ pub fn summary(problems: &[ReportedProblem]) -> String {
     if problems.is_empty() {
         return String::new();
     }
-    let lines: Vec<String> = problems.iter().map(headline).collect();
-    format!("\n\n{}\n`kvorum doctor` shows what to do", lines.join("\n"))
+    format!("\n\n{}\n`kvorum doctor` shows what to do", problems.iter().map(headline).join("\n"))
 }
 
 /// Describes a problem with its fix and its runbook.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::confirm;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output;
+use crate::objects::{ObjectExt, fields};
 use crate::progress::{self, Unit};
+use crate::{confirm, output};
 use kvorum_server::{RangeSource, SurvivingData};
 use kvorum_types::{Error, KeyRange, Timestamp};
 
@@ -136,14 +136,8 @@ fn source_cells(source: &RangeSource) -> [String; 5] {
 fn plan_json(data: &SurvivingData) -> Value {
     let range = |(range, source): &(KeyRange, Option<RangeSource>)| {
         let source = source.as_ref().map(|source| {
-            json!({
-                "shard": source.shard.0,
-                "node": source.node.0,
-                "replicas": source.replicas,
-                "surviving_replicas": source.surviving_replicas,
-                "last_write_ts": source.last_write_ts.0,
-                "diverged": source.has_diverged,
-            })
+            fields!(source => shard, node, replicas, surviving_replicas, last_write_ts)
+                .with("diverged", source.has_diverged)
         });
         let [start, end] = bounds(range);
         json!({ "start": start, "end": end, "source": source })

@@ -1,9 +1,9 @@
 //! `kvorum cluster shards`, `move`, `split`, `merge` and `rebalance`: show and change shards.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::time::Instant;
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::cluster::placement::{
@@ -114,8 +114,7 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
         output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS", "SIZE", "REQUESTS/S", "STATE"]);
     for shard in &placement.shards {
         let voters = shard.voters.iter().map(u64::to_string);
-        let replicas: Vec<String> =
-            voters.chain(shard.learners.iter().map(|node| format!("+{node}"))).collect();
+        let replicas = voters.chain(shard.learners.iter().map(|node| format!("+{node}"))).join(",");
         let state = match shard {
             _ if is_changing(shard) => "changing".to_owned(),
             PlacedShard { leader: 0, .. } => "no leader".to_owned(),
@@ -126,7 +125,7 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
         };
         let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
         let (size, rate) = (output::mebibytes(shard.size_bytes), or_dash(shard.requests_per_s));
-        table.add_row(cells![shard.id, from, to, leader, replicas.join(","), size, rate, state]);
+        table.add_row(cells![shard.id, from, to, leader, replicas, size, rate, state]);
     }
     print_line(table)?;
     Ok(Exit::Success)
@@ -252,7 +251,8 @@ fn failure(what: &str, shard: &PlacedShard) -> Error {
 }
 
 pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit, CliError> {
-    let mut next = change(context, What::Rebalance(Rebalance {}), args.dry_run).await?;
+    let start_steps = || change(context, What::Rebalance(Rebalance {}), args.dry_run);
+    let mut next = start_steps().await?;
     if args.dry_run {
         return print_steps(context, &next, true);
     }
@@ -267,12 +267,7 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
             steps.push(step);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        let poll = async {
-            Ok::<_, Error>((
-                get(context).await?,
-                change(context, What::Rebalance(Rebalance {}), false).await?,
-            ))
-        };
+        let poll = async { Ok::<_, Error>((get(context).await?, start_steps().await?)) };
         match poll.await {
             Ok((placement, more)) => {
                 check_steps(&placement, &steps)?;
@@ -307,8 +302,8 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
 
 /// Checks that none of the steps has failed.
 fn check_steps(placement: &GetPlacementReply, steps: &[PlacementStep]) -> Result<()> {
-    let changed: BTreeSet<u64> = steps.iter().map(|step| step.shard).collect();
-    let has_failed = |shard: &&PlacedShard| changed.contains(&shard.id) && !shard.last_error.is_empty();
+    let was_changed = |id| steps.iter().any(|step| step.shard == id);
+    let has_failed = |shard: &&PlacedShard| !shard.last_error.is_empty() && was_changed(shard.id);
     match placement.shards.iter().find(has_failed) {
         Some(shard) => Err(failure(&format!("balancing shard {}", shard.id), shard)),
         None => Ok(()),

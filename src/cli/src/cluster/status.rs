@@ -1,9 +1,10 @@
 //! `kvorum status`: show the nodes, the shards and their leaders.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::admin;
@@ -15,8 +16,7 @@ use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
 use kvorum_server::http::status_json;
-use kvorum_types::Result;
-use kvorum_types::{Error, ErrorKind};
+use kvorum_types::{Error, ErrorKind, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -76,8 +76,7 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
     let (summary, details) = replication(&map, &statuses, placement::get(context).await.ok());
     let text = format!("{prefix}{}{problems}{summary}", text(&map, &statuses));
-    context.print(text, json(&map, &statuses).with("replication", details))?;
-    Ok(if all_ready && all_have_leaders { Exit::Success } else { Exit::Negative })
+    context.answer(all_ready && all_have_leaders, text, json(&map, &statuses).with("replication", details))
 }
 
 /// Fails if all nodes have denied the request for their status.
@@ -131,11 +130,8 @@ fn serving(statuses: &[Result<GetStatusReply>]) -> impl Iterator<Item = (u64, u6
 
 /// Replaces the leaders in the map, which one node remembers, with those that serving replicas follow now.
 pub(crate) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatusReply>]) {
-    let mut newest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    for (_, shard, replica) in serving(statuses) {
-        let known = newest.entry(shard).or_default();
-        *known = (replica.term, replica.leader).max(*known);
-    }
+    let leaders = serving(statuses).map(|(_, shard, replica)| (shard, (replica.term, replica.leader)));
+    let newest = leaders.into_grouping_map().max();
     for placement in &mut map.shards {
         let known = placement.shard.as_ref().and_then(|shard| newest.get(&shard.id));
         placement.leader = known.map_or(0, |(_, leader)| *leader);
@@ -168,8 +164,7 @@ async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Ex
         None => return Err(map_error.into()),
     };
     let json = json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason });
-    context.print(format!("{reason}\n\n{table}"), json)?;
-    Ok(Exit::Negative)
+    context.answer(false, format!("{reason}\n\n{table}"), json)
 }
 
 fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
@@ -188,7 +183,7 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
     for placement in &map.shards {
         let shard = placement.shard.clone().unwrap_or_default();
         let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), placement.leader);
-        shards.add_row(cells![shard.id, from, to, leader, output::join(&shard.replicas, ",")]);
+        shards.add_row(cells![shard.id, from, to, leader, shard.replicas.iter().join(",")]);
     }
     format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
 }

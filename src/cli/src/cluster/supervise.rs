@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use itertools::Itertools;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
 
 use crate::admin;
-
 use crate::context::CliContext;
-use crate::exit::{CliError, file_error};
+use crate::exit::file_error;
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 const RESTART_BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
 /// If a process has run for this long, the delays before its restarts begin at the minimum again.
@@ -56,7 +56,6 @@ pub struct NodeProcess {
     /// The write end of the process's standard input. The node stops when this pipe is closed.
     stdin: Option<ChildStdin>,
     since: Instant,
-    backoff: Backoff,
 }
 
 impl NodeProcess {
@@ -91,17 +90,10 @@ impl NodeProcess {
                 None => command.env_remove(name),
             };
         }
-        Ok(Self {
-            entry,
-            command,
-            process: None,
-            stdin: None,
-            since: Instant::now(),
-            backoff: RESTART_BACKOFF,
-        })
+        Ok(Self { entry, command, process: None, stdin: None, since: Instant::now() })
     }
 
-    pub fn spawn(&mut self) -> Result<(), CliError> {
+    pub fn spawn(&mut self) -> Result<()> {
         let open_error = |error| file_error(&self.entry.log, "open", &error);
         let log = OpenOptions::new().create(true).append(true).open(&self.entry.log).map_err(open_error)?;
         self.command.stderr(log.try_clone().map_err(open_error)?).stdout(log);
@@ -121,35 +113,36 @@ impl NodeProcess {
     pub async fn keep_running(
         &mut self,
         restarts: bool,
-        restarted: impl Fn(u32) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
-        let mut status = self.exited().await;
+        restarted: impl Fn(u32) -> Result<()>,
+    ) -> Result<()> {
+        let mut backoff = RESTART_BACKOFF;
+        let mut status = self.exited(&mut backoff).await;
         loop {
             let exited = format!("process {} exited ({status})", self.entry.pid);
             if !restarts {
                 self.log(&format!("{exited}; not restarting (--no-restart)"));
                 return pending().await;
             }
-            let delay = self.backoff.next_delay_with(1.0);
+            let delay = backoff.next_delay_with(1.0);
             self.log(&format!("{exited}; restarting in {} ms", delay.as_millis()));
             tokio::time::sleep(delay).await;
             status = match self.spawn() {
                 Ok(()) => {
                     self.log(&format!("restarted as process {}", self.entry.pid));
                     restarted(self.entry.pid)?;
-                    self.exited().await
+                    self.exited(&mut backoff).await
                 }
                 Err(error) => format!("{error:?}"),
             };
         }
     }
 
-    /// Waits until the process has exited, and returns its status.
-    async fn exited(&mut self) -> String {
+    /// Waits until the process has exited, and returns its status. Resets `backoff` after a long run.
+    async fn exited(&mut self, backoff: &mut Backoff) -> String {
         let Some(process) = &mut self.process else { return pending().await };
         let status = process.wait().await;
         if self.since.elapsed() >= RESET_BACKOFF_AFTER {
-            self.backoff.reset();
+            backoff.reset();
         }
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
@@ -181,15 +174,18 @@ impl NodeProcess {
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        let message =
-            format!("the node at {grpc} {problem}; last lines of {}:\n{}", log.display(), tail(log));
+        let lines = tail(log).unwrap_or_else(|error| format!("(can't read the file: {error})"));
+        let message = format!("the node at {grpc} {problem}; last lines of {}:\n{lines}", log.display());
         Err(Error::unavailable(message))
     }
 
     /// Stops the node with SIGTERM, and kills it if it has not exited after [`STOP_TIMEOUT`].
     pub async fn stop(&mut self) {
         let Some(process) = &mut self.process else { return };
-        terminate(process);
+        if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+            // An error means that the process has already exited.
+            let _ = kill_process(pid, Signal::TERM);
+        }
         if tokio::time::timeout(STOP_TIMEOUT, process.wait()).await.is_err() {
             // Errors are ignored, because there is no other way to stop the process.
             let _ = process.kill().await;
@@ -198,30 +194,11 @@ impl NodeProcess {
     }
 }
 
-fn terminate(process: &Child) {
-    let pid = process.id().and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
-    if let Some(pid) = pid {
-        // An error means that the process has already exited.
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-    }
-}
-
 /// Returns the last lines of a log file.
-fn tail(path: &std::path::Path) -> String {
-    let read = || -> std::io::Result<Vec<u8>> {
-        let mut file = std::fs::File::open(path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-        let mut text = Vec::new();
-        file.take(TAIL_BYTES).read_to_end(&mut text)?;
-        Ok(text)
-    };
-    match read() {
-        Ok(text) => {
-            let text = String::from_utf8_lossy(&text);
-            let lines: Vec<&str> = text.lines().collect();
-            lines[lines.len().saturating_sub(10)..].join("\n")
-        }
-        Err(error) => format!("(can't read the file: {error})"),
-    }
+fn tail(path: &Path) -> std::io::Result<String> {
+    let mut file = std::fs::File::open(path)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+    let mut text = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut text)?;
+    Ok(String::from_utf8_lossy(&text).lines().tail(10).join("\n"))
 }

@@ -6,11 +6,10 @@ use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::input;
 use crate::objects::{self, ObjectExt};
-use crate::output;
+use crate::{input, output};
 use kvorum_client::CasResult;
-use kvorum_types::{Expect, Timestamp};
+use kvorum_types::{Expect, Result, Timestamp};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,7 +57,7 @@ struct ExpectArgs {
 }
 
 impl ExpectArgs {
-    fn expect(&self, hex: bool) -> Result<Expect, CliError> {
+    fn expect(&self, hex: bool) -> Result<Expect> {
         Ok(match self {
             Self { value: Some(value), .. } => Expect::Value(input::value(value, hex)?),
             Self { version: Some(version), .. } => Expect::Version(*version),
@@ -75,8 +74,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let new = args.new.as_deref().map(|new| input::value(new, context.hex)).transpose()?;
     let result = context.client().await?.compare_and_swap(key, expect, new).await?;
     let (text, json) = describe(&result, context.hex);
-    context.print(text, json.with("swapped", result.swapped()))?;
-    Ok(if result.swapped() { Exit::Success } else { Exit::Negative })
+    context.answer(result.swapped(), text, json.with("swapped", result.swapped()))
 }
 
 fn describe(result: &CasResult, hex: bool) -> (String, Value) {

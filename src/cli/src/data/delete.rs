@@ -9,10 +9,9 @@ use serde_json::json;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::fields;
-use crate::output;
-use crate::{input, progress};
+use crate::{confirm, input, output, progress};
 use kvorum_client::{Client, ScanOptions};
-use kvorum_types::Error;
+use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,7 +45,11 @@ pub struct Args {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(key) = &args.key {
-        return delete_key(context, input::key(key, context.hex)?).await;
+        let key = input::key(key, context.hex)?;
+        let deleted = context.client().await?.delete(key).await?;
+        let result = if deleted.existed { "ok: deleted, committed" } else { "key not found" };
+        let text = format!("{result} at {}", deleted.commit_ts);
+        return context.answer(deleted.existed, text, fields!(deleted => existed, commit_ts));
     }
     let prefix = input::bound(&args.prefix.unwrap_or_default(), context.hex)?;
     if prefix.is_empty() && !args.all {
@@ -57,13 +60,6 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .into());
     }
     delete_prefix(context, prefix, args.yes).await
-}
-
-async fn delete_key(context: &CliContext, key: Bytes) -> Result<Exit, CliError> {
-    let deleted = context.client().await?.delete(key).await?;
-    let result = if deleted.existed { "ok: deleted, committed" } else { "key not found" };
-    context.print(format!("{result} at {}", deleted.commit_ts), fields!(deleted => existed, commit_ts))?;
-    Ok(if deleted.existed { Exit::Success } else { Exit::Negative })
 }
 
 async fn delete_prefix(
@@ -79,17 +75,20 @@ async fn delete_prefix(
     } else {
         Some(count(&client, &prefix).await?)
     };
-    if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation)
-        && !confirm(context, &prefix, total)?
-    {
-        writeln!(io::stderr(), "nothing was deleted")?;
-        return Ok(Exit::Negative);
+    if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation) {
+        let which = match prefix[..] {
+            [] => format!("all {total} keys in the store"),
+            _ => format!("all {total} keys with the prefix {}", output::key(&prefix, context.hex)),
+        };
+        if !confirm::deletion(&which)? {
+            writeln!(io::stderr(), "nothing was deleted")?;
+            return Ok(Exit::Negative);
+        }
     }
     let bar = progress::bar(total, progress::Unit::Keys);
     let deleted = client.delete_prefix_with(&prefix, |deleted| bar.set_position(deleted)).await?;
     bar.finish_and_clear();
-    context.print(format!("deleted {deleted} keys"), json!({ "deleted": deleted }))?;
-    Ok(if deleted > 0 { Exit::Success } else { Exit::Negative })
+    context.answer(deleted > 0, format!("deleted {deleted} keys"), json!({ "deleted": deleted }))
 }
 
 /// The bytes of `("a")` are also a prefix of `("a\x00b")`, which the user doesn't expect to lose.
@@ -107,7 +106,7 @@ async fn check_tuple_prefix(context: &CliContext, client: &Client, prefix: &[u8]
     )))
 }
 
-async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
+async fn count(client: &Client, prefix: &Bytes) -> Result<u64> {
     let bar = progress::bar(None, progress::Unit::Keys);
     let mut rows = client.scan(ScanOptions::prefix(prefix).keys_only());
     let mut total = 0;
@@ -117,16 +116,4 @@ async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
         bar.set_position(total);
     }
     Ok(total)
-}
-
-/// Asks the user to confirm the deletion.
-///
-/// # Errors
-/// `Invalid` if standard input or standard error is not a terminal.
-fn confirm(context: &CliContext, prefix: &[u8], total: u64) -> Result<bool, CliError> {
-    let which = match prefix {
-        [] => format!("all {total} keys in the store"),
-        _ => format!("all {total} keys with the prefix {}", output::key(prefix, context.hex)),
-    };
-    crate::confirm::deletion(&which)
 }

@@ -93,15 +93,8 @@ pub fn write_row(
 ) -> Result<(), CliError> {
     match format {
         ExportFormat::Ndjson => {
-            writeln!(
-                out,
-                "{}",
-                serde_json::json!({}).with_bytes("key", key, options.hex).with_bytes(
-                    "value",
-                    value,
-                    options.hex
-                )
-            )?;
+            let object = serde_json::json!({}).with_bytes("key", key, options.hex);
+            writeln!(out, "{}", object.with_bytes("value", value, options.hex))?;
         }
         ExportFormat::Lines => {
             records::check_line(value, options.is_first).map_err(|reason| {

@@ -12,7 +12,7 @@ use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat, print_line};
 use crate::reads::ReadArgs;
 use kvorum_client::ReadResult;
-use kvorum_types::{Record, Timestamp};
+use kvorum_types::Timestamp;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,16 +51,17 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if args.explain && context.output == OutputFormat::Text {
         explain(&got)?;
     }
-    let Some(record) = &got.record else {
-        if context.output == OutputFormat::Json {
-            print_line("null")?;
-        } else {
-            writeln!(std::io::stderr(), "key not found: {}", output::key(&key, context.hex))?;
+    match (context.output, &got.record) {
+        (OutputFormat::Json, None) => print_line("null")?,
+        (OutputFormat::Json, Some(record)) => {
+            let row = objects::row(&key, record, false, context.hex);
+            print_line(row.with_some("served", args.explain.then(|| explain_json(&got))))?;
         }
-        return Ok(Exit::Negative);
-    };
-    print(context, &key, record, args.explain.then_some(&got))?;
-    Ok(Exit::Success)
+        (_, None) => writeln!(std::io::stderr(), "key not found: {}", output::key(&key, context.hex))?,
+        (_, Some(record)) if context.hex => print_line(hex::encode(&record.value))?,
+        (_, Some(record)) => print_raw(&record.value)?,
+    }
+    Ok(if got.record.is_some() { Exit::Success } else { Exit::Negative })
 }
 
 /// Prints how the read was served, on standard error.
@@ -91,21 +92,13 @@ fn explain_json(got: &ReadResult) -> Value {
     object.and(names).and(fields!(served => node, at_ts, staleness_ms, asked_leader))
 }
 
-fn print(context: &CliContext, key: &[u8], record: &Record, got: Option<&ReadResult>) -> std::io::Result<()> {
-    match context.output {
-        OutputFormat::Json => print_line(
-            objects::row(key, record, false, context.hex).with_some("served", got.map(explain_json)),
-        ),
-        OutputFormat::Text if context.hex => print_line(hex::encode(&record.value)),
-        OutputFormat::Text => {
-            let mut out = output::stdout();
-            out.write_all(&record.value)?;
-            // On a terminal, add a line break, so that the shell's next prompt starts on a new line. In a
-            // pipe or file, the output is exactly the value.
-            if std::io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
-                out.write_all(b"\n")?;
-            }
-            out.flush()
-        }
+fn print_raw(value: &[u8]) -> std::io::Result<()> {
+    let mut out = output::stdout();
+    out.write_all(value)?;
+    // On a terminal, add a line break, so that the shell's next prompt starts on a new line. In a
+    // pipe or file, the output is exactly the value.
+    if std::io::stdout().is_terminal() && !value.ends_with(b"\n") {
+        out.write_all(b"\n")?;
     }
+    out.flush()
 }

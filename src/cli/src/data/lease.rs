@@ -23,15 +23,9 @@ A lease expires unless it is kept alive. Its keys are then deleted in one transa
 
 Exit code 1: the lease does not exist, or has expired.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// Create a lease, and print its ID.
     Grant {
         /// The time to live, such as 10s or 2h. The minimum is 1s.
@@ -60,9 +54,9 @@ enum Command {
     },
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     let client = context.client().await?;
-    let (text, json) = match args.command {
+    let (text, json) = match command {
         Command::Grant { ttl } => {
             let lease = client.connection().grant_lease(ttl).await?;
             (lease.id.to_string(), as_json(&lease))

@@ -5,12 +5,11 @@ use std::io::{IsTerminal, Write};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::input;
-use crate::objects;
 use crate::output::{self, OutputFormat};
 use crate::reads::{self, ReadArgs};
+use crate::{input, objects};
 use kvorum_client::{Row, ScanOptions};
-use kvorum_types::Timestamp;
+use kvorum_types::{Result, Timestamp};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,7 +57,7 @@ pub struct Args {
 }
 
 impl Args {
-    fn options(&self, hex: bool) -> Result<ScanOptions, CliError> {
+    fn options(&self, hex: bool) -> Result<ScanOptions> {
         let key = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
         let mut options = ScanOptions::all();
         options.start = key(&self.start)?.unwrap_or_default();

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 
-const EXAMPLES: &str = "\
+pub const EXAMPLES: &str = "\
 Examples:
   ts=$(kvorum timestamp)
   kvorum export --at $ts > monday.ndjson       a consistent snapshot, unaffected by later writes
@@ -16,11 +16,7 @@ The timestamp is greater than all earlier timestamps, so a read at this timestam
 acknowledged before this command. Old versions are kept for the changelog retention of the nodes: 1 hour by \
 default, at least 10 minutes. Reads at older timestamps fail with exit code 6.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {}
-
-pub async fn run(context: &CliContext, _args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext) -> Result<Exit, CliError> {
     let ts = context.client().await?.timestamp().await?;
     context.finish(ts, json!({ "ts": ts.0, "unix_ms": ts.unix_ms() }))
 }

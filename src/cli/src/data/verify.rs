@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::json;
+use tokio::task::block_in_place;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::admin;
 use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
+use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells};
 use crate::records::{RecordReader, SourceArgs};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::{GetMapReply, ReplicaScanRequest, Row};
-use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange};
+use kvorum_types::{Error, KeyRange, Result};
 
 /// The maximum number of wrong records that are listed for each replica.
 const MAX_EXAMPLES: usize = 10;
@@ -50,34 +50,31 @@ type ExpectedRecords = HashMap<Bytes, u128>;
 struct ReplicaDiff {
     present: u64,
     wrong: u64,
-    missing: u64,
     examples: Vec<String>,
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let hex = context.hex;
-    let (expected, bad_lines) = tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
-        .await
-        .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
+    let (expected, bad_lines) = block_in_place(|| read_expected(&args.source, context.hex))?;
     let map = admin::get_map(context).await?;
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
     let mut list = Vec::new();
-    let (mut replicas, mut bad) = (0_u64, 0_u64);
+    let mut bad = 0;
     for placement in &map.shards {
         let Some(shard) = placement.shard.as_ref().filter(|shard| holds_user_keys(shard)) else { continue };
         let range = KeyRange::new(shard.start.clone(), shard.end.clone());
         let expected_count =
             expected.keys().filter(|key| range.contains(&keyspace::user_key(key))).count() as u64;
         for node in &shard.replicas {
-            let diff = compare(context, &map, *node, shard.id, &expected, expected_count).await?;
-            replicas += 1;
-            bad += diff.wrong + diff.missing;
-            table.add_row(cells![shard.id, node, expected_count, diff.present, diff.wrong, diff.missing]);
-            let object = json!({ "shard": shard.id, "node": node, "records": expected_count });
-            list.push(object.and(fields!(diff => present, wrong, missing, examples)));
+            let diff = compare(context, &map, *node, shard.id, &expected).await?;
+            let missing = expected_count.saturating_sub(diff.present + diff.wrong);
+            bad += diff.wrong + missing;
+            table.add_row(cells![shard.id, node, expected_count, diff.present, diff.wrong, missing]);
+            let object =
+                json!({ "shard": shard.id, "node": node, "records": expected_count, "missing": missing });
+            list.push(object.and(fields!(diff => present, wrong, examples)));
         }
     }
-    let records = expected.len();
+    let (records, replicas) = (expected.len(), list.len());
     let text = format!(
         "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
              {bad_lines} invalid lines skipped"
@@ -85,16 +82,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let json = json!({
         "records": records, "ok": bad == 0, "bad": bad, "bad_lines": bad_lines, "replicas": list,
     });
-    context.print(text, json)?;
-    Ok(if bad == 0 { Exit::Success } else { Exit::Negative })
+    context.answer(bad == 0, text, json)
 }
 
 /// Reads the records of the file, and counts the lines without a valid record. These are the lines that
 /// `import --on-error skip` skips.
-fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64), CliError> {
+fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64)> {
     let (mut expected, mut bad_lines) = (ExpectedRecords::new(), 0);
     for next in RecordReader::open(source, hex)? {
-        match next.map_err(|error| file_error(&source.file, "read", &error))? {
+        match next? {
             Ok(record) => _ = expected.insert(record.key, xxh3_128(&record.value)),
             Err(_) => bad_lines += 1,
         }
@@ -112,7 +108,6 @@ async fn compare(
     node: u64,
     shard: u64,
     expected: &ExpectedRecords,
-    expected_count: u64,
 ) -> Result<ReplicaDiff> {
     let Some(address) = map.nodes.iter().find(|one| one.id == node).map(|one| one.grpc_addr.clone()) else {
         return Err(Error::unavailable(format!(
@@ -128,7 +123,6 @@ async fn compare(
             compare_row(&mut diff, row, expected);
         }
     }
-    diff.missing = expected_count.saturating_sub(diff.present + diff.wrong);
     Ok(diff)
 }
 

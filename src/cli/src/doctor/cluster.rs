@@ -95,19 +95,10 @@ async fn of_indexes(context: &CliContext) -> Result<Vec<NodeProblem>> {
             } else {
                 "a row can't be indexed"
             };
-            problems.extend((progress.state == "halted").then(|| NodeProblem {
-                kind: "index_halted".to_owned(),
-                is_warning: true,
-                shard: None,
-                message: format!(
-                    "version {} of index {} has halted, because {cause}",
-                    version.number, index.name
-                ),
-                fix: format!(
-                    "run `kvorum index status {}`, which shows the rows and how to continue",
-                    index.name
-                ),
-            }));
+            let (name, number) = (&index.name, version.number);
+            let message = format!("version {number} of index {name} has halted, because {cause}");
+            let fix = format!("run `kvorum index status {name}`, which shows the rows and how to continue");
+            problems.extend((progress.state == "halted").then(|| warning("index_halted", message, fix)));
         }
     }
     Ok(problems)
@@ -115,13 +106,7 @@ async fn of_indexes(context: &CliContext) -> Result<Vec<NodeProblem>> {
 
 /// Finds operations that an operator has begun, but not finished.
 fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
-    let warning = |kind: &str, message: String, command: String| NodeProblem {
-        kind: kind.to_owned(),
-        is_warning: true,
-        shard: None,
-        message,
-        fix: format!("after the maintenance, run `kvorum cluster {command}`"),
-    };
+    let fix = |command: &str| format!("after the maintenance, run `kvorum cluster {command}`");
     let running = placement.nodes.iter().filter(|placed| placed.down_ms.is_none());
     let inactive = running.filter_map(|placed| {
         let id = placed.node.as_ref()?.id;
@@ -130,17 +115,18 @@ fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
             NodeState::Lost => "marked as lost",
             NodeState::Unspecified | NodeState::Active | NodeState::Decommissioning => return None,
         };
-        Some(warning(
-            "node_inactive",
-            format!("node {id} is running, but is {state}"),
-            format!("activate {id}"),
-        ))
+        let message = format!("node {id} is running, but is {state}");
+        Some(warning("node_inactive", message, fix(&format!("activate {id}"))))
     });
     let paused = placement.settings.iter().filter(|settings| settings.max_moves == Some(0)).map(|_| {
         let message = "changes of replicas are paused, so failed replicas are not replaced";
-        warning("repairs_paused", message.to_owned(), "settings --max-moves 2".to_owned())
+        warning("repairs_paused", message.to_owned(), fix("settings --max-moves 2"))
     });
     inactive.chain(paused).collect()
+}
+
+fn warning(kind: &str, message: String, fix: String) -> NodeProblem {
+    NodeProblem { kind: kind.to_owned(), is_warning: true, shard: None, message, fix }
 }
 
 pub struct Diagnosis {

@@ -12,9 +12,9 @@ use crate::context::CliContext;
 use crate::doctor::cluster::Diagnosis;
 use crate::exit::{CliError, Exit, file_error};
 use crate::objects::ObjectExt;
-use kvorum_rpc::convert::problem_to_proto;
-use kvorum_server::check_directory;
 use kvorum_server::http::problem_json;
+use kvorum_server::{DirectoryReport, check_directory};
+use kvorum_types::Result;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,26 +56,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         archive::write(path, &files).map_err(|error| file_error(path, "write", &error))?;
         paragraphs.push(format!("wrote {}", path.display()));
     }
-    context.print(paragraphs.join("\n\n"), report)?;
-    Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
+    context.answer(problems.is_empty(), paragraphs.join("\n\n"), report)
 }
 
-fn examine_directory(directory: &Path) -> Result<Diagnosis, CliError> {
-    let spinner = indicatif::ProgressBar::new_spinner().with_message("verifying all rows and the Raft log");
+fn examine_directory(directory: &Path) -> Result<Diagnosis> {
+    let spinner = crate::progress::spinner("verifying all rows and the Raft log".to_owned());
     spinner.enable_steady_tick(std::time::Duration::from_millis(200));
-    let report = check_directory(directory)?;
-    spinner.finish_and_clear();
+    let DirectoryReport { problems, summary, .. } = check_directory(directory)?;
     Ok(Diagnosis {
-        checked: format!(
-            "replicas: {}, stored rows: {}",
-            report.summary.replicas.len(),
-            report.summary.verified_rows
-        ),
-        problems: report
-            .problems
-            .into_iter()
-            .map(|problem| (problem_to_proto(problem), Vec::new()))
-            .collect(),
-        files: vec![("directory.json".to_owned(), format!("{:#}\n", json!(report.summary)))],
+        checked: format!("replicas: {}, stored rows: {}", summary.replicas.len(), summary.verified_rows),
+        problems: problems.into_iter().map(problems::own).collect(),
+        files: vec![("directory.json".to_owned(), format!("{:#}\n", json!(summary)))],
     })
 }

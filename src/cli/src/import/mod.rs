@@ -27,12 +27,13 @@ use clap::ValueEnum;
 #[cfg(any(feature = "etcd", feature = "temporal"))]
 use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
+use itertools::Itertools;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{JoinError, JoinHandle, JoinSet};
 
 use crate::context::{self, CliContext};
-use crate::exit::{CliError, Exit, file_error};
+use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::progress;
 use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
@@ -142,16 +143,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let records = RecordReader::open(&args.source, context.hex)?;
     let client = context.client().await?;
     let started = Instant::now();
-    let (lines, reader) = read_on_thread(records, &args.source);
+    let (lines, reader) = read_on_thread(records);
     let mut import = Import::new(&client, args);
     let mut result = import.write_all(lines).await;
     import.progress.finish_and_clear();
     if result.is_ok() {
         // All records that were read have been written. Check whether the reading thread has failed.
-        result = match reader.await {
-            Ok(result) => result,
-            Err(error) => Err(Error::unavailable(format!("the reading thread failed: {error}")).into()),
-        };
+        let failed = |error| Err(Error::unavailable(format!("the reading thread failed: {error}")));
+        result = reader.await.unwrap_or_else(failed).map_err(CliError::from);
     }
     report(context, &import.stats, started.elapsed(), result.is_ok())?;
     result?;
@@ -159,22 +158,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     Ok(if all_good { Exit::Success } else { Exit::Negative })
 }
 
-type ReaderTask = tokio::task::JoinHandle<Result<(), CliError>>;
-
 /// Reads records on a separate thread, and sends them in chunks. An incomplete chunk is sent before the
 /// thread waits for more input.
-fn read_on_thread(
-    mut records: RecordReader,
-    source: &SourceArgs,
-) -> (mpsc::Receiver<Vec<ParsedRecord>>, ReaderTask) {
+fn read_on_thread(mut records: RecordReader) -> (mpsc::Receiver<Vec<ParsedRecord>>, JoinHandle<Result<()>>) {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let file = source.file.clone();
     let reader = tokio::task::spawn_blocking(move || {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         let result = loop {
             match records.next() {
                 None => break Ok(()),
-                Some(Err(error)) => break Err(file_error(&file, "read", &error)),
+                Some(Err(error)) => break Err(error),
                 Some(Ok(next)) => {
                     bytes += next.as_ref().map_or(0, |record| record.size_bytes());
                     chunk.push(next);
@@ -289,8 +282,7 @@ impl Import {
         while self.writes.len() < self.max_requests
             && let Some((shard, records)) = self.groups.next()
         {
-            let client = self.client.clone();
-            self.writes.spawn(async move { write_group(&client, shard, records).await });
+            self.writes.spawn(write_group(self.client.clone(), shard, records));
         }
     }
 
@@ -298,27 +290,22 @@ impl Import {
     fn complete(&mut self, joined: Result<GroupResult, JoinError>) -> Result<(), CliError> {
         let group = joined.map_err(|error| Error::unavailable(format!("a writing task failed: {error}")))?;
         self.groups.written(group.shard);
-        let mut written_bytes = 0;
         for (record, version) in group.written {
-            written_bytes += record.size_bytes() as u64;
+            self.stats.bytes += record.size_bytes() as u64;
             self.stats.acknowledged += 1;
             self.stats.replaced += u64::from(version > 1);
             let next = self.window.complete(&record);
             self.add_to_group(next);
         }
-        self.stats.bytes += written_bytes;
-        self.progress.inc(written_bytes);
+        self.progress.set_position(self.stats.bytes);
         self.progress.set_message(format!("{} records", self.stats.acknowledged));
         let Some((lines, error)) = group.failed else { return Ok(()) };
-        Err(Error {
-            message: format!(
-                "{lines} of {}: {}. The import has stopped, and other records may be missing as well: import the \
-                 whole file again",
-                self.file, error.message
-            ),
-            ..error
-        }
-        .into())
+        let message = format!(
+            "{lines} of {}: {}. The import has stopped, and other records may be missing as well: import the \
+             whole file again",
+            self.file, error.message
+        );
+        Err(Error { message, ..error }.into())
     }
 
     fn bad_line(&mut self, bad: &BadLine) -> Result<(), CliError> {
@@ -341,7 +328,8 @@ impl Import {
 
 /// Writes records of one shard with a single request. If the request is rejected as invalid, writes the
 /// records one by one up to the first invalid record, so that the error names its line.
-async fn write_group(client: &Client, shard: Option<ShardId>, records: Vec<InputRecord>) -> GroupResult {
+async fn write_group(client: Client, shard: Option<ShardId>, records: Vec<InputRecord>) -> GroupResult {
+    let mut result = GroupResult { shard, written: Vec::with_capacity(records.len()), failed: None };
     if records.len() > 1 {
         let add = |batch: Batch, record: &InputRecord| batch.then_put(&record.key, record.value.clone());
         match client.batch(records.iter().fold(Batch::new(), add)).await {
@@ -350,22 +338,17 @@ async fn write_group(client: &Client, shard: Option<ShardId>, records: Vec<Input
                     BatchResult::Put { version, .. } => *version,
                     _ => 1,
                 });
-                return GroupResult {
-                    shard,
-                    written: records.into_iter().zip(versions).collect(),
-                    failed: None,
-                };
+                result.written.extend(records.into_iter().zip(versions));
+                return result;
             }
             Err(error) if error.kind == ErrorKind::Invalid => {}
             Err(error) => {
                 let lines = records.iter().map(|record| record.line);
-                let (first, last) = (lines.clone().min(), lines.max());
-                let lines = format!("lines {} to {}", first.unwrap_or_default(), last.unwrap_or_default());
-                return GroupResult { shard, written: Vec::new(), failed: Some((lines, error)) };
+                let (first, last) = lines.minmax().into_option().unwrap_or_default();
+                return GroupResult { failed: Some((format!("lines {first} to {last}"), error)), ..result };
             }
         }
     }
-    let mut result = GroupResult { shard, written: Vec::with_capacity(records.len()), failed: None };
     for record in records {
         match client.put(&record.key, record.value.clone()).await {
             Ok(written) => result.written.push((record, written.version)),
@@ -395,15 +378,12 @@ fn report(
     complete: bool,
 ) -> Result<(), CliError> {
     let seconds = elapsed.as_secs_f64();
-    let rate = stats.acknowledged as f64 / seconds.max(1e-9);
+    let ImportStats { acknowledged, replaced, bytes, bad_lines } = *stats;
+    let rate = acknowledged as f64 / seconds.max(1e-9);
     let text = format!(
-        "{}: {} records written, of which {} replaced an existing value; {} bytes; {} invalid lines; \
-             {seconds:.1} s; {rate:.0} records/s",
-        if complete { "import complete" } else { "import stopped" },
-        stats.acknowledged,
-        stats.replaced,
-        stats.bytes,
-        stats.bad_lines
+        "import {}: {acknowledged} records written, of which {replaced} replaced an existing value; \
+         {bytes} bytes; {bad_lines} invalid lines; {seconds:.1} s; {rate:.0} records/s",
+        if complete { "complete" } else { "stopped" }
     );
     let json = fields!(stats => acknowledged, replaced, bytes, bad_lines)
         .and(json!({ "complete": complete, "seconds": seconds, "records_per_s": rate }));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::context::{CliContext, check_address};
+use crate::context::{CliContext, check_address, variable};
 use crate::exit::{CliError, Exit};
 use crate::progress;
 use kvorum_temporal_import::{ImportedNamespace, TemporalImport, TemporalSource};
@@ -50,7 +50,7 @@ impl TemporalSourceArgs {
             self.temporal_cert.clone(),
             self.temporal_key.clone(),
         )?;
-        let api_key = std::env::var(API_KEY).ok().filter(|key| !key.is_empty());
+        let api_key = variable(API_KEY);
         if api_key.is_some() && tls.is_none() {
             return Err(Error::invalid(format!("{API_KEY} is only sent over TLS: set --temporal-ca")));
         }
@@ -99,8 +99,7 @@ pub async fn run(
         " Remove the obstacles, or use --skip-unmovable."
     };
     let text = format!("{}{}.{advice}", report.iter().map(describe).collect::<String>(), state.1);
-    context.print(text, json!({ "state": state.0, "namespaces": report }))?;
-    Ok(if is_complete { Exit::Success } else { Exit::Negative })
+    context.answer(is_complete, text, json!({ "state": state.0, "namespaces": report }))
 }
 
 fn describe(report: &ImportedNamespace) -> String {

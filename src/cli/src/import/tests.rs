@@ -220,7 +220,7 @@ fn lines_that_import_would_change_are_not_exported() {
 
 async fn import(client: &Client, file: &File, prefix: &str) -> (ImportStats, Result<(), CliError>) {
     let args = file.args(prefix);
-    let (lines, _reader) = read_on_thread(file.records(prefix), &args.source);
+    let (lines, _reader) = read_on_thread(file.records(prefix));
     let mut import = Import::new(client, args);
     let result = import.write_all(lines).await;
     (import.stats, result)

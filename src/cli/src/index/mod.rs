@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Subcommand, ValueEnum};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -20,11 +19,12 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::output::{self, OutputFormat};
+use crate::progress::{self, Unit};
+use kvorum_types::{Error, ErrorKind, Result};
 
 use kvorum_client::Client;
 use kvorum_routing::calls::ensure::{EnsureStatus, build_halted_error};
 use kvorum_rpc::v1::{IndexProgress, IndexRecord, IndexSpec, IndexStatus};
-use kvorum_types::{Error, ErrorKind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,21 +52,18 @@ In scripts that run repeatedly, use `create --if-changed --wait`.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// Create an index. It is built in the background from the existing rows.
     Create {
         /// The name of the index: 1 to 64 characters from a-z, 0-9, _ and -.
         name: String,
+        /// The kind of index.
+        #[arg(long)]
+        kind: KindArg,
         #[command(flatten)]
-        definition: CreateArgs,
+        definition: DefinitionArgs,
         /// If the index exists with another definition, rebuild it. If it exists with this definition, do
         /// nothing.
         #[arg(long)]
@@ -78,10 +75,7 @@ enum Command {
     /// List the indexes.
     List,
     /// Show the definition, the progress and the lag of an index.
-    Status {
-        /// The name of the index.
-        name: String,
-    },
+    Status(NameArgs),
     /// Drop an index.
     Drop {
         /// The name of the index.
@@ -96,28 +90,11 @@ enum Command {
         after_help = "Parts of the definition that you don't specify stay the same. To add a field, repeat \
         --on or --covering for all fields, because the new list replaces the old one."
     )]
-    Rebuild {
-        /// The name of the index.
-        name: String,
-        #[command(flatten)]
-        definition: DefinitionArgs,
-        /// Keep using the old version until `index swap`.
-        #[arg(long)]
-        hold: bool,
-        /// Wait until the new version is built.
-        #[arg(long)]
-        wait: bool,
-    },
+    Rebuild(RebuildArgs),
     /// Switch queries to the new version of an index that was rebuilt with --hold.
-    Swap {
-        /// The name of the index.
-        name: String,
-    },
+    Swap(NameArgs),
     /// Cancel a rebuild.
-    Cancel {
-        /// The name of the index.
-        name: String,
-    },
+    Cancel(NameArgs),
     /// Resume an index that has halted at a row that can't be indexed.
     Resume {
         /// The name of the index.
@@ -127,24 +104,29 @@ enum Command {
         skip_row: bool,
     },
     /// List the rows that could not be indexed.
-    DeadLetters {
-        /// The name of the index.
-        name: String,
-    },
+    DeadLetters(NameArgs),
     /// Check an index: compute its entries again from the rows, and compare them byte by byte.
-    Verify {
-        /// The name of the index.
-        name: String,
-    },
+    Verify(NameArgs),
     /// Retry indexing the rows that could not be indexed.
-    Replay {
-        /// The name of the index.
-        name: String,
-    },
+    Replay(NameArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub struct RebuildArgs {
+    /// The name of the index.
+    name: String,
+    #[command(flatten)]
+    definition: DefinitionArgs,
+    /// Keep using the old version until `index swap`.
+    #[arg(long)]
+    hold: bool,
+    /// Wait until the new version is built.
+    #[arg(long)]
+    wait: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum KindArg {
+pub enum KindArg {
     /// Finds rows by their fields.
     Value,
     /// Works like `value`, and also rejects writes that would create duplicates.
@@ -162,16 +144,13 @@ enum KindArg {
 }
 
 #[derive(clap::Args, Debug)]
-struct CreateArgs {
-    /// The kind of index.
-    #[arg(long)]
-    kind: KindArg,
-    #[command(flatten)]
-    more: DefinitionArgs,
+pub struct NameArgs {
+    /// The name of the index.
+    name: String,
 }
 
 #[derive(clap::Args, Debug, Default, PartialEq)]
-struct DefinitionArgs {
+pub struct DefinitionArgs {
     /// Index only rows whose keys have this prefix.
     #[arg(long, value_name = "KEY")]
     prefix: Option<OsString>,
@@ -197,7 +176,7 @@ struct DefinitionArgs {
 }
 
 impl DefinitionArgs {
-    fn apply_to(self, old: IndexSpec, hex: bool) -> Result<IndexSpec, CliError> {
+    fn apply_to(self, old: IndexSpec, hex: bool) -> Result<IndexSpec> {
         Ok(IndexSpec {
             prefix: input::optional_bound(self.prefix.as_deref(), hex)?.unwrap_or(old.prefix),
             on: if self.on.is_empty() { old.on } else { self.on },
@@ -210,14 +189,14 @@ impl DefinitionArgs {
     }
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     let client = context.client().await?;
-    match args.command {
-        Command::Create { name, definition, if_changed, wait } => {
-            let kind = definition.kind.to_possible_value();
+    match command {
+        Command::Create { name, kind, definition, if_changed, wait } => {
+            let kind = kind.to_possible_value();
             let kind = kind.as_ref().map_or("", |kind| kind.get_name());
             let spec = IndexSpec { name: name.clone(), kind: kind.to_owned(), ..IndexSpec::default() };
-            let spec = definition.more.apply_to(spec, context.hex)?;
+            let spec = definition.apply_to(spec, context.hex)?;
             let (record, is_built) = match (if_changed, wait) {
                 (true, _) => ensure(&client, &spec, wait).await?,
                 (false, true) => {
@@ -234,23 +213,21 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             let json = json!({ "indexes": indexes.iter().map(show::record).collect::<Vec<_>>() });
             context.print(show::table(&indexes), json)?;
         }
-        Command::Status { name } => match client.connection().index(&name).await? {
+        Command::Status(NameArgs { name }) => match client.connection().index(&name).await? {
             Some(status) => context.print(show::status(&status), show::status_json(&status))?,
             None => {
-                context.print(format!("index {name} does not exist"), json!({ "existed": false }))?;
-                return Ok(Exit::Negative);
+                let text = format!("index {name} does not exist");
+                return context.answer(false, text, json!({ "existed": false }));
             }
         },
         Command::Drop { name, wait } => return drop(context, &client, &name, wait).await,
-        Command::Rebuild { name, definition, hold, wait } => {
-            rebuild(context, &client, name, definition, (hold, wait)).await?;
-        }
-        Command::Swap { name } => {
+        Command::Rebuild(args) => rebuild(context, &client, args).await?,
+        Command::Swap(NameArgs { name }) => {
             let record = client.connection().swap_index(&name).await?;
             let number = record.active.as_ref().map_or(0, |active| active.number);
             context.print(format!("index {name} now uses version {number}"), show::record(&record))?;
         }
-        Command::Cancel { name } => {
+        Command::Cancel(NameArgs { name }) => {
             let record = client.connection().cancel_index_build(&name).await?;
             context.print(format!("cancelled the rebuild of index {name}"), show::record(&record))?;
         }
@@ -258,9 +235,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             let progress = client.connection().resume_index(&name, skip_row).await?;
             context.print(show::line(&name, &progress), show::progress(&progress))?;
         }
-        Command::Verify { name } => return verify::run(context, &client, &name).await,
-        Command::DeadLetters { name } => dead_letters(context, &client, &name).await?,
-        Command::Replay { name } => {
+        Command::Verify(NameArgs { name }) => return verify::run(context, &client, &name).await,
+        Command::DeadLetters(NameArgs { name }) => dead_letters(context, &client, &name).await?,
+        Command::Replay(NameArgs { name }) => {
             let progress = client.connection().replay_dead_letters(&name).await?;
             let text = format!("{} rows still can't be indexed", progress.dead_letters);
             context.print(text, show::progress(&progress))?;
@@ -269,43 +246,34 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
+async fn find(client: &Client, name: &str) -> Result<Option<IndexRecord>> {
+    Ok(client.connection().index(name).await?.and_then(|status| status.record))
+}
+
 async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> Result<Exit, CliError> {
-    let found = client.connection().index(name).await?.and_then(|status| status.record);
+    let id = find(client, name).await?.map(|record| record.id);
     if !client.connection().drop_index(name).await? {
         return context.finish_drop(&format!("index {name}"), false);
     }
-    let id = found.map(|record| record.id);
-    let still_exists = async || -> Result<bool, Error> {
-        let record = client.connection().index(name).await?.and_then(|status| status.record);
-        Ok(record.is_some_and(|record| Some(record.id) == id))
-    };
-    while wait && still_exists().await? {
+    while wait && find(client, name).await?.is_some_and(|record| Some(record.id) == id) {
         sleep(POLL_INTERVAL).await;
     }
     let suffix = if wait { "" } else { "; its data is being deleted" };
-    context.print(format!("dropped index {name}{suffix}"), json!({ "existed": true }))?;
-    Ok(Exit::Success)
+    context.finish(format!("dropped index {name}{suffix}"), json!({ "existed": true }))
 }
 
-async fn rebuild(
-    context: &CliContext,
-    client: &Client,
-    name: String,
-    definition: DefinitionArgs,
-    (hold, wait): (bool, bool),
-) -> Result<(), CliError> {
+async fn rebuild(context: &CliContext, client: &Client, args: RebuildArgs) -> Result<(), CliError> {
+    let RebuildArgs { name, definition, hold, wait } = args;
     let spec = if definition == DefinitionArgs::default() {
         None
     } else {
-        let found = client.connection().index(&name).await?.and_then(|status| status.record);
-        let active = found.and_then(|record| record.active).and_then(|active| active.spec);
+        let active = find(client, &name).await?.and_then(|record| record.active?.spec);
         let active = active
             .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
         Some(definition.apply_to(active, context.hex)?)
     };
     let mut record = client.connection().rebuild_index(&name, spec, hold).await?;
-    let active = record.active.as_ref().map_or(0, |active| active.number);
-    let number = record.building.as_ref().map_or(active, |building| building.number);
+    let number = newest(&record);
     if wait {
         record = wait_until_built(client, &name, number).await?;
     }
@@ -320,8 +288,9 @@ fn newest(record: &IndexRecord) -> u32 {
 
 /// Creates an index, or rebuilds it if its definition has changed. If `wait` is true, waits until it is
 /// built. Returns the index, and whether it is built.
-async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexRecord, bool), CliError> {
-    let bar = spinner();
+async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexRecord, bool)> {
+    let bar = progress::bar(None, Unit::Items);
+    bar.enable_steady_tick(POLL_INTERVAL);
     let mut has_connected = false;
     loop {
         match client.connection().ensure_index_step(spec).await {
@@ -337,35 +306,28 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
             Err(error) if error.kind == ErrorKind::Unavailable && has_connected => {
                 bar.set_message(error.message)
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
-        bar.tick();
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn spinner() -> ProgressBar {
-    let style = ProgressStyle::with_template("{spinner} {msg} [{elapsed}]");
-    crate::progress::spinner(String::new())
-        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()))
-}
-
 /// Waits until version `number` of an index is built, and shows the progress. If a newer version replaces it
 /// in the meantime, waits for the newer version instead.
-async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<IndexRecord, CliError> {
-    let bar = spinner();
+async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<IndexRecord> {
+    let bar = progress::bar(None, Unit::Items);
+    bar.enable_steady_tick(POLL_INTERVAL);
     loop {
         let (record, progress) = match client.connection().index(name).await {
             Ok(Some(IndexStatus { record: Some(record), progress })) => (record, progress),
-            Ok(_) => return Err(Error::invalid(format!("index {name} was dropped in the meantime")).into()),
+            Ok(_) => return Err(Error::invalid(format!("index {name} was dropped in the meantime"))),
             // The build continues in the cluster even if its progress can't be read at the moment.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 bar.set_message(error.message);
-                bar.tick();
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         };
         let building = match &record.building {
             Some(building) if !record.is_built => building.number,
@@ -375,16 +337,14 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
             _ => {
                 return Err(Error::invalid(format!(
                     "version {number} of index {name} was cancelled in the meantime"
-                ))
-                .into());
+                )));
             }
         };
         let current: Option<&IndexProgress> = progress.iter().find(|one| one.version == building);
         if let Some(halted) = current.filter(|one| one.state == "halted") {
-            return Err(build_halted_error(name, halted).into());
+            return Err(build_halted_error(name, halted));
         }
         bar.set_message(format!("{} rows read", current.map_or(0, |one| one.scanned_rows)));
-        bar.tick();
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -395,14 +355,9 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
     while let Some(from) = next_from.take() {
         let (letters, next) = client.connection().dead_letters(name, from).await?;
         for letter in letters {
+            let key = output::key(&letter.key, context.hex);
             match context.output {
-                OutputFormat::Text => writeln!(
-                    out,
-                    "{}\t{}\t{}",
-                    letter.commit_ts,
-                    output::key(&letter.key, context.hex),
-                    letter.reason
-                )?,
+                OutputFormat::Text => writeln!(out, "{}\t{key}\t{}", letter.commit_ts, letter.reason)?,
                 OutputFormat::Json => writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?,
             }
         }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use bytes::Bytes;
+use itertools::{Itertools, chain};
 use serde_json::{Value, json};
 
 use super::show::{dead_letter_json, dead_letters_text};
@@ -98,14 +98,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         ReadAt::Bounded { max_staleness_ms } => Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)),
         ReadAt::Latest | ReadAt::Snapshot(_) => None,
     };
-    let page_token = hex::decode(args.page_token.unwrap_or_default())
+    let page_token = hex::decode(args.page_token.as_deref().unwrap_or_default())
         .map_err(|error| Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}")))?;
     let request = kvorum_rpc::v1::IndexQuery {
-        search: args.search.unwrap_or_default(),
-        filter: args.filter,
-        order: args.order,
-        group_by: args.group_by,
-        aggregates: args.aggregates,
+        search: args.search.clone().unwrap_or_default(),
+        filter: args.filter.clone(),
+        order: args.order.clone(),
+        group_by: args.group_by.clone(),
+        aggregates: args.aggregates.clone(),
         duplicates: args.duplicates,
         with_rows: args.rows,
         explain: args.explain,
@@ -114,20 +114,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         ..Default::default()
     };
     let query = client.query(&args.name).with_message(request).at_least(args.at_least.unwrap_or_default());
-    print_pages(context, &args.name, query, (args.limit, args.explain)).await
+    print_pages(context, &args, query).await
 }
 
-async fn print_pages(
-    context: &CliContext,
-    name: &str,
-    query: IndexQuery,
-    (limit, explain): (u32, bool),
-) -> Result<Exit, CliError> {
+async fn print_pages(context: &CliContext, args: &Args, mut query: IndexQuery) -> Result<Exit, CliError> {
     let mut out = output::stdout();
-    let (mut query, mut remaining) = (query, limit);
+    let mut remaining = args.limit;
     loop {
         let page = query.clone().limit(remaining.min(PAGE_LIMIT)).page().await?;
-        if explain && remaining == limit {
+        if args.explain && remaining == args.limit {
             for line in &page.explain {
                 match context.output {
                     OutputFormat::Text => eprintln!("{line}"),
@@ -143,7 +138,7 @@ async fn print_pages(
         match page.next.clone().filter(|_| remaining > 0) {
             Some(next) => query = query.page_token(next).at_least(Timestamp::ZERO),
             None => {
-                print_summary(&mut out, context, name, &page, explain)?;
+                print_summary(context, &args.name, &page, args.explain)?;
                 return Ok(if page.halted.is_some() { Exit::Negative } else { Exit::Success });
             }
         }
@@ -153,12 +148,10 @@ async fn print_pages(
 fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result<(), CliError> {
     match context.output {
         OutputFormat::Text => {
-            let parts: Vec<String> =
-                PARTS.iter().flat_map(|name| part_texts(name, item.json.get(*name))).collect();
-            let key = item.key.as_ref().map(|key| output::key(key, context.hex) + "\t").unwrap_or_default();
-            let value =
-                item.value.as_ref().map(|value| format!("\t{}", output::line_bytes(value, context.hex)));
-            writeln!(out, "{key}{}{}", parts.join("\t"), value.unwrap_or_default())?;
+            let key = item.key.as_ref().map(|key| output::key(key, context.hex));
+            let parts = PARTS.iter().flat_map(|name| part_texts(name, item.json.get(*name))).join("\t");
+            let value = item.value.as_ref().map(|value| output::line_bytes(value, context.hex));
+            writeln!(out, "{}", chain!(key, [parts], value).join("\t"))?;
         }
         OutputFormat::Json => {
             let object = Value::from(item.json.clone()).with_some_bytes("key", &item.key, context.hex);
@@ -179,14 +172,8 @@ fn part_texts(name: &str, part: Option<&Value>) -> Vec<String> {
 }
 
 /// Prints warnings, the watermark and the token of the next page.
-fn print_summary(
-    out: &mut impl Write,
-    context: &CliContext,
-    name: &str,
-    page: &QueryPage,
-    explain: bool,
-) -> Result<(), CliError> {
-    let next = page.next.as_ref().map(|token: &Bytes| hex::encode(token));
+fn print_summary(context: &CliContext, name: &str, page: &QueryPage, explain: bool) -> Result<(), CliError> {
+    let next = page.next.as_ref().map(hex::encode);
     let first = page.first_dead_letter.clone().map(|row| kvorum_rpc::v1::DeadLetter {
         key: row.key,
         commit_ts: row.commit_ts.0,
@@ -213,9 +200,8 @@ fn print_summary(
         OutputFormat::Json => {
             let first = first.as_ref().map(|letter| dead_letter_json(letter, context.hex));
             let end = fields!(page => watermark, read_ts, version, halted, dead_letters);
-            writeln!(out, "{}", end.with("first_dead_letter", first).with("page_token", next))?;
+            output::print_line(end.with("first_dead_letter", first).with("page_token", next))?;
         }
     }
-    out.flush()?;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Formats indexes as text and as JSON.
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::objects::{ObjectExt, fields};
@@ -36,9 +37,8 @@ pub(super) fn progress(progress: &IndexProgress) -> Value {
 }
 
 pub(super) fn status_json(status: &IndexStatus) -> Value {
-    let mut object = status.record.as_ref().map(record).unwrap_or_default();
-    object["progress"] = status.progress.iter().map(progress).collect::<Vec<_>>().into();
-    object
+    let object = status.record.as_ref().map(record).unwrap_or_default();
+    object.with("progress", status.progress.iter().map(progress).collect_vec())
 }
 
 pub(super) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
@@ -120,8 +120,8 @@ pub(super) fn status(status: &IndexStatus) -> String {
     }
     lines.extend(status.progress.iter().map(|progress| line(&record.name, progress)));
     for progress in status.progress.iter().filter(|progress| progress.shards.len() > 1) {
-        let shards: Vec<String> = progress.shards.iter().map(u64::to_string).collect();
-        lines.push(format!("version {} is stored in shards {}", progress.version, shards.join(", ")));
+        let shards = progress.shards.iter().join(", ");
+        lines.push(format!("version {} is stored in shards {shards}", progress.version));
     }
     if !record.restart_reason.is_empty() {
         lines.push(format!("rebuilt automatically: {}", record.restart_reason));

@@ -30,8 +30,7 @@ pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Re
         _ => format!("index {name} is wrong: at {watermark}, {count} entries differ\n{}", listed.join("\n")),
     };
     let json = json!({ "rows": rows, "differences": count, "first": listed });
-    context.print(text, json.and(fields!(stored => watermark, version)))?;
-    Ok(if differences.is_empty() { Exit::Success } else { Exit::Negative })
+    context.answer(differences.is_empty(), text, json.and(fields!(stored => watermark, version)))
 }
 
 /// Computes the entries of the index from the rows at the index's watermark.

@@ -13,10 +13,9 @@ use crate::logging::recent_log::RecentLog;
 use crate::logging::traces::TraceExporter;
 
 /// The format of the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum LogFormat {
     /// One line per event.
-    #[default]
     Text,
     /// One JSON object per event.
     Json,

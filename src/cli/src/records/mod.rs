@@ -1,7 +1,6 @@
 //! Reads the records of a file one at a time, from NDJSON, a JSON array, CSV or plain lines.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
@@ -9,13 +8,13 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use serde_json::Value;
 
-use crate::exit::{CliError, file_error};
+use crate::exit::file_error;
 use kvorum_formats::array::ArrayScanner;
 pub use kvorum_formats::input::BadLine;
-use kvorum_formats::input::{self, LineReader, RawLine, trim_line_break};
+use kvorum_formats::input::{self, LineReader, trim_line_break};
 use kvorum_formats::{csv, json};
-use kvorum_types::Error;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use kvorum_types::{Error, Result};
 
 /// The format of a file of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -105,7 +104,7 @@ pub type ParsedRecord = Result<InputRecord, BadLine>;
 pub struct RecordReader {
     input: LineReader,
     layout: RecordLayout,
-    key: Option<String>,
+    args: SourceArgs,
     prefix: Bytes,
 }
 
@@ -130,30 +129,27 @@ impl RecordReader {
     /// # Errors
     /// `Invalid` if the file can't be opened, if `--key` is missing or unknown, or if the header of a CSV
     /// file is invalid.
-    pub fn open(args: &SourceArgs, hex: bool) -> Result<Self, CliError> {
-        let reader: Box<dyn BufRead + Send> = if args.file == Path::new("-") {
-            Box::new(BufReader::new(io::stdin()))
-        } else {
-            let file = File::open(&args.file).map_err(|error| file_error(&args.file, "open", &error))?;
-            Box::new(BufReader::with_capacity(256 * 1024, file))
-        };
-        Self::new(reader, args, hex)
+    pub fn open(args: &SourceArgs, hex: bool) -> Result<Self> {
+        let file = crate::input::open(&args.file).map_err(|error| file_error(&args.file, "open", &error))?;
+        Self::new(Box::new(BufReader::with_capacity(256 * 1024, file)), args, hex)
     }
 
     /// Reads records from `reader` instead of opening the file in `args`.
-    pub fn new(reader: Box<dyn BufRead + Send>, args: &SourceArgs, hex: bool) -> Result<Self, CliError> {
+    pub fn new(reader: Box<dyn BufRead + Send>, args: &SourceArgs, hex: bool) -> Result<Self> {
         let format = args.format();
         if format == FileFormat::Lines && args.key.is_some() {
-            return Err(invalid("--key can't be used with --format lines: the line itself is the key"));
+            return Err(Error::invalid(
+                "--key can't be used with --format lines: the line itself is the key",
+            ));
         }
         if format != FileFormat::Csv && args.delimiter.is_some() {
-            return Err(invalid("--delimiter can only be used with CSV files: add --format csv"));
+            return Err(Error::invalid("--delimiter can only be used with CSV files: add --format csv"));
         }
         let prefix = crate::input::bound(&args.prefix, hex)?;
         let read_error = |error| file_error(&args.file, "read", &error);
         let mut input = LineReader::new(reader).map_err(read_error)?;
-        if input.is_utf_16() {
-            return Err(invalid(format!(
+        if input.is_utf_16 {
+            return Err(Error::invalid(format!(
                 "{} is encoded in UTF-16: convert it, for example with `iconv -f UTF-16 -t UTF-8`",
                 args.name()
             )));
@@ -166,7 +162,7 @@ impl RecordReader {
             FileFormat::Ndjson => RecordLayout::Objects,
             FileFormat::Csv => open_csv(&mut input, args)?,
         };
-        Ok(Self { input, layout, key: args.key.clone(), prefix })
+        Ok(Self { input, layout, args: args.clone(), prefix })
     }
 
     /// Returns whether the next line can be read without waiting for input.
@@ -201,13 +197,11 @@ impl RecordReader {
 
     fn read_line(&mut self) -> io::Result<Option<ParsedRecord>> {
         loop {
-            let Some(next) = self.input.read_line()? else { return Ok(None) };
-            let line = self.input.line();
+            let Some(next) = self.input.next_line()? else { return Ok(None) };
+            let line = self.input.line;
             let record = match next {
-                RawLine::TooLong => {
-                    Err(format!("the line is longer than the limit of {} bytes", input::MAX_LINE_BYTES))
-                }
-                RawLine::Read(bytes) => {
+                Err(reason) => Err(reason),
+                Ok(bytes) => {
                     let bytes = Bytes::from(bytes);
                     let text = bytes.slice_ref(trim_line_break(&bytes));
                     match self.layout {
@@ -226,7 +220,7 @@ impl RecordReader {
     /// Converts a valid JSON object to a record. With `--key`, a field of the object is the key, and `value`
     /// is the value. Without `--key`, the object is a row in the format of `export`, which contains both.
     fn object_record(&self, line: u64, object: &str, value: Bytes) -> Result<InputRecord, String> {
-        match &self.key {
+        match &self.args.key {
             Some(field) => self.record(line, json::key(object, field)?.as_bytes(), value),
             None => {
                 let (key, value) = json::exported_row(object)?;
@@ -255,10 +249,10 @@ impl RecordReader {
 }
 
 impl Iterator for RecordReader {
-    type Item = io::Result<ParsedRecord>;
+    type Item = Result<ParsedRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.read().transpose()
+        self.read().map_err(|error| file_error(&self.args.file, "read", &error)).transpose()
     }
 }
 
@@ -275,39 +269,29 @@ pub fn check_line(value: &[u8], is_first: bool) -> Result<(), &'static str> {
     }
 }
 
-fn invalid(message: impl Into<String>) -> CliError {
-    Error::invalid(message.into()).into()
-}
-
 /// Reads the header of a CSV file and finds the key column.
-fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout, CliError> {
+fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout> {
     let file = args.name();
     let delimiter = args.delimiter.unwrap_or(if args.extension() == "tsv" { b'\t' } else { b',' });
-    let header = match csv::read_row(input, delimiter)
-        .map_err(|error| file_error(&args.file, "read", &error))?
-    {
-        Some(Ok((_, header))) => header,
-        Some(Err(bad)) => {
-            return Err(invalid(format!("invalid header on line {} of {file}: {}", bad.line, bad.reason)));
-        }
-        None => {
-            return Err(invalid(format!("{file} is empty: a CSV file must start with a header")));
-        }
-    };
+    let header = csv::read_row(input, delimiter).map_err(|error| file_error(&args.file, "read", &error))?;
+    let empty = || Error::invalid(format!("{file} is empty: a CSV file must start with a header"));
+    let (_, header) = header.ok_or_else(empty)?.map_err(|BadLine { line, reason }| {
+        Error::invalid(format!("invalid header on line {line} of {file}: {reason}"))
+    })?;
     for (column, name) in header.iter().enumerate() {
         if let Some(earlier) = header[..column].iter().position(|other| other == name) {
-            return Err(invalid(format!(
+            return Err(Error::invalid(format!(
                 "columns {} and {} of {file} are both named {name:?}: rename one in the header on line {}, \
                  or its values would be lost",
                 earlier + 1,
                 column + 1,
-                input.line()
+                input.line
             )));
         }
     }
     let names = header.join(", ");
     let Some(key) = &args.key else {
-        return Err(invalid(format!(
+        return Err(Error::invalid(format!(
             "a CSV file needs --key COLUMN, the column with the key. The columns of {file} are: {names}"
         )));
     };
@@ -318,7 +302,9 @@ fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout, C
             }
             _ => "",
         };
-        return Err(invalid(format!("unknown column {key:?}. The columns of {file} are: {names}{hint}")));
+        return Err(Error::invalid(format!(
+            "unknown column {key:?}. The columns of {file} are: {names}{hint}"
+        )));
     };
     Ok(RecordLayout::Csv { header, key_column, delimiter })
 }

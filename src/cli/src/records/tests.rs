@@ -19,8 +19,7 @@ fn read(format: FileFormat, key: Option<&str>, text: impl Into<Vec<u8>>) -> Vec<
 
 fn rejection(args: &SourceArgs, text: impl Into<Vec<u8>>) -> String {
     match RecordReader::new(Box::new(io::Cursor::new(text.into())), args, false) {
-        Err(CliError::Error(error)) => error.message,
-        Err(CliError::ClosedPipe) => panic!("nothing was written"),
+        Err(error) => error.message,
         Ok(_) => panic!("the file was accepted"),
     }
 }

@@ -1,27 +1,26 @@
 //! `kvorum saga`: define, start, inspect and control sagas.
 //!
-//! The module `definition` reads definitions from files, `schedule` manages schedules, and `show` formats the
-//! output.
+//! The module `schedule` manages schedules, and `show` formats the output.
 
-mod definition;
 mod schedule;
 mod show;
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, file_error};
 use crate::input;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, print_line, stdout};
-use kvorum_client::Client;
+use kvorum_client::{Client, StepResolution};
 use kvorum_rpc::v1::{SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
+use kvorum_types::limits::MAX_SAGA_DEFINITION_BYTES;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,15 +48,9 @@ proto/kvorum/v1/saga.proto for other languages.
 Exit codes of `saga wait` and `saga start --wait`: 1 if the saga ended without being completed, 3 if it is \
 still running at the deadline.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// Store a saga definition, or a new version of it. Repeating the command with the same definition has no
     /// effect.
     Define {
@@ -73,46 +66,15 @@ enum Command {
         name: Option<String>,
     },
     /// Start a saga.
-    Start {
-        /// The name of the definition.
-        name: String,
-        /// A unique ID for the saga. Repeating the command with the same ID has no effect. [default: a random
-        /// ID]
-        id: Option<String>,
-        /// The input, which workers receive with each task; `-` reads standard input, `@FILE` reads a file,
-        /// `@@TEXT` is the literal `@TEXT`.
-        #[arg(long, default_value = "", allow_hyphen_values = true)]
-        input: OsString,
-        /// An attribute by which `saga list` can find the saga. Repeat the option for several attributes.
-        #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
-        attributes: Vec<(String, String)>,
-        /// The version of the definition; 0 selects the latest.
-        #[arg(long, default_value_t = 0)]
-        version: u32,
-        /// The priority, from 0 to 9. Tasks with a higher priority are dispatched first.
-        #[arg(long, default_value_t = 0)]
-        priority: u32,
-        /// Wait until the saga has ended or --deadline has passed.
-        #[arg(long)]
-        wait: bool,
-    },
+    Start(SagaStartArgs),
     /// List sagas.
     List(ListArgs),
     /// Show a saga and the state of its steps.
-    Show {
-        /// The saga's ID.
-        id: String,
-    },
+    Show(IdArgs),
     /// Print the history of a saga.
-    History {
-        /// The saga's ID.
-        id: String,
-    },
+    History(IdArgs),
     /// Wait until a saga has ended or --deadline has passed.
-    Wait {
-        /// The saga's ID.
-        id: String,
-    },
+    Wait(IdArgs),
     /// Send a signal to a saga. The signal is kept until a step waits for it.
     Signal {
         /// The saga's ID.
@@ -130,10 +92,7 @@ enum Command {
     /// Pause a saga, so that no more of its tasks are dispatched.
     Pause(ReasonArgs),
     /// Resume a paused saga.
-    Resume {
-        /// The saga's ID.
-        id: String,
-    },
+    Resume(IdArgs),
     /// Immediately retry every step that is waiting for its next attempt, or whose failure blocks the saga.
     Retry {
         /// The saga's ID.
@@ -165,19 +124,46 @@ enum Command {
         step: String,
     },
     /// Manage cron schedules that start sagas.
-    Schedule {
-        #[command(subcommand)]
-        command: schedule::Command,
-    },
+    #[command(subcommand)]
+    Schedule(schedule::Command),
     /// Manage the rate limits of task queues.
-    Queue {
-        #[command(subcommand)]
-        command: QueueCommand,
-    },
+    #[command(subcommand)]
+    Queue(QueueCommand),
 }
 
 #[derive(clap::Args, Debug)]
-struct ReasonArgs {
+pub struct SagaStartArgs {
+    /// The name of the definition.
+    name: String,
+    /// A unique ID for the saga. Repeating the command with the same ID has no effect. [default: a random
+    /// ID]
+    id: Option<String>,
+    /// The input, which workers receive with each task; `-` reads standard input, `@FILE` reads a file,
+    /// `@@TEXT` is the literal `@TEXT`.
+    #[arg(long, default_value = "", allow_hyphen_values = true)]
+    input: OsString,
+    /// An attribute by which `saga list` can find the saga. Repeat the option for several attributes.
+    #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
+    attributes: Vec<(String, String)>,
+    /// The version of the definition; 0 selects the latest.
+    #[arg(long, default_value_t = 0)]
+    version: u32,
+    /// The priority, from 0 to 9. Tasks with a higher priority are dispatched first.
+    #[arg(long, default_value_t = 0)]
+    priority: u32,
+    /// Wait until the saga has ended or --deadline has passed.
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct IdArgs {
+    /// The saga's ID.
+    id: String,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct ReasonArgs {
     /// The saga's ID.
     id: String,
     /// The reason, shown by `saga show` and `saga history`.
@@ -186,7 +172,7 @@ struct ReasonArgs {
 }
 
 #[derive(clap::Args, Debug)]
-struct ListArgs {
+pub struct ListArgs {
     /// Only sagas with this status: running, paused, compensating, completed, compensated, cancelled or
     /// terminated. `open` selects all sagas that have not ended, and `closed` all that have ended.
     #[arg(long)]
@@ -210,7 +196,7 @@ struct ListArgs {
 }
 
 #[derive(Subcommand, Debug)]
-enum QueueCommand {
+pub enum QueueCommand {
     /// Set the maximum rate at which the cluster dispatches tasks of a queue.
     Set {
         /// The name of the queue.
@@ -223,36 +209,25 @@ enum QueueCommand {
     List,
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    if let Command::Define { file, check } = &args.command {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
+    if let Command::Define { file, check } = &command {
         return define(context, file, *check).await;
     }
     let client = context.client().await?;
-    match args.command {
+    match command {
         Command::Define { .. } => Ok(Exit::Success),
         Command::Definitions { name } => definitions(context, &client, name).await,
-        Command::Start { name, id, input, attributes, version, priority, wait } => {
-            let id = id.unwrap_or_else(|| format!("{name}-{:016x}", rand::random::<u64>()));
-            let start = SagaStart {
-                id,
-                name,
-                version,
-                input: input::value(&input, context.hex)?,
-                attributes: attributes.into_iter().collect(),
-                priority,
-            };
-            start_saga(context, &client, start, wait).await
-        }
+        Command::Start(args) => start_saga(context, &client, args).await,
         Command::List(list_args) => list(context, &client, list_args).await,
-        Command::Show { id } => print_saga(context, &client.connection().saga(&id).await?),
-        Command::Wait { id } => print_ended(context, &client.connection().wait_for_saga(&id).await?),
-        Command::History { id } => history(context, &client, &id).await,
+        Command::Show(IdArgs { id }) => print_saga(context, &client.connection().saga(&id).await?),
+        Command::Wait(IdArgs { id }) => print_ended(context, &client.connection().wait_for_saga(&id).await?),
+        Command::History(IdArgs { id }) => history(context, &client, &id).await,
         Command::Signal { id, name, payload: argument } => {
-            client.connection().signal_saga(&id, &name, input::value(&argument, context.hex)?).await?;
+            client.sagas().signal(&id, &name, input::value(&argument, context.hex)?).await?;
             print_update(context, &id, true, &format!("sent signal {name} to saga {id}"))
         }
         Command::Cancel(args) => {
-            let changed = client.connection().cancel_saga(&args.id, &args.reason).await?;
+            let changed = client.sagas().cancel(&args.id, &args.reason).await?;
             let text = format!(
                 "cancelled saga {}: its completed steps will be compensated, unless its pivot has already taken effect",
                 args.id
@@ -260,7 +235,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             print_update(context, &args.id, changed, &text)
         }
         Command::Terminate(args) => {
-            let changed = client.connection().terminate_saga(&args.id, &args.reason).await?;
+            let changed = client.sagas().terminate(&args.id, &args.reason).await?;
             let (mut last, mut next) = (None, Some(0));
             while let Some(from) = next {
                 let (entries, after) = client.connection().saga_history(&args.id, from).await?;
@@ -271,28 +246,29 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             print_update(context, &args.id, changed, &format!("saga {} is {status}", args.id))
         }
         Command::Pause(args) => {
-            let changed = client.connection().pause_saga(&args.id, &args.reason).await?;
+            let changed = client.sagas().pause(&args.id, &args.reason).await?;
             print_update(context, &args.id, changed, &format!("saga {} is paused", args.id))
         }
-        Command::Resume { id } => {
-            let changed = client.connection().resume_saga(&id).await?;
+        Command::Resume(IdArgs { id }) => {
+            let changed = client.sagas().resume(&id).await?;
             print_update(context, &id, changed, &format!("saga {id} is running"))
         }
         Command::Retry { id, step } => {
-            client.connection().retry_saga(&id, step.as_deref()).await?;
+            client.sagas().retry(&id, step.as_deref()).await?;
             print_update(context, &id, true, &format!("saga {id} is being retried"))
         }
         Command::Resolve { id, step, done, .. } => {
-            client.connection().resolve_saga(&id, &step, done).await?;
+            let resolution = if done { StepResolution::Done } else { StepResolution::NotDone };
+            client.sagas().resolve(&id, &step, resolution).await?;
             let outcome = if done { "done" } else { "not done" };
             print_update(context, &id, true, &format!("step {step} of saga {id} is resolved as {outcome}"))
         }
         Command::Reset { id, step } => {
-            client.connection().reset_saga(&id, &step).await?;
+            client.sagas().reset(&id, &step).await?;
             print_update(context, &id, true, &format!("saga {id} is being reset to step {step}"))
         }
-        Command::Schedule { command } => schedule::run(context, &client, command).await,
-        Command::Queue { command } => queue(context, &client, command).await,
+        Command::Schedule(command) => schedule::run(context, &client, command).await,
+        Command::Queue(command) => queue(context, &client, command).await,
     }
 }
 
@@ -304,19 +280,17 @@ fn print_update(context: &CliContext, id: &str, changed: bool, state: &str) -> R
 }
 
 async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) -> Result<Exit, CliError> {
-    let definition = definition::read(file)?;
+    let text = input::open(file)
+        .and_then(|opened| std::io::read_to_string(opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1)));
+    let definition = kvorum_formats::yaml::parse(&text.map_err(|error| file_error(file, "read", &error))?)?;
     if !check_only {
-        context.client().await?.connection().define_saga(&definition).await?;
+        context.client().await?.sagas().define(&definition).await?;
     }
     print_line(match context.output {
         OutputFormat::Text => {
             let result = if check_only { "is valid" } else { "is stored" };
-            format!(
-                "definition {} version {} {result}\n{}",
-                definition.name(),
-                definition.version(),
-                show::outline(&definition)
-            )
+            let (name, version) = (definition.name(), definition.version());
+            format!("definition {name} version {version} {result}\n{}", show::outline(&definition))
         }
         OutputFormat::Json => definition.to_json(),
     })?;
@@ -325,7 +299,6 @@ async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) 
 
 async fn definitions(context: &CliContext, client: &Client, name: Option<String>) -> Result<Exit, CliError> {
     let found = client.connection().saga_definitions(name.as_deref().unwrap_or_default()).await?;
-    let not_found = found.is_empty();
     match (context.output, &name) {
         (OutputFormat::Json, _) => {
             let all: Vec<_> = found.iter().map(show::definition_json).collect();
@@ -339,16 +312,15 @@ async fn definitions(context: &CliContext, client: &Client, name: Option<String>
         }
         (OutputFormat::Text, None) => print_line(show::definitions_table(&found))?,
     }
-    Ok(if not_found && name.is_some() { Exit::Negative } else { Exit::Success })
+    Ok(if found.is_empty() && name.is_some() { Exit::Negative } else { Exit::Success })
 }
 
-async fn start_saga(
-    context: &CliContext,
-    client: &Client,
-    start: SagaStart,
-    wait: bool,
-) -> Result<Exit, CliError> {
-    let id = start.id.clone();
+async fn start_saga(context: &CliContext, client: &Client, args: SagaStartArgs) -> Result<Exit, CliError> {
+    let SagaStartArgs { name, id, input, attributes, version, priority, wait } = args;
+    let id = id.unwrap_or_else(|| format!("{name}-{:016x}", rand::random::<u64>()));
+    let input = input::value(&input, context.hex)?;
+    let attributes = attributes.into_iter().collect();
+    let start = SagaStart { id: id.clone(), name, version, input, attributes, priority };
     let started = client.connection().start_saga(start).await?;
     if wait {
         return print_ended(context, &client.connection().wait_for_saga(&id).await?);

@@ -107,7 +107,7 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
         Command::Drop { name } => context
             .finish_drop(&format!("schedule {name}"), client.connection().drop_saga_schedule(&name).await?),
         Command::Trigger { name } => {
-            client.connection().trigger_saga_schedule(&name).await?;
+            client.sagas().trigger_schedule(&name).await?;
             context.finish(format!("started a run of schedule {name}"), json!({ "name": name }))
         }
     }

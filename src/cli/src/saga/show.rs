@@ -1,5 +1,6 @@
 //! Formats sagas, their steps and their history as text and as JSON.
 
+use itertools::Itertools;
 use serde_json::Value;
 
 use crate::objects::{ObjectExt, fields};
@@ -36,10 +37,8 @@ pub fn diagram(saga: &SagaView) -> String {
     };
     lines.push(format!("  started {}{ended}", time(saga.created_unix_ms)));
     if !saga.attributes.is_empty() {
-        let mut attributes: Vec<_> =
-            saga.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        attributes.sort();
-        lines.push(format!("  {}", attributes.join("  ")));
+        let attributes = saga.attributes.iter().map(|(name, value)| format!("{name}={value}"));
+        lines.push(format!("  {}", attributes.sorted().join("  ")));
     }
     if !saga.parent.is_empty() {
         lines.push(format!("  child of {}", saga.parent));
@@ -185,5 +184,5 @@ pub fn outline(definition: &Definition) -> String {
         let undone = step.compensation.as_ref().map(|call| format!(", compensated by {}", call.handler));
         format!("  {} {}: {work}{pivot}{}", step.stage + 1, step.name, undone.unwrap_or_default())
     };
-    definition.steps().iter().map(line).collect::<Vec<_>>().join("\n")
+    definition.steps().iter().map(line).join("\n")
 }

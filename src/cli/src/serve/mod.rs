@@ -3,7 +3,6 @@
 pub mod allocator;
 pub mod http;
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{CliContext, TlsArgs, check_address};
+use crate::context::{CliContext, TlsArgs, check_address, variable};
 use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
 use kvorum_client::TlsFiles;
@@ -186,7 +185,7 @@ struct ServeSettings {
 impl ServeSettings {
     fn new(args: Args, tls: TlsArgs, file: Args) -> Result<Self> {
         let mut default = NodeConfig::new(args.data.or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()));
-        let bytes = |flag: Option<u64>, file| flag.or(file).map(mib_to_bytes);
+        let bytes = |flag: Option<u64>, file| flag.or(file).map(|mib| mib.saturating_mul(1 << 20));
         let NodeConfig { timing, changelog, .. } = &mut default;
         timing.hibernate_after = args.hibernate_after.unwrap_or(timing.hibernate_after);
         timing.snapshot_bytes_per_s =
@@ -295,10 +294,6 @@ fn check_cluster_version(version: ClusterVersion) -> Result<()> {
     )))
 }
 
-const fn mib_to_bytes(mib: u64) -> u64 {
-    mib.saturating_mul(1024 * 1024)
-}
-
 /// Deserializes a duration with its unit, such as `90m`.
 fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(from)?;
@@ -316,16 +311,15 @@ pub fn memory_mib(args: &Args) -> Option<u64> {
     Some(args.memory_mib.or(in_file).unwrap_or_else(default_memory_mib))
 }
 
-fn read_file(path: &Path) -> Result<Args, CliError> {
+fn read_file(path: &Path) -> Result<Args> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
-    let file = toml::from_str(&text).map_err(|error| {
+    toml::from_str(&text).map_err(|error| {
         Error::invalid(format!(
             "{} is not a valid configuration: {}",
             path.display(),
             error.to_string().trim_end()
         ))
-    })?;
-    Ok(file)
+    })
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
@@ -334,8 +328,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let ServeSettings { node: mut config, http, probes } =
         ServeSettings::new(args, context.tls.clone(), file)?;
     inject_bug()?;
-    let stop = CancellationToken::new();
-    stop_on_signals(&stop)?;
+    let stop = stop_on_signals()?;
     if stops_on_eof {
         stop_on_stdin_eof(stop.clone())?;
     }
@@ -384,7 +377,7 @@ fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
 #[cfg(feature = "sim-bugs")]
 fn inject_bug() -> Result<()> {
     use kvorum_types::bugs::{self, Bug};
-    let Some(name) = std::env::var("KVORUM_BUG").ok().filter(|name| !name.is_empty()) else { return Ok(()) };
+    let Some(name) = variable("KVORUM_BUG") else { return Ok(()) };
     let bug = Bug::from_name(&name).ok_or_else(|| {
         Error::invalid(format!(
             "KVORUM_BUG={name} is not a known bug; expected one of {:?} or {:?}",
@@ -401,36 +394,35 @@ fn inject_bug() -> Result<()> {
 /// that it must detect.
 #[cfg(not(feature = "sim-bugs"))]
 fn inject_bug() -> Result<()> {
-    match std::env::var("KVORUM_BUG") {
-        Ok(name) if !name.is_empty() => Err(Error::invalid(format!(
-            "KVORUM_BUG={name} has no effect in this build: build with --features sim-bugs"
-        ))),
-        _ => Ok(()),
-    }
+    let Some(name) = variable("KVORUM_BUG") else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "KVORUM_BUG={name} has no effect in this build: build with --features sim-bugs"
+    )))
 }
 
-/// Cancels `stop` at the first SIGTERM or SIGINT.
-pub fn stop_on_signals(stop: &CancellationToken) -> Result<()> {
+/// Returns a token that is cancelled at the first SIGTERM or SIGINT.
+pub fn stop_on_signals() -> Result<CancellationToken> {
     let signal_error = |error| Error::unavailable(format!("can't install a signal handler: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
-    let stop = stop.clone();
+    let stop = CancellationToken::new();
+    let trigger = stop.clone();
     tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        stop.cancel();
+        trigger.cancel();
     });
-    Ok(())
+    Ok(stop)
 }
 
 /// Cancels `stop` at the end of standard input. Reads on a separate thread, because a blocked read on a
 /// thread of the runtime would delay the runtime's shutdown.
 fn stop_on_stdin_eof(stop: CancellationToken) -> Result<()> {
     let wait = move || {
-        let mut ignored = [0_u8; 64];
-        while matches!(std::io::stdin().read(&mut ignored), Ok(read) if read > 0) {}
+        // An error also ends the input.
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         stop.cancel();
     };
     let thread = std::thread::Builder::new().name("stdin".to_string()).spawn(wait);

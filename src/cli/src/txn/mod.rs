@@ -3,20 +3,17 @@
 mod report;
 mod script;
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
+use crate::input;
 use crate::txn::report::{FailedExpectation, StatementResult};
 use kvorum_client::Txn;
-use kvorum_types::Error;
-use kvorum_types::Record;
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_TXN_BYTES;
+use kvorum_types::{Error, Record, Result};
 use script::{Command, Statement};
 
 /// The maximum size of a script. It is large enough for a transaction of the maximum size, even in
@@ -73,29 +70,22 @@ pub struct Args {
     label: Option<String>,
 }
 
+#[derive(derive_more::From)]
 enum ScriptError {
     Error(Error),
     FailedExpectation(FailedExpectation),
 }
 
-impl From<Error> for ScriptError {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
-}
-
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let statements = script::parse(&read(&args.file)?, context.hex)?;
-    if args.read_only
-        && let Some(write) = statements.iter().find(|statement| statement.command.writes())
-    {
+    let first_write = statements.iter().find(|statement| statement.command.writes());
+    if let Some(write) = first_write.filter(|_| args.read_only) {
         return Err(Error::invalid(format!(
             "line {} writes, but the transaction is read-only: remove the line or --read-only",
             write.line
         ))
         .into());
     }
-    let has_writes = statements.iter().any(|statement| statement.command.writes());
     let client = context.client().await?;
     let mut transaction = client.transaction();
     if args.read_only {
@@ -108,34 +98,20 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         transaction = transaction.label(label);
     }
     match transaction.try_run(|txn| execute(txn, &statements)).await {
-        Ok(result) => {
-            report::print_results(context, &result, has_writes)?;
-            Ok(Exit::Success)
-        }
-        Err(ScriptError::FailedExpectation(expectation)) => {
-            report::print_failed_expectation(context, &expectation)?;
-            Ok(Exit::Negative)
-        }
+        Ok(result) => report::print_results(context, &result, first_write.is_some()),
+        Err(ScriptError::FailedExpectation(unmet)) => report::print_failed_expectation(context, &unmet),
         Err(ScriptError::Error(error)) => Err(error.into()),
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, CliError> {
-    let limit = MAX_SCRIPT_BYTES as u64 + 1;
-    let mut script = Vec::new();
-    let read = if file == Path::new("-") {
-        io::stdin().lock().take(limit).read_to_end(&mut script)
-    } else {
-        let opened = File::open(file).map_err(|error| file_error(file, "open", &error))?;
-        opened.take(limit).read_to_end(&mut script)
-    };
-    read.map_err(|error| file_error(file, "read", &error))?;
+fn read(file: &Path) -> Result<Vec<u8>> {
+    let opened = input::open(file).map_err(|error| file_error(file, "open", &error))?;
+    let script = input::read_limited(opened, file, MAX_SCRIPT_BYTES)?;
     if script.len() > MAX_SCRIPT_BYTES {
         return Err(Error::invalid(format!(
             "the script is larger than {MAX_SCRIPT_BYTES} bytes, the limit for a transaction: split it, or \
              use `kvorum import` to write many records without a transaction"
-        ))
-        .into());
+        )));
     }
     Ok(script)
 }
@@ -167,12 +143,7 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                 let found = txn.get(key).await?;
                 if found.as_ref().map(|record| &record.value) != expected.as_ref() {
                     let (key, expected) = (key.clone(), expected.clone());
-                    return Err(ScriptError::FailedExpectation(FailedExpectation {
-                        line,
-                        key,
-                        expected,
-                        found,
-                    }));
+                    return Err(FailedExpectation { line, key, expected, found }.into());
                 }
             }
         }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::context::CliContext;
-use crate::exit::CliError;
+use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
-use crate::output::{self, OutputFormat, print_line, row_line};
+use crate::output::{self, OutputFormat, row_line};
 use kvorum_client::{CommitResult, Row};
 use kvorum_types::Record;
 
@@ -16,35 +16,28 @@ pub fn print_results(
     context: &CliContext,
     result: &CommitResult<Vec<StatementResult>>,
     has_writes: bool,
-) -> Result<(), CliError> {
-    match context.output {
-        OutputFormat::Json => {
-            let results: Vec<Value> =
-                result.value.iter().map(|statement| statement_json(statement, context.hex)).collect();
-            let at = if has_writes { "commit_ts" } else { "read_ts" };
-            Ok(print_line(json!({
-                "committed": true, at: result.commit_ts.0, "attempts": result.attempts, "results": results,
-            }))?)
+) -> Result<Exit, CliError> {
+    let CommitResult { value: statements, commit_ts, attempts, .. } = result;
+    let mut out = output::stdout();
+    if context.output == OutputFormat::Json {
+        let results: Value = statements.iter().map(|one| statement_json(one, context.hex)).collect();
+        let object = json!({ "committed": true, "attempts": attempts, "results": results });
+        writeln!(out, "{}", object.with(if has_writes { "commit_ts" } else { "read_ts" }, commit_ts.0))?;
+    } else {
+        for statement in statements {
+            print_statement(&mut out, statement, context.hex)?;
         }
-        OutputFormat::Text => {
-            let mut out = output::stdout();
-            for statement in &result.value {
-                print_statement(&mut out, statement, context.hex)?;
-            }
-            match (has_writes, result.attempts) {
-                (false, _) => writeln!(out, "read at {}", result.commit_ts)?,
-                (true, 1) => writeln!(out, "committed at {}", result.commit_ts)?,
-                (true, attempts) => {
-                    writeln!(out, "committed at {} after {attempts} attempts", result.commit_ts)?
-                }
-            }
-            out.flush()?;
-            Ok(())
+        match (has_writes, attempts) {
+            (false, _) => writeln!(out, "read at {commit_ts}")?,
+            (true, 1) => writeln!(out, "committed at {commit_ts}")?,
+            (true, _) => writeln!(out, "committed at {commit_ts} after {attempts} attempts")?,
         }
     }
+    out.flush()?;
+    Ok(Exit::Success)
 }
 
-pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation) -> Result<(), CliError> {
+pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation) -> Result<Exit, CliError> {
     let (FailedExpectation { line, key, expected, found }, hex) = (unmet, context.hex);
     let shown =
         |value: Option<&Bytes>| value.map_or("no value".into(), |value| output::line_bytes(value, hex));
@@ -58,7 +51,7 @@ pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation)
         .with("line", *line)
         .with_some_bytes("expected", expected, hex)
         .with("found", found.as_ref().map(|record| objects::record(record, false, hex)));
-    context.print(text, json!({ "committed": false, "unmet": object }))
+    context.answer(false, text, json!({ "committed": false, "unmet": object }))
 }
 
 fn print_statement(out: &mut impl Write, statement: &StatementResult, hex: bool) -> std::io::Result<()> {

@@ -10,8 +10,7 @@ use crate::input;
 use kvorum_client::ScanOptions;
 use kvorum_formats::words::{self, Word};
 use kvorum_rpc::validate;
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Statement {

@@ -12,7 +12,7 @@ use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_client::{Client, Cursor};
 use kvorum_routing::calls::changes::LaggingConsumer;
-use kvorum_types::{Error, Result as Checked};
+use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -24,15 +24,9 @@ Consumers are created by `kvorum watch --consumer NAME`, and by programs that us
 state TRUNCATED means that the consumer fell behind by more than the changelog retention, and has missed \
 changes. Restart it with a scan: `kvorum watch --consumer NAME --restart --since scan`.";
 
-#[derive(clap::Args, Debug)]
-#[command(after_help = EXAMPLES)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Subcommand, Debug)]
-enum Command {
+#[command(after_help = EXAMPLES)]
+pub enum Command {
     /// List the consumers and their lag.
     List,
     /// Acknowledge an event and all events before it. The consumer does not receive them again.
@@ -51,9 +45,9 @@ enum Command {
     },
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     let client = context.client().await?;
-    match args.command {
+    match command {
         Command::List => {
             let consumers = client.connection().consumers().await?;
             let json = json!({ "consumers": consumers.iter().map(as_json).collect::<Vec<_>>() });
@@ -94,12 +88,11 @@ impl fmt::Display for AckToken {
 impl FromStr for AckToken {
     type Err = Error;
 
-    fn from_str(text: &str) -> Checked<Self> {
-        let (epoch, cursor) = match text.split_once('-') {
-            Some((epoch, cursor)) => (Some(epoch), cursor),
-            None => (None, text),
+    fn from_str(text: &str) -> Result<Self> {
+        let Some((epoch, cursor)) = text.split_once('-') else {
+            return Ok(Self { epoch: None, cursor: text.parse()? });
         };
-        let epoch = epoch.map(u64::from_str).transpose().map_err(|error| {
+        let epoch = u64::from_str(epoch).map(Some).map_err(|error| {
             Error::invalid(format!(
                 "the token does not begin with a number ({error}): give the first column of a line of \
                  `kvorum watch --ack manual`"
@@ -109,15 +102,11 @@ impl FromStr for AckToken {
     }
 }
 
-async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Checked<()> {
+async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Result<()> {
+    let missing = || Error::invalid(format!("consumer {name} does not exist: see `kvorum consumer list`"));
     let epoch = match token.epoch {
         Some(epoch) => epoch,
-        None => {
-            let record = client.connection().find_consumer(name).await?.ok_or_else(|| {
-                Error::invalid(format!("consumer {name} does not exist: see `kvorum consumer list`"))
-            })?;
-            record.epoch
-        }
+        None => client.connection().find_consumer(name).await?.ok_or_else(missing)?.epoch,
     };
     client.consumers().acknowledge(name, epoch, &token.cursor).await
 }

@@ -13,12 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::print::{change_object, row_object};
 use crate::context::CliContext;
-use crate::exit::CliError;
 use crate::objects::ObjectExt;
 use crate::output;
 use kvorum_client::ChangeEvent;
 use kvorum_pacing::Backoff;
-use kvorum_types::{Error, Timestamp};
+use kvorum_types::{Error, Result, Timestamp};
 
 /// Runs a shell command for every change of an event.
 pub struct Exec<'a> {
@@ -46,7 +45,7 @@ impl Exec<'_> {
     /// # Errors
     /// `Invalid` if the command can't be started, `Unavailable` if it failed `max_attempts` times for one
     /// change.
-    pub async fn handle(&self, event: &ChangeEvent, stop: &CancellationToken) -> Result<bool, CliError> {
+    pub async fn handle(&self, event: &ChangeEvent, stop: &CancellationToken) -> Result<bool> {
         for input in self.inputs(event) {
             if stop.is_cancelled() || !self.retry(&input, stop).await? {
                 return Ok(false);
@@ -76,13 +75,9 @@ impl Exec<'_> {
         }
     }
 
-    async fn retry(&self, input: &ChangeInput, stop: &CancellationToken) -> Result<bool, CliError> {
-        let what = format!(
-            "{} of {} at {}",
-            input.change,
-            output::line_bytes(input.key.as_bytes(), false),
-            input.commit_ts
-        );
+    async fn retry(&self, input: &ChangeInput, stop: &CancellationToken) -> Result<bool> {
+        let key = output::line_bytes(input.key.as_bytes(), false);
+        let what = format!("{} of {key} at {}", input.change, input.commit_ts);
         let mut failures = 0;
         loop {
             let status = self.run(input).await.map_err(|error| {
@@ -103,14 +98,12 @@ impl Exec<'_> {
                     "the command failed {failures} times for the {what}, last with {status}. The change was \
                      not acknowledged. Fix the command and run `watch` again; a consumer will receive the \
                      whole transaction again"
-                ))
-                .into());
+                )));
             }
             let delay = backoff(failures);
             tracing::warn!(%status, ?delay, "the command failed for the {what}; retrying after a delay");
-            tokio::select! {
-                () = tokio::time::sleep(delay) => {}
-                () = stop.cancelled() => return Ok(false),
+            if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+                return Ok(false);
             }
         }
     }
@@ -147,13 +140,13 @@ mod tests {
     #[derive(Parser)]
     struct Globals {
         #[command(flatten)]
-        args: crate::context::GlobalArgs,
+        args: CliContext,
     }
 
     /// Runs a command in a new directory for a transaction that puts `a` and `b` and deletes `c`. Returns the
     /// result and the content of the file `log`.
-    async fn run_command(command: &str, max_attempts: u32) -> (Result<bool, CliError>, String) {
-        let context = CliContext::new(&Globals::parse_from(["kvorum"]).args).expect("the defaults");
+    async fn run_command(command: &str, max_attempts: u32) -> (Result<bool>, String) {
+        let context = Globals::parse_from(["kvorum"]).args.validate().expect("the defaults");
         let dir = tempfile::tempdir().expect("a temporary directory");
         let command = format!("cd '{}'; {command}", dir.path().display());
         let exec = Exec { context: &context, command: OsStr::new(&command), max_attempts };
@@ -189,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn a_failing_command_is_retried_up_to_the_maximum() {
         let (result, log) = run_command(r#"echo $KVORUM_KEY >>log; test $KVORUM_KEY != b"#, 1).await;
-        let Err(CliError::Error(error)) = result else { panic!("must fail: {result:?}") };
+        let Err(error) = result else { panic!("must fail: {result:?}") };
         assert_eq!((error.kind, log.as_str()), (ErrorKind::Unavailable, "a\nb\n"), "{error}");
         assert!(
             error.message.contains("put of b at 7") && error.message.contains("not acknowledged"),

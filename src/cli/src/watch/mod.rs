@@ -25,7 +25,7 @@ use crate::{input, output, serve};
 use exec::Exec;
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions};
 use kvorum_rpc::convert;
-use kvorum_types::{Error, ErrorKind, KeyRange, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 use print::{AckTokens, Printer};
 
 const EXAMPLES: &str = "\
@@ -126,11 +126,7 @@ fn position(text: &str) -> Result<Since, String> {
         "now" => Since::Now,
         "oldest" => Since::Oldest,
         "scan" => Since::Scan,
-        digits
-            if !digits.is_empty()
-                && digits.len() <= 16
-                && digits.bytes().all(|byte| byte.is_ascii_digit()) =>
-        {
+        digits if (1..=16).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             Since::Timestamp(Timestamp::from_str(digits).map_err(|error| error.to_string())?)
         }
         cursor => Since::Cursor(Cursor::from_str(cursor).map_err(|error| {
@@ -142,7 +138,7 @@ fn position(text: &str) -> Result<Since, String> {
 }
 
 impl Args {
-    fn options(&self, hex: bool) -> Result<SubscribeOptions, CliError> {
+    fn options(&self, hex: bool) -> Result<SubscribeOptions> {
         let mut options = SubscribeOptions::all().since(self.since.clone().unwrap_or_default());
         options.before_images = self.before_images;
         for prefix in &self.prefix {
@@ -152,19 +148,19 @@ impl Args {
             let bound = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
             let range = KeyRange::new(bound(&self.start)?.unwrap_or_default(), bound(&self.end)?);
             if range.is_empty() {
-                return Err(Error::invalid("the range is empty: --end must be greater than --start").into());
+                return Err(Error::invalid("the range is empty: --end must be greater than --start"));
             }
-            options = if options.ranges.is_empty() {
-                options.and_range(range)
-            } else {
-                intersect(options, &range)?
-            };
+            if options.ranges.is_empty() {
+                return Ok(options.and_range(range));
+            }
+            options.ranges = options.ranges.iter().filter_map(|prefix| prefix.intersect(&range)).collect();
+            if options.ranges.is_empty() {
+                return Err(Error::invalid(
+                    "no key with a --prefix can be in the range from --start to --end",
+                ));
+            }
         }
         Ok(options)
-    }
-
-    fn has_no_keys(&self) -> bool {
-        self.prefix.is_empty() && self.start.is_none() && self.end.is_none()
     }
 
     /// Fails if standard output is a pipe, and events would be acknowledged before the reader of the pipe has
@@ -184,31 +180,14 @@ impl Args {
     }
 }
 
-/// Restricts the prefixes to the range of `--start` and `--end`.
-fn intersect(mut options: SubscribeOptions, bounds: &KeyRange) -> Result<SubscribeOptions, CliError> {
-    options.ranges = options.ranges.iter().filter_map(|range| range.intersect(bounds)).collect();
-    if options.ranges.is_empty() {
-        return Err(Error::invalid("no key with a --prefix can be in the range from --start to --end").into());
-    }
-    Ok(options)
-}
-
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let mut options = args.options(context.hex)?;
+    let options = args.options(context.hex)?;
     let output = stdout_type();
     let is_pipe = matches!(output, FileType::Fifo | FileType::Socket);
     args.check_ack_mode(is_pipe)?;
     let client = context.client().await?;
     let consumer = match &args.consumer {
-        Some(name) => {
-            if args.has_no_keys()
-                && let Some(record) = client.connection().find_consumer(name).await?
-                && !record.ranges.is_empty()
-            {
-                options.ranges = convert::subscribed_ranges(record.ranges, Vec::new())?;
-            }
-            Some(open(&client, name, &args, options.clone()).await?)
-        }
+        Some(name) => Some(open(&client, name, &args, options.clone()).await?),
         None => None,
     };
     let changes = match &consumer {
@@ -218,8 +197,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(until) = args.until {
         changes.request_progress(until);
     }
-    let stop = CancellationToken::new();
-    serve::stop_on_signals(&stop)?;
+    let stop = serve::stop_on_signals()?;
     let exec = args.exec.as_deref();
     let watch = Watcher {
         printer: Printer { format: context.output, hex: context.hex, progress: args.progress },
@@ -237,14 +215,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     watch.run(changes, stop).await
 }
 
-async fn open(
-    client: &Client,
-    name: &str,
-    args: &Args,
-    options: SubscribeOptions,
-) -> Result<Consumer, CliError> {
+async fn open(client: &Client, name: &str, args: &Args, mut options: SubscribeOptions) -> Result<Consumer> {
+    let has_no_keys = args.prefix.is_empty() && args.start.is_none() && args.end.is_none();
+    if has_no_keys
+        && let Some(record) = client.connection().find_consumer(name).await?
+        && !record.ranges.is_empty()
+    {
+        options.ranges = convert::subscribed_ranges(record.ranges, Vec::new())?;
+    }
     if args.restart {
-        return Ok(client.consumers().reset(name, options).await?);
+        return client.consumers().reset(name, options).await;
     }
     let consumer = client.consumers().open(name, options).await?;
     // Warn about `--since now` here. The client library warns about all other positions that an existing
@@ -429,28 +409,19 @@ impl Watcher<'_> {
     ///
     /// # Errors
     /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
-    async fn idle_position(&self, consumer: &Consumer) -> Result<Option<Cursor>, CliError> {
+    async fn idle_position(&self, consumer: &Consumer) -> Result<Option<Cursor>> {
         let name = consumer.name();
         let record = match self.client.connection().find_consumer(name).await {
-            Ok(record) => record,
             Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
-            Err(error) => return Err(error.into()),
+            record => record?.ok_or_else(|| {
+                Error::invalid(format!("consumer {name} was dropped: run `watch` again to create it"))
+            })?,
         };
-        match record {
-            None => {
-                Err(Error::invalid(format!("consumer {name} was dropped: run `watch` again to create it"))
-                    .into())
-            }
-            Some(record) if record.epoch != consumer.epoch() => Err(Error::new(
-                ErrorKind::Denied,
-                format!("another process has opened consumer {name}: stop one of the two"),
-            )
-            .into()),
-            Some(record) => {
-                let positions = [&self.printed, &self.idle];
-                Ok(positions.into_iter().flatten().find(|cursor| cursor.encode() == record.cursor).cloned())
-            }
+        if record.epoch != consumer.epoch() {
+            let message = format!("another process has opened consumer {name}: stop one of the two");
+            return Err(Error::denied(message));
         }
+        Ok(self.printed.iter().chain(&self.idle).find(|cursor| cursor.encode() == record.cursor).cloned())
     }
 
     fn is_past(&self, event: &ChangeEvent) -> bool {

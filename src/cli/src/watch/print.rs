@@ -60,13 +60,8 @@ impl Printer {
         };
         match event {
             ChangeEvent::Row(row) => {
-                let (ack, ts) = (first_column(true), row.record.commit_ts);
-                writeln!(
-                    out,
-                    "{ack}{ts}\trow\t{}\t{}",
-                    output::key(&row.key, self.hex),
-                    bytes(&row.record.value)
-                )?;
+                let line = output::row_line(&row.key, &row.record, false, self.hex);
+                writeln!(out, "{}{}\trow\t{line}", first_column(true), row.record.commit_ts)?;
             }
             ChangeEvent::Progress(ts) => writeln!(out, "{}{ts}\tprogress", first_column(true))?,
             ChangeEvent::Changes(changes) => {

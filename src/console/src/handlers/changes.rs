@@ -58,10 +58,7 @@ impl ChangePage {
 pub async fn poll(request: &ApiRequest) -> Result<Value> {
     let wait = Duration::from_millis(request.number("wait_ms", 500..=MAX_WAIT_MS, 10_000)?);
     let (client, prefix) = (request.caller.client().await?, request.key("prefix")?);
-    let after_ts = match request.timestamp("after_ts")? {
-        Some(ts) => ts,
-        None => client.timestamp().await?,
-    };
+    let after_ts = request.timestamp("after_ts", &client).await?;
     let options = SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts));
     let mut stream =
         client.subscribe_bounded(options, kvorum_types::limits::MAX_STREAMED_CHANGES, Oversized::Fail)?;

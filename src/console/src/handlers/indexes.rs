@@ -31,22 +31,13 @@ pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     for record in client.connection().indexes().await?.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
-            if !caller
-                .user
-                .permissions
-                .allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone()))
+            if caller.user.permissions.allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone()))
             {
-                continue;
+                let mut progress = client.connection().index_progress(record.id, number).await?;
+                progress.version = number;
+                let spec = v1::IndexSpec { name: record.name.clone(), ..spec };
+                all.push(ListedIndex { spec, is_active, progress });
             }
-            let progress = v1::IndexProgress {
-                version: number,
-                ..client.connection().index_progress(record.id, number).await?
-            };
-            all.push(ListedIndex {
-                spec: v1::IndexSpec { name: record.name.clone(), ..spec },
-                is_active,
-                progress,
-            });
         }
     }
     Ok(all)

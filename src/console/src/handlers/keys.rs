@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::request::ApiRequest;
 use crate::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
-use kvorum_client::{CasResult, Client, ScanOptions};
+use kvorum_client::{CasResult, ScanOptions};
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after, tuple};
 
@@ -22,13 +22,6 @@ fn record_json(record: &Record, max_bytes: usize) -> Value {
         "has_lease": record.lease != 0,
         "value": payload_json(&record.value, max_bytes),
     })
-}
-
-async fn read_ts(request: &ApiRequest, client: &Client) -> Result<Timestamp> {
-    match request.timestamp("at_ts")? {
-        Some(ts) => Ok(ts),
-        None => client.timestamp().await,
-    }
 }
 
 /// Returns the keys in the folder of `key`. The folder's name ends with the first delimiter after the prefix or, in a
@@ -53,7 +46,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let (prefix, delimiter) = (request.key("prefix")?, request.key("delimiter")?);
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let client = request.caller.client().await?;
-    let at_ts = read_ts(request, &client).await?;
+    let at_ts = request.timestamp("at_ts", &client).await?;
     let range = KeyRange::prefix(prefix.clone());
     // The first key that has not been listed, or `None` at the end.
     let mut next = Some(request.key("from")?.max(prefix.clone()));
@@ -66,16 +59,14 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             if next.as_ref().is_none_or(|next| row.key < next) {
                 continue;
             }
-            let (key, record);
-            (key, record, next) = match folder_of(&row.key, prefix.len(), &delimiter) {
-                Some(folder) => (key_text(&folder.start), None, folder.end),
-                None => (
-                    key_text(&row.key),
-                    Some(record_json(&row.record, PREVIEW_BYTES)),
-                    Some(key_after(&row.key)),
-                ),
-            };
-            entries.push(json!({ "key": key, "record": record }));
+            if let Some(folder) = folder_of(&row.key, prefix.len(), &delimiter) {
+                entries.push(json!({ "key": key_text(&folder.start), "record": null }));
+                next = folder.end;
+            } else {
+                let record = record_json(&row.record, PREVIEW_BYTES);
+                entries.push(json!({ "key": key_text(&row.key), "record": record }));
+                next = Some(key_after(&row.key));
+            }
         }
         next = next.filter(|next| scan.more() && range.contains(next));
     }
@@ -85,7 +76,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
 /// Returns a key with its earlier versions, back to its creation or to the oldest version that is still stored.
 pub async fn get(request: &ApiRequest) -> Result<Value> {
     let (key, client) = (request.key("key")?, request.caller.client().await?);
-    let at_ts = read_ts(request, &client).await?;
+    let at_ts = request.timestamp("at_ts", &client).await?;
     let record = client.get_at(&key, at_ts).await?;
     // With escapes, the value can be six times as long in JSON.
     kvorum_memory::charge(7 * record.as_ref().map_or(0, |record| record.value.len()))?;

@@ -22,18 +22,16 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let (cluster, seconds) = (&request.cluster, request.number("seconds", 0..=HISTORY_S, RECENT_S)?);
     let (sample, cached) =
         tokio::join!(cluster.traffic(seconds), cluster.survey(SURVEY_PATIENCE, SURVEY_AGE_PER_SHARD));
-    let (sample, placement) = (sample?, cached.survey.as_ref().map(|survey| &survey.placement));
+    let (sample, survey) = (sample?, cached.survey.as_ref());
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
     let node = |(record, reply): &(NodeRecord, Result<NodeSample>)| {
-        let mut placed = placement.into_iter().flat_map(|placement| &placement.nodes);
-        let placed = placed.find(|placed| placed.node.as_ref().is_some_and(|node| node.id == record.id.0));
-        node_json(record, reply, placed, end_unix_ms)
+        node_json(record, reply, survey.and_then(|survey| survey.node(record.id.0)), end_unix_ms)
     };
     Ok(json!({
         "cluster_id": cluster.node.members()?.0.to_string(),
         "served_by": cluster.node.record().id.0,
         "nodes": sample.nodes.iter().map(node).collect::<Value>(),
-        "shards": placement.map(|placement| placement.shards.len()),
+        "shards": survey.map(|survey| survey.placement.shards.len()),
         "traffic": traffic_json(&sample, end_unix_ms, seconds),
         "problems": problems::of_cluster(&sample, &cached),
     }))

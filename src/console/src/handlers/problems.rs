@@ -80,16 +80,10 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
         // Unreachable nodes are already listed.
         for problem in reply.problems.iter().filter(|problem| problem.kind != ProblemKind::NodeDown.name()) {
             let document = format!("docs/runbooks/{}.md", problem.runbook);
-            problems.push(if problem.is_warning {
-                warning("nodes", format!("Node {node}: {}.", problem.message), "doctor", &document)
-            } else {
-                critical(
-                    "nodes",
-                    format!("Node {node} is not ready: {}.", problem.message),
-                    "doctor",
-                    &document,
-                )
-            });
+            let state = if problem.is_warning { "" } else { " is not ready" };
+            let severity = if problem.is_warning { warning } else { critical };
+            let message = format!("Node {node}{state}: {}.", problem.message);
+            problems.push(severity("nodes", message, "doctor", &document));
         }
         let mut recent =
             reply.traffic.iter().filter(|interval| interval.start_unix_ms + 10_000 >= sample.unix_ms);
@@ -106,12 +100,8 @@ fn of_shards(survey: &ShardSurvey, unreachable: &BTreeSet<u64>) -> Vec<ConsolePr
     let down =
         |shard: &v1::PlacedShard| shard.voters.iter().filter(|node| unreachable.contains(node)).count();
     let has_majority = |shard: &v1::PlacedShard| 2 * down(shard) < shard.voters.len();
-    let has_stopped = |shard: &v1::PlacedShard| {
-        shard
-            .voters
-            .iter()
-            .any(|node| survey.replica(*node, shard.id).is_some_and(|replica| replica.fault.is_some()))
-    };
+    let has_stopped =
+        |shard: &v1::PlacedShard| shard.voters.iter().any(|node| survey.has_stopped(shard, *node));
     let lags = |shard: &v1::PlacedShard| shard.voters.iter().any(|node| survey.lag_entries(shard, *node) > 0);
     let matching = |what: &str, matches: &dyn Fn(&v1::PlacedShard) -> bool| {
         let ids: Vec<u64> =
@@ -160,12 +150,8 @@ fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProbl
         return Some(critical("indexes", message, &status, BAD_ROWS));
     }
     if let Some(reason) = non_empty(&progress.failing) {
-        return Some(warning(
-            "indexes",
-            format!("Index {name} is not making progress: {reason}."),
-            &status,
-            INDEX_LAG,
-        ));
+        let message = format!("Index {name} is not making progress: {reason}.");
+        return Some(warning("indexes", message, &status, INDEX_LAG));
     }
     if is_behind(last, MAX_INDEX_LAG_MS) {
         let message = format!("Index {name} is more than {} minutes behind.", MAX_INDEX_LAG_MS / 60_000);
@@ -180,15 +166,12 @@ fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProbl
 async fn of_sagas(request: &ApiRequest) -> Result<Option<ConsoleProblem>> {
     let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
     let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS).await?;
-    let (count, has_more) = (paused.sagas.len(), paused.has_more);
-    let message = match count {
+    let message = match paused.sagas.len() {
         0 if paused.is_partial => "The search for paused sagas has timed out.".to_owned(),
         0 => return Ok(None),
         1 => "1 saga is paused, and needs an operator.".to_owned(),
-        _ => format!(
-            "{}{count} sagas are paused, and need an operator.",
-            if has_more { "More than " } else { "" }
-        ),
+        count if paused.has_more => format!("More than {count} sagas are paused, and need an operator."),
+        count => format!("{count} sagas are paused, and need an operator."),
     };
     Ok(Some(warning("sagas", message, "saga list --status paused", SAGA_OPERATIONS)))
 }

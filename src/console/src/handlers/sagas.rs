@@ -32,14 +32,11 @@ impl NewestSagas {
     /// Finds up to `limit` sagas that the caller may read, and that are older than the saga at the position `before`.
     pub async fn find(
         caller: &AdmittedCall,
-        filter: v1::SagaFilter,
+        mut filter: v1::SagaFilter,
         before: Option<(u64, String)>,
         limit: usize,
     ) -> Result<Self> {
-        let filter = v1::SagaFilter {
-            to_unix_ms: before.as_ref().map(|(unix_ms, _)| unix_ms.saturating_add(1)),
-            ..filter
-        };
+        filter.to_unix_ms = before.as_ref().map(|(unix_ms, _)| unix_ms.saturating_add(1));
         let lists = lists(caller, &filter).await?;
         let mut found = Self { sagas: BTreeMap::new(), has_more: false, is_partial: false };
         let search = async {

@@ -71,17 +71,11 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
 }
 
 fn shard_body(survey: &ShardSurvey, shard: &v1::PlacedShard) -> ShardBody {
-    let is_down = |node| {
-        let mut nodes = survey.placement.nodes.iter();
-        nodes.any(|placed| {
-            placed.down_ms.is_some() && placed.node.as_ref().is_some_and(|record| record.id == node)
-        })
-    };
     let replica = |&node: &u64| {
         let lag_entries = survey.lag_entries(shard, node);
-        let state = match survey.replica(node, shard.id) {
-            _ if is_down(node) => "unreachable",
-            Some(replica) if replica.fault.is_some() => "stopped",
+        let state = match survey.node(node) {
+            Some(placed) if placed.down_ms.is_some() => "unreachable",
+            _ if survey.has_stopped(shard, node) => "stopped",
             _ if shard.learners.contains(&node) => "joining",
             _ if lag_entries > 0 => "lagging",
             _ => "ok",

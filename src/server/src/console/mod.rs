@@ -48,9 +48,9 @@ impl ConsoleNode for ConsoleHost {
 
     fn members(&self) -> Result<(ClusterId, Vec<NodeRecord>)> {
         let member = self.core.member()?;
-        let all = member.host().peers().all().into_iter().chain([member.record().clone()]);
+        let all = member.host().peers().all().into_iter().chain([member.record.clone()]);
         let by_id: BTreeMap<NodeId, NodeRecord> = all.map(|node| (node.id, node)).collect();
-        Ok((member.cluster(), by_id.into_values().collect()))
+        Ok((member.cluster, by_id.into_values().collect()))
     }
 
     async fn sample(&self, node: NodeId, request: SampleRequest) -> Result<NodeSample> {

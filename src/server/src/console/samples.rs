@@ -39,9 +39,9 @@ async fn answer(node: Arc<FeatureContext>, request: SampleRequest) -> Result<Nod
     };
     match request {
         SampleRequest::Traffic(since_unix_ms) => {
-            sample.traffic = member.traffic().since(now_unix_ms(), since_unix_ms)
+            sample.traffic = member.traffic.since(now_unix_ms(), since_unix_ms)
         }
-        SampleRequest::Lag(since_unix_ms) => sample.lag = member.lag().since(since_unix_ms),
+        SampleRequest::Lag(since_unix_ms) => sample.lag = member.lag.since(since_unix_ms),
         SampleRequest::Replicas => {
             sample.replicas =
                 member.host().active_groups().iter().filter_map(|group| progress(group)).collect()

@@ -32,7 +32,7 @@ pub fn listen(node: &FeatureContext, new: ListListener) {
 
 pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     deliver(node, &list);
-    let (host, own) = (node.member.host().clone(), node.member.record().id);
+    let (host, own) = (node.member.host().clone(), node.member.record.id);
     let peers: Vec<_> = host.peers().all().into_iter().map(|peer| peer.id).filter(|id| *id != own).collect();
     let Some(permit) = SENDING.try_acquire().ok().filter(|_| !peers.is_empty()) else { return };
     task::spawn(async move {

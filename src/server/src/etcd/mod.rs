@@ -34,8 +34,9 @@ pub fn serve(
     (listener, addr): (TcpListener, SocketAddr),
     settings: &PortSettings,
 ) -> BoxFuture<'static, ()> {
-    task::spawn(core.stopping().clone().run_until_cancelled_owned(advertise(core.clone(), addr)));
-    let window_bytes = u32::try_from(core.config().memory_mib.saturating_mul(128)).unwrap_or(u32::MAX);
+    task::spawn(core.stopping.clone().run_until_cancelled_owned(advertise(core.clone(), addr)));
+    let config = &core.config;
+    let window_bytes = u32::try_from(config.memory_mib.saturating_mul(128)).unwrap_or(u32::MAX);
     let settings = PortSettings {
         version: HttpVersion::Both,
         stream_window_bytes: window_bytes.min(MAX_WINDOW_BYTES),
@@ -43,32 +44,22 @@ pub fn serve(
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });
-    let port = EtcdPort::new(
-        gateway.clone(),
-        host,
-        core.config().etcd_prefix.clone(),
-        core.config().etcd_cors.clone(),
-    );
-    kvorum_gateway::serve(listener, settings, port, core.stopping().clone())
+    let port = EtcdPort::new(gateway.clone(), host, config.etcd_prefix.clone(), config.etcd_cors.clone());
+    kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
 }
 
 /// Publishes the URL for `MemberList`. If the node listens on all addresses, the URL has the host of `--advertise`.
 async fn advertise(core: Arc<NodeLifecycle>, addr: SocketAddr) {
-    let scheme = if core.security().uses_tls() { "https" } else { "http" };
+    let scheme = if core.security.uses_tls() { "https" } else { "http" };
     let url = match core.record().grpc_addr.rsplit_once(':') {
         Some((host, _)) if addr.ip().is_unspecified() => format!("{scheme}://{host}:{}", addr.port()),
         _ => format!("{scheme}://{addr}"),
     };
-    let mut backoff = Backoff::REQUEST;
-    loop {
-        if let Ok(member) = core.member() {
-            match record::call(&member, EtcdRecordCall::Advertise(member.record().id.0, url.clone())).await {
-                Ok(_) => return,
-                Err(error) => tracing::debug!(%error, "can't publish the URL of the etcd API yet; retrying"),
-            }
-        }
-        backoff.wait().await;
-    }
+    let publish = || async {
+        let member = core.member()?;
+        record::call(&member, EtcdRecordCall::Advertise(member.record.id.0, url.clone())).await
+    };
+    Backoff::REQUEST.until_ok("publish the URL of the etcd API yet", publish).await;
 }
 
 struct HostClaims(TxnClaims);
@@ -87,7 +78,7 @@ struct EtcdHost {
 #[tonic::async_trait]
 impl EtcdNode for EtcdHost {
     fn claims(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdClaims>> {
-        let router = TxnRouter::new(Arc::downgrade(&self.core.member()?), self.core.stopping().clone());
+        let router = TxnRouter::new(Arc::downgrade(&self.core.member()?), self.core.stopping.clone());
         Ok(Box::new(HostClaims(TxnClaims::new(
             router,
             unique,
@@ -104,12 +95,12 @@ impl EtcdNode for EtcdHost {
     }
 
     fn exceeds_quota(&self) -> bool {
-        self.core.config().etcd_quota_bytes.is_some_and(|quota| self.core.status().store_bytes > quota)
+        self.core.config.etcd_quota_bytes.is_some_and(|quota| self.core.status().store_bytes > quota)
     }
 
     fn full_disks(&self) -> Vec<u64> {
         let Ok(member) = self.core.member() else { return Vec::new() };
-        member.disk().full_disks().into_iter().map(|(node, _)| node.0).collect()
+        member.disk.full_disks().into_iter().map(|(node, _)| node.0).collect()
     }
 
     fn metrics(&self) -> String {
@@ -118,18 +109,18 @@ impl EtcdNode for EtcdHost {
 
     fn progress_interval(&self) -> Duration {
         // A longer time could overflow an `Instant`.
-        self.core.config().etcd_progress_interval.min(Duration::from_secs(u32::MAX.into()))
+        self.core.config.etcd_progress_interval.min(Duration::from_secs(u32::MAX.into()))
     }
 
     fn announce_list(&self, prefix: Bytes, revision: i64) {
         if let Ok(gate) = self.core.gate() {
-            lists::announce(gate.dispatcher().feature_context(), (prefix, revision));
+            lists::announce(&gate.dispatcher.node, (prefix, revision));
         }
     }
 
     fn listen_for_lists(&self, listener: ListListener) {
         if let Ok(gate) = self.core.gate() {
-            lists::listen(gate.dispatcher().feature_context(), listener);
+            lists::listen(&gate.dispatcher.node, listener);
         }
     }
 
@@ -139,7 +130,7 @@ impl EtcdNode for EtcdHost {
 
     fn identity(&self) -> (u64, u64, Timestamp) {
         let Ok(member) = self.core.member() else { return Default::default() };
-        (member.cluster().0 as u64, member.record().id.0, member.timestamps().newest_seen())
+        (member.cluster.0 as u64, member.record.id.0, member.timestamps.newest_seen())
     }
 
     async fn compact(&self, revision: i64) -> Result<()> {

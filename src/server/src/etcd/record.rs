@@ -40,18 +40,13 @@ pub enum EtcdRecordCall {
 /// Makes a call. Returns the record before the call, and a new timestamp.
 pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
     let deadline = Instant::now() + TIMEOUT;
-    let mut backoff = Backoff::REQUEST;
-    loop {
-        match member.call_system_leader(CALL, &call).await {
-            Ok(reply) => return Ok(reply),
-            Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt) => return Err(error),
-            Err(error) if Instant::now() >= deadline => {
-                return Err(Error::unavailable(format!(
-                    "the leader of the system shard doesn't reply: {error}"
-                )));
-            }
-            Err(_) => backoff.wait().await,
+    let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
+    let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
+    match Backoff::REQUEST.retry(|| member.call_system_leader(CALL, &call), may_retry).await {
+        Err(error) if !is_final(&error) => {
+            Err(Error::unavailable(format!("the leader of the system shard doesn't reply: {error}")))
         }
+        reply => reply,
     }
 }
 

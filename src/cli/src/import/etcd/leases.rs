@@ -77,17 +77,12 @@ impl CopiedLeases {
     }
 
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
+        let connection = self.client.connection();
         // After an interruption, the copy may still exist. If it has expired, it must be deleted first.
-        while self
-            .client
-            .connection()
-            .lease_request_as(SHARED_OWNER, id, What::GrantTtlMs(ttl_ms))
-            .await?
-            .leases
-            .is_empty()
-            && self.client.connection().keep_lease_alive(id).await?.is_none()
+        while connection.lease_request_as(SHARED_OWNER, id, What::GrantTtlMs(ttl_ms)).await?.leases.is_empty()
+            && connection.keep_lease_alive(id).await?.is_none()
         {
-            self.client.connection().revoke_lease(id).await?;
+            connection.revoke_lease(id).await?;
         }
         self.held.lock().insert(id, Instant::now());
         Ok(())

@@ -75,11 +75,11 @@ pub async fn run(
     let (name, revision) = source.identify().await.map_err(unwritten)?;
     let target = ImportTarget::begin(&client, prefix, name, revision, args.replace).await?;
 
-    let (leases, stop) = (CopiedLeases::new(client.clone()), CancellationToken::new());
+    let leases = CopiedLeases::new(client.clone());
     let _renewals = AbortOnDropHandle::new(tokio::spawn(leases.clone().keep_alive()));
     let stats = EtcdImportStats { checked, ..Default::default() };
     let mut import = EtcdImport { source, target, leases, stats, revision };
-    serve::stop_on_signals(&stop)?;
+    let stop = serve::stop_on_signals()?;
     let copied = stop.run_until_cancelled(import.copy()).await;
     copied
         .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
