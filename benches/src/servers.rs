@@ -296,16 +296,16 @@ impl Servers {
         self.pids().try_fold(0, |peak, pid| Ok(read_status(pid, "VmHWM:")?.max(peak)))
     }
 
-    /// Returns the size of the files in a subdirectory of the first node's data directory.
-    pub fn directory_bytes(&self, name: &str) -> Result<u64> {
+    /// Reads all files in a subdirectory of the first node's data directory, and returns their total size.
+    pub fn read_directory(&self, name: &str) -> Result<u64> {
         let mut bytes = 0;
         for entry in fs::read_dir(self.dir.path().join("0").join(name))? {
             let entry = entry?;
-            bytes += match entry.metadata() {
-                Ok(found) if found.is_dir() => {
-                    self.directory_bytes(&format!("{name}/{}", entry.file_name().to_string_lossy()))?
+            bytes += match File::open(entry.path()) {
+                Ok(found) if found.metadata()?.is_dir() => {
+                    self.read_directory(&format!("{name}/{}", entry.file_name().to_string_lossy()))?
                 }
-                Ok(found) => found.len(),
+                Ok(mut found) => std::io::copy(&mut found, &mut std::io::sink())?,
                 // The node has just deleted the file.
                 Err(error) if error.kind() == ErrorKind::NotFound => 0,
                 Err(error) => return Err(error.into()),

@@ -47,7 +47,7 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
     let mut clusters =
         vec![start_and_import("kvorum", &options.kvorum, limited, file.path(), results).await?];
     sleep(PURGE_TIME).await;
-    results.add_figure(LOG_MIB, clusters[0].servers.directory_bytes("log")? as f64 / 1024.0 / 1024.0);
+    results.add_figure(LOG_MIB, clusters[0].servers.read_directory("log")? as f64 / 1024.0 / 1024.0);
     if let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) {
         clusters.push(start_and_import("baseline", baseline, setup, file.path(), results).await?);
     }
@@ -57,6 +57,8 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
             eprintln!("round {round} of {}: {}", options.rounds(), load.name());
             let load = Load { keys: 0..keys, ..load.clone() };
             for cluster in &clusters {
+                // Otherwise, the operating system may have cached only the files of the build that was imported last.
+                cluster.servers.read_directory("store")?;
                 let measurement = async {
                     let measured = measure(&cluster.system, &load, options.length()).await?;
                     // The CPU time includes the compactions that the load has started.
