@@ -231,6 +231,7 @@ fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &N
         timestamps: member.timestamps.clone(),
         row_allowance: ByteSemaphore::new(MemoryPlan::new(config.memory_mib).limit_bytes as u64 / 16),
         gc_watermarks,
+        key_reads: Arc::default(),
         read_indexes: Arc::new(ReadIndexes::new(member.host())),
         closed_timestamps: member.closed_timestamps.clone(),
     }

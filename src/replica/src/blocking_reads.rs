@@ -36,16 +36,6 @@ impl BlockingReads {
         };
         done.map_err(aborted_error)?
     }
-
-    /// Runs a short read, and keeps the permit until the caller has the result. Without a permit, reads on this thread.
-    pub async fn run_now<T: Send + 'static>(
-        &'static self,
-        read: impl FnOnce() -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        // Waiting for a permit could take for ever: its holder may belong to a stream that nobody reads.
-        let Ok(permit) = self.0.try_acquire() else { return read() };
-        task::spawn_blocking(move || (read(), permit)).await.map_err(aborted_error)?.0
-    }
 }
 
 fn aborted_error(error: tokio::task::JoinError) -> Error {
@@ -61,18 +51,16 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_read_keeps_its_permit_until_it_ends() {
         static READS: BlockingReads = BlockingReads::new(1);
-        for is_short in [false, true] {
-            let (finish, finished) = std::sync::mpsc::channel::<()>();
-            let read = move || Ok(finished.recv());
-            let cancelled = if is_short { READS.run_now(read).boxed() } else { READS.run(read).boxed() };
-            assert!(cancelled.now_or_never().is_none());
-            assert_eq!(READS.0.available_permits(), 0);
-            // A caller that is no longer polled doesn't block the next one.
-            let mut stalled = READS.run(|| Ok(1)).boxed();
-            assert!((&mut stalled).now_or_never().is_none());
-            drop(finish);
-            assert_eq!(READS.run(|| Ok(2)).await, Ok(2));
-            assert_eq!(stalled.await, Ok(1));
-        }
+        let (finish, finished) = std::sync::mpsc::channel::<()>();
+        let read = move || Ok(finished.recv());
+        let cancelled = READS.run(read);
+        assert!(cancelled.now_or_never().is_none());
+        assert_eq!(READS.0.available_permits(), 0);
+        // A caller that is no longer polled doesn't block the next one.
+        let mut stalled = READS.run(|| Ok(1)).boxed();
+        assert!((&mut stalled).now_or_never().is_none());
+        drop(finish);
+        assert_eq!(READS.run(|| Ok(2)).await, Ok(2));
+        assert_eq!(stalled.await, Ok(1));
     }
 }

@@ -13,6 +13,7 @@
 
 pub mod blocking_reads;
 pub mod failpoint;
+pub mod key_reads;
 pub mod peer_call;
 pub mod wait_times;
 

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::barrier::BarrierWait;
-use crate::blocking_reads::{BlockingReads, PAGE_READS};
+use crate::blocking_reads::PAGE_READS;
 use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{self, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_raft::{Leadership, ReplicaData};
-use kvorum_storage::engine::{ViewReach, is_not_cached};
+use kvorum_storage::engine::ViewReach;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
@@ -24,12 +24,6 @@ use kvorum_types::{
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Reading this many keys from memory costs less than switching to another thread.
-const MAX_SHORT_READ_KEYS: usize = 4;
-
-/// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
-static COLD_GETS: BlockingReads = BlockingReads::new(16);
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -251,7 +245,11 @@ impl Replica {
             let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
             shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
         };
-        Ok((read_rows(1, read).await?, ready))
+        let size_bytes = |attempt: &ReadAttempt<Option<Record>>| match attempt {
+            ReadAttempt::Read(record) => value_bytes(record),
+            ReadAttempt::Locked(_) => 0,
+        };
+        Ok((self.context.key_reads.run(1, size_bytes, read).await?, ready))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -279,7 +277,11 @@ impl Replica {
             let _hold = &hold;
             read_keys(&replica, reach, &keys, at, &resolved)
         };
-        Ok((read_rows(key_count, read).await?, ready))
+        let size_bytes = |attempt: &ReadAttempt<Vec<Option<Record>>>| match attempt {
+            ReadAttempt::Read(records) => value_bytes(records.iter().flatten()),
+            ReadAttempt::Locked(_) => 0,
+        };
+        Ok((self.context.key_reads.run(key_count, size_bytes, read).await?, ready))
     }
 
     /// Reads one page of rows at `request.at`.
@@ -348,20 +350,8 @@ impl Replica {
     }
 }
 
-/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory. A single key also stays on
-/// this thread if [`COLD_GETS`] is used up.
-async fn read_rows<T: Send + 'static>(
-    key_count: usize,
-    read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    if key_count <= MAX_SHORT_READ_KEYS {
-        match read(ViewReach::Memory) {
-            Err(error) if is_not_cached(&error) => {}
-            result => return result,
-        }
-    }
-    let read = move || read(ViewReach::Disk);
-    if key_count == 1 { COLD_GETS.run_now(read).await } else { PAGE_READS.run(read).await }
+fn value_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+    records.into_iter().map(|record| record.value.len()).sum()
 }
 
 /// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks

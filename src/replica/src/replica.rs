@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::barrier::{Barrier, BarrierWait};
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
+use crate::key_reads::KeyReads;
 use crate::lock_queue::LockWaiter;
 use crate::read_index::ReadIndexes;
 use crate::recent_keys::RecentKeys;
@@ -53,6 +54,7 @@ pub struct ReplicaContext {
     pub row_allowance: ByteSemaphore,
     /// Protects versions from garbage collection while they are read.
     pub gc_watermarks: Arc<GcWatermarks>,
+    pub key_reads: Arc<KeyReads>,
     pub read_indexes: Arc<ReadIndexes>,
     pub closed_timestamps: Arc<ClosedTimestamps>,
     pub round_trips: Arc<RoundTrips>,

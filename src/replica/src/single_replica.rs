@@ -49,6 +49,7 @@ impl SingleReplica {
             timestamps: Timestamps::start(Arc::new(oracle)),
             row_allowance: ByteSemaphore::new(1024 * 1024),
             gc_watermarks: GcWatermarks::new(shard::may_drop),
+            key_reads: Arc::default(),
             read_indexes: Arc::new(ReadIndexes::new(&host)),
             closed_timestamps: Arc::default(),
             round_trips: Arc::default(),

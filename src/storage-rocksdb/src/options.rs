@@ -152,6 +152,13 @@ impl RocksOptions {
             options.set_level_zero_slowdown_writes_trigger(48);
             options.set_level_zero_stop_writes_trigger(64);
         }
+        if family == Family::Current {
+            // After random writes, each compaction of level 0 rewrites the whole next level. So keep the sizes of the levels
+            // close together; see docs/decisions/2026-12-30-cold-keys.md.
+            options.set_level_zero_file_num_compaction_trigger(8);
+            options.set_max_bytes_for_level_base(self.file_bytes.max(self.write_buffer_bytes as u64));
+            options.set_max_bytes_for_level_multiplier(6.0);
+        }
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it
@@ -190,6 +197,8 @@ fn table_format(family: Family) -> BlockBasedOptions {
         blocks.set_block_size(4 * 1024);
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
+        // By default, the index stores complete keys, and is then too large for a small cache.
+        blocks.set_index_block_restart_interval(16);
     }
     blocks
 }

@@ -1,0 +1,194 @@
+//! Decides on which thread keys are read.
+//!
+//! A get first reads only from memory, on the thread of its request. If its row is missing there, the get is *cold*, and is
+//! repeated on a thread for blocking work. A switch of threads costs more than a read from the operating system's cache, so
+//! cold gets that arrive together share a switch:
+//!
+//! ```text
+//! 5 cold gets    ──▶ 5 threads with 1 get each
+//! 128 cold gets  ──▶ 8 threads with 16 gets each
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::blocking_reads::{BlockingReads, PAGE_READS};
+use kvorum_raft::task;
+use kvorum_storage::engine::{ViewReach, is_not_cached};
+use kvorum_types::{Error, Result};
+
+/// Reading this many keys from memory costs less than switching to another thread.
+const MAX_SHORT_READ_KEYS: usize = 4;
+/// After this many misses in a row, only one in this many reads tries the memory first, until one succeeds.
+const MAX_MISSES: usize = 16;
+/// Cold gets that arrive together are divided among this many threads, so that the disk can serve them in parallel.
+const THREADS_PER_BURST: usize = 8;
+
+/// A get reserves memory only after it has its value. Until then, a cold get holds a slot, and a further one for each
+/// [`SLOT_BYTES`] of its value.
+const SLOTS: usize = 1024;
+const SLOT_BYTES: usize = 8 * 1024;
+
+static COLD_GETS: BlockingReads = BlockingReads::new(16);
+
+/// Reads a key, and returns the function that passes the result to the caller.
+type ColdGet = Box<dyn FnOnce() -> Box<dyn FnOnce() + Send> + Send>;
+
+pub struct KeyReads {
+    queue: Mutex<Vec<ColdGet>>,
+    slots: Arc<Semaphore>,
+    /// The number of short reads since the last one that was served from memory.
+    misses: AtomicUsize,
+}
+
+impl Default for KeyReads {
+    fn default() -> Self {
+        Self { queue: Mutex::default(), slots: Arc::new(Semaphore::new(SLOTS)), misses: AtomicUsize::new(0) }
+    }
+}
+
+impl KeyReads {
+    /// Runs a read of `key_count` keys, possibly more than once. `value_bytes` returns the size of its result.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        key_count: usize,
+        value_bytes: fn(&T) -> usize,
+        read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if key_count <= MAX_SHORT_READ_KEYS
+            && let Some(result) = self.try_memory(&read)
+        {
+            return result;
+        }
+        let read = move || read(ViewReach::Disk);
+        if key_count == 1 { self.get_cold(value_bytes, read).await } else { PAGE_READS.run(read).await }
+    }
+
+    fn try_memory<T>(&self, read: impl FnOnce(ViewReach) -> Result<T>) -> Option<Result<T>> {
+        let misses = self.misses.load(Ordering::Relaxed);
+        let result = (misses < MAX_MISSES || misses.is_multiple_of(MAX_MISSES))
+            .then(|| read(ViewReach::Memory))
+            .filter(|result| !result.as_ref().is_err_and(is_not_cached));
+        if result.is_none() {
+            self.misses.fetch_add(1, Ordering::Relaxed);
+        } else if misses > 0 {
+            self.misses.store(0, Ordering::Relaxed);
+        }
+        result
+    }
+
+    /// Reads on this thread if there are not enough slots. Waiting for them could take for ever, because their holders may
+    /// belong to a stream that nobody reads.
+    async fn get_cold<T: Send + 'static>(
+        self: &Arc<Self>,
+        value_bytes: fn(&T) -> usize,
+        read: impl Fn() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return read() };
+        let (reply, replied) = oneshot::channel();
+        self.enqueue(Box::new(move || {
+            let result = read();
+            let further = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
+            let kept = slot.semaphore().clone().try_acquire_many_owned(further).map(|slots| (result, slots));
+            // Sending fails only if the caller has been cancelled.
+            Box::new(move || drop(reply.send((kept, read, slot))))
+        }));
+        let aborted = |_| Error::unavailable("the read was aborted; try again");
+        let (kept, read, _slot) = replied.await.map_err(aborted)?;
+        kept.map_or_else(|_| read(), |(result, _slots)| result)
+    }
+
+    fn enqueue(self: &Arc<Self>, get: ColdGet) {
+        let mut queue = self.queue.lock();
+        queue.push(get);
+        if queue.len() == 1 {
+            drop(queue);
+            // Tokio usually runs this task after the current one, which can add more gets until then.
+            task::spawn(self.clone().run_queued());
+        }
+    }
+
+    async fn run_queued(self: Arc<Self>) {
+        let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
+        let (count, per_thread) = (gets.len(), gets.len().div_ceil(THREADS_PER_BURST));
+        let groups = (0..count).step_by(per_thread).map(|_| gets.by_ref().take(per_thread).collect());
+        join_all(groups.map(run_group)).await;
+    }
+}
+
+/// Wakes the callers together, so that their replies can share a message.
+async fn run_group(gets: Vec<ColdGet>) {
+    let replies = COLD_GETS.run(|| Ok(gets.into_iter().map(|get| get()).collect::<Vec<_>>()));
+    // After an error, the callers see that their channels are closed.
+    for reply in replies.await.into_iter().flatten() {
+        reply();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::{self, ThreadId};
+
+    use futures::FutureExt;
+    use kvorum_storage::engine::not_cached;
+
+    use super::*;
+
+    /// Returns the thread that has read a value of this size.
+    async fn cold_get(reads: &Arc<KeyReads>, size_bytes: usize) -> ThreadId {
+        let read = move |reach| match reach {
+            ViewReach::Memory => Err(not_cached()),
+            ViewReach::Disk => Ok((size_bytes, thread::current().id())),
+        };
+        reads.run(1, |value: &(usize, ThreadId)| value.0, read).await.unwrap().1
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_cold_gets_leaves_the_runtime_in_a_few_groups() {
+        let reads = Arc::default();
+        let mut gets: Vec<_> = (0..128).map(|_| cold_get(&reads, 256).boxed()).collect();
+        assert!(gets.iter_mut().all(|get| get.now_or_never().is_none()));
+        let mut threads = join_all(gets).await;
+        threads.dedup();
+        assert!(
+            threads.len() <= THREADS_PER_BURST && !threads.contains(&thread::current().id()),
+            "{threads:?}"
+        );
+        assert_eq!(reads.slots.available_permits(), SLOTS);
+    }
+
+    #[tokio::test]
+    async fn stalled_callers_hold_limited_memory_and_block_nobody() {
+        let (reads, half_bytes) = (Arc::default(), SLOTS / 2 * SLOT_BYTES);
+        let mut stalled = cold_get(&reads, half_bytes).boxed();
+        assert!((&mut stalled).now_or_never().is_none());
+        while reads.slots.available_permits() > SLOTS / 2 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(cold_get(&reads, half_bytes).await, thread::current().id());
+        assert_ne!(cold_get(&reads, 256).await, thread::current().id());
+        assert_ne!(stalled.await, thread::current().id());
+    }
+
+    #[tokio::test]
+    async fn cancelled_gets_keep_their_slots_until_they_end() {
+        let reads = Arc::default();
+        assert!((0..SLOTS).all(|_| cold_get(&reads, 0).now_or_never().is_none()));
+        assert_eq!(cold_get(&reads, 0).now_or_never(), Some(thread::current().id()));
+        assert_eq!(reads.slots.acquire_many(SLOTS as u32).await.unwrap().num_permits(), SLOTS);
+    }
+
+    #[test]
+    fn the_memory_is_rarely_tried_while_all_reads_miss() {
+        let (reads, mut attempts) = (KeyReads::default(), 0);
+        for _ in 0..10 * MAX_MISSES {
+            reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
+        }
+        assert_eq!(attempts, MAX_MISSES + 9);
+        assert!((0..100).all(|_| reads.try_memory(|_| Ok(())).is_some()));
+    }
+}
