@@ -137,6 +137,7 @@ impl RaftCore {
             // entry in the log as durable, so don't start unless a sync succeeds.
             env.writer.sync().await?;
             let open = move |env: &Env| {
+                env.rows.write_lock.wait_for_splits();
                 let (engine, writer) = (Arc::clone(&env.engine), Arc::clone(&env.writer));
                 let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
                 let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);

@@ -15,6 +15,8 @@ pub(crate) struct RowWriteLock {
     installing: tokio::sync::RwLock<()>,
     /// See `row_deletion::delete_unshared_journals`.
     deleting_journals: Mutex<()>,
+    /// Held from before a split is written until the smaller range is published.
+    splitting: Mutex<()>,
 }
 
 impl RowWriteLock {
@@ -28,6 +30,16 @@ impl RowWriteLock {
 
     pub fn begin_journal_deletion(&self) -> MutexGuard<'_, ()> {
         self.deleting_journals.lock()
+    }
+
+    pub fn begin_split(&self) -> MutexGuard<'_, ()> {
+        self.splitting.lock()
+    }
+
+    /// Blocks until every split that is already in the engine has been published. Call this before a replica takes over
+    /// a range. Otherwise, reads of the shard that was split could see this replica's writes.
+    pub fn wait_for_splits(&self) {
+        drop(self.splitting.lock());
     }
 
     /// Calls `act` while no rows change. Returns `None` without calling it if a snapshot is being installed,

@@ -162,8 +162,8 @@ impl ReplicaData {
         let state = self.state();
         let view = self.view_of(reach)?;
         // Check the range again after creating the view. If it still contains the keys, the view has no
-        // writes of a new shard: the Raft group of a new shard starts only after the smaller range was
-        // published.
+        // writes of a new shard: a new shard writes only after the smaller range was published; see
+        // `RowWriteLock::wait_for_splits`.
         let current = self.state();
         if contains_keys(&state.descriptor.range) && contains_keys(&current.descriptor.range) {
             return Ok((state, view));
@@ -316,6 +316,7 @@ impl ReplicaStateMachine {
         }
         applied.state = Arc::new(state);
         applied.put(&mut batch);
+        let splitting = (!new_shards.is_empty()).then(|| self.rows.write_lock.begin_split());
         let new_shards = self.put_new_shards(&mut batch, new_shards)?;
         self.absorb(&mut batch, &absorbed)?;
         let changes = self.replica.subscribers.changes(&batch);
@@ -338,7 +339,7 @@ impl ReplicaStateMachine {
         }
         self.replica.needed_index.note_applied(&current, &applied);
         self.replica.publish(applied);
-        drop((announced, applying, permission));
+        drop((announced, applying, permission, splitting));
         self.rows.absorbed.complete(&absorbed);
         for (subscriber, keys) in changes {
             for key in keys {
@@ -440,6 +441,7 @@ impl ReplicaStateMachine {
         self.writer.sync().await?;
         let (writer, fence, rows) = (self.writer.clone(), self.fence.clone(), self.rows.clone());
         let install = move || {
+            rows.write_lock.wait_for_splits();
             // If the left neighbour has absorbed this replica, discard the snapshot. The replica will be
             // stopped soon.
             let Some(_permission) = fence.enter() else { return replica.engine.discard_staged(&staged) };

@@ -86,6 +86,37 @@ async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
+    let cluster = Cluster::start(1, Timing::fast()).await;
+    cluster.create_group().await;
+    let (parent, token) = cluster.leader(None).await;
+    put_users(&parent, token, 1..10).await;
+    let env = Arc::clone(&parent.env);
+    let (progress, mut steps) = tokio::sync::mpsc::unbounded_channel();
+    // While the list of new shards is borrowed, the split stalls between its write and its publication.
+    let stall = task::spawn_blocking(move || {
+        let _borrowed = env.rows.new_shards.borrow();
+        progress.send("borrowed").expect("sends");
+        while !progress.is_closed() && !crate::list_groups(&*env.engine).expect("lists").contains(&CHILD) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        progress.send("written").expect("sends");
+        std::thread::sleep(Duration::from_millis(300));
+    });
+    assert_eq!(steps.recv().await, Some("borrowed"));
+    let start_child = async {
+        assert_eq!(steps.recv().await, Some("written"));
+        let range = KeyRange::new(SPLIT_KEY, None);
+        cluster.host(node(1)).create_empty_replica(CHILD, range).await.expect("starts the existing replica");
+        assert_eq!(parent.state().descriptor.range.end.as_deref(), Some(SPLIT_KEY.as_bytes()));
+    };
+    tokio::join!(split(&parent, token, 10), start_child);
+    stall.await.expect("ends");
+    drop(parent);
+    cluster.stop().await;
+}
+
 /// One node was down during a split, and another one fails before the first one has received the new shard.
 /// The new shard needs the vote of the empty replica to elect a leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
