@@ -12,18 +12,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::blocking_reads::{BlockingReads, PAGE_READS};
-use kvorum_raft::task;
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
 const MAX_SHORT_READ_KEYS: usize = 4;
-/// After this many misses in a row, only one in this many reads tries the memory first, until one succeeds.
+/// After this many misses in a row, only one in this many gets tries the memory first, until one succeeds.
 const MAX_MISSES: usize = 16;
 /// Cold gets that arrive together are divided among this many threads, so that the disk can serve them in parallel.
 const THREADS_PER_BURST: usize = 8;
@@ -39,15 +40,18 @@ static COLD_GETS: BlockingReads = BlockingReads::new(16);
 type ColdGet = Box<dyn FnOnce() -> Box<dyn FnOnce() + Send> + Send>;
 
 pub struct KeyReads {
+    /// The node's runtime. A caller of an embedded store may use another one, which can stop before the queue is emptied.
+    runtime: Handle,
     queue: Mutex<Vec<ColdGet>>,
     slots: Arc<Semaphore>,
-    /// The number of short reads since the last one that was served from memory.
+    /// The number of gets since the last one that was served from memory.
     misses: AtomicUsize,
 }
 
 impl Default for KeyReads {
     fn default() -> Self {
-        Self { queue: Mutex::default(), slots: Arc::new(Semaphore::new(SLOTS)), misses: AtomicUsize::new(0) }
+        let (queue, misses) = Default::default();
+        Self { runtime: Handle::current(), queue, slots: Arc::new(Semaphore::new(SLOTS)), misses }
     }
 }
 
@@ -59,20 +63,23 @@ impl KeyReads {
         value_bytes: fn(&T) -> usize,
         read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        if key_count <= MAX_SHORT_READ_KEYS
-            && let Some(result) = self.try_memory(&read)
-        {
-            return result;
-        }
+        let from_memory = match key_count {
+            1 => self.try_memory(&read),
+            2..=MAX_SHORT_READ_KEYS => read_cached(&read),
+            _ => None,
+        };
         let read = move || read(ViewReach::Disk);
-        if key_count == 1 { self.get_cold(value_bytes, read).await } else { PAGE_READS.run(read).await }
+        match from_memory {
+            Some(result) => result,
+            None if key_count == 1 => self.get_cold(value_bytes, read).await,
+            None => PAGE_READS.run(read).await,
+        }
     }
 
     fn try_memory<T>(&self, read: impl FnOnce(ViewReach) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        let result = (misses < MAX_MISSES || misses.is_multiple_of(MAX_MISSES))
-            .then(|| read(ViewReach::Memory))
-            .filter(|result| !result.as_ref().is_err_and(is_not_cached));
+        let tries = misses < MAX_MISSES || misses.is_multiple_of(MAX_MISSES);
+        let result = if tries { read_cached(read) } else { None };
         if result.is_none() {
             self.misses.fetch_add(1, Ordering::Relaxed);
         } else if misses > 0 {
@@ -108,7 +115,7 @@ impl KeyReads {
         if queue.len() == 1 {
             drop(queue);
             // Tokio usually runs this task after the current one, which can add more gets until then.
-            task::spawn(self.clone().run_queued());
+            self.runtime.spawn(self.clone().run_queued().boxed());
         }
     }
 
@@ -118,6 +125,10 @@ impl KeyReads {
         let groups = (0..count).step_by(per_thread).map(|_| gets.by_ref().take(per_thread).collect());
         join_all(groups.map(run_group)).await;
     }
+}
+
+fn read_cached<T>(read: impl FnOnce(ViewReach) -> Result<T>) -> Option<Result<T>> {
+    Some(read(ViewReach::Memory)).filter(|result| !result.as_ref().is_err_and(is_not_cached))
 }
 
 /// Wakes the callers together, so that their replies can share a message.
@@ -133,7 +144,6 @@ async fn run_group(gets: Vec<ColdGet>) {
 mod tests {
     use std::thread::{self, ThreadId};
 
-    use futures::FutureExt;
     use kvorum_storage::engine::not_cached;
 
     use super::*;
@@ -182,8 +192,20 @@ mod tests {
         assert_eq!(reads.slots.acquire_many(SLOTS as u32).await.unwrap().num_permits(), SLOTS);
     }
 
-    #[test]
-    fn the_memory_is_rarely_tried_while_all_reads_miss() {
+    #[tokio::test]
+    async fn a_caller_whose_runtime_stops_blocks_nobody() {
+        let reads = Arc::default();
+        let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        {
+            let _entered = other.enter();
+            assert!(cold_get(&reads, 0).now_or_never().is_none());
+        }
+        other.shutdown_background();
+        assert_ne!(cold_get(&reads, 0).await, thread::current().id());
+    }
+
+    #[tokio::test]
+    async fn the_memory_is_rarely_tried_while_all_reads_miss() {
         let (reads, mut attempts) = (KeyReads::default(), 0);
         for _ in 0..10 * MAX_MISSES {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));

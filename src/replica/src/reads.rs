@@ -270,11 +270,11 @@ impl Replica {
     ) -> Result<(ReadAttempt<Vec<Option<Record>>>, ReadSource)> {
         let ready = self.wait_readable_at(read_ts, deadline).await?;
         let at = read_ts.at;
-        let hold = self.context.gc_watermarks.protect(self.group.id(), at)?;
-        let replica = self.group.replica();
+        let (replica, watermarks) = (self.group.replica(), self.context.gc_watermarks.clone());
         let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
         let read = move |reach| {
-            let _hold = &hold;
+            // The closure must not own the hold: a stalled caller keeps the closure, and would block garbage collection.
+            let _hold = watermarks.protect(replica.group(), at)?;
             read_keys(&replica, reach, &keys, at, &resolved)
         };
         let size_bytes = |attempt: &ReadAttempt<Vec<Option<Record>>>| match attempt {
@@ -389,4 +389,35 @@ fn read_keys(
         }
     }
     Ok(if locks.is_empty() { ReadAttempt::Read(records) } else { ReadAttempt::Locked(locks) })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use kvorum_storage::engine::not_cached;
+    use kvorum_types::codec::keyspace;
+
+    use super::*;
+    use crate::single_replica::SingleReplica;
+
+    #[tokio::test]
+    async fn a_waiting_cold_get_does_not_block_garbage_collection() {
+        let single = SingleReplica::start().await;
+        let (replica, watermarks) = (&single.replica, &single.replica.context.gc_watermarks);
+        let read_ts = ReadTimestamp { at: single.put("a").await, confirm: false };
+        let mut retention = replica.group.state().retention();
+        retention.watermark.safe_point = single.put("a").await;
+        // After these misses, the next get doesn't try the memory.
+        for _ in 0..17 {
+            replica.context.key_reads.run(1, |_: &()| 0, |_| Err(not_cached())).await.expect_err("misses");
+        }
+        let (keys, resolved) = ([keyspace::user_key(b"a")], ResolvedTxns::new());
+        let mut get = replica.get_at(&keys, read_ts, &resolved, Instant::now()).boxed();
+        assert!((&mut get).now_or_never().is_none());
+        watermarks.publish(replica.group.id(), retention);
+        let deletable = watermarks.deletable();
+        assert_eq!(get.await.err().map(|error| error.kind), Some(ErrorKind::TooOld));
+        assert_eq!(watermarks.deletable(), deletable);
+        single.stop().await;
+    }
 }
