@@ -170,9 +170,17 @@ impl Operation {
             | Self::Delete { key }
             | Self::CompareAndSwap { key, .. }
             | Self::Add { key, .. } => vec![key],
-            _ => {
+            Self::Txn(_) => {
                 self.txn_part().map_or_else(Vec::new, |part| part.writes.iter().map(TxnWrite::key).collect())
             }
+            Self::Batch { .. }
+            | Self::AdvanceSafePoint { .. }
+            | Self::Split { .. }
+            | Self::Freeze { .. }
+            | Self::Unfreeze { .. }
+            | Self::Absorb { .. }
+            | Self::DiscardHistory
+            | Self::SetGuard(_) => Vec::new(),
         }
     }
 

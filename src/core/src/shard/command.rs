@@ -109,6 +109,7 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
     {
         return Some(Refusal::OutOfRange);
     }
+    // These operations don't look for earlier attempts, so their ids need no checks.
     if changes_shard(operation) {
         return None;
     }

@@ -77,6 +77,12 @@ impl LockResolver {
         self.txn
     }
 
+    /// Returns whether the driver must send [`TxnEvent::Resend`] to repeat failed calls. Check this after
+    /// every event.
+    pub fn needs_resend(&self) -> bool {
+        self.calls.any_failed()
+    }
+
     /// Handles an event, and appends the resulting actions to `actions`. Returns the result when it is known.
     /// Later events are ignored.
     #[must_use]

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::drive::execute;
 use super::router::TxnRouter;
-use kvorum_core::txn::{LockResolution, LockResolver, TxnEvent};
+use kvorum_core::txn::{LockResolution, LockResolver, TxnAction, TxnEvent};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, Lock, Result, Timestamp};
 
@@ -24,13 +24,20 @@ pub async fn resolve(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
+    run_resolver(|action| execute(router.clone(), lock.txn, action), lock, at, deadline).await
+}
+
+async fn run_resolver(
+    mut send: impl FnMut(TxnAction) -> Option<BoxFuture<'static, TxnEvent>>,
+    lock: &Lock,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<LockResolution> {
     let (mut resolver, mut actions) = LockResolver::start(lock, at);
     let mut in_flight: FuturesUnordered<BoxFuture<'static, TxnEvent>> = FuturesUnordered::new();
     let mut resend_at = None;
     loop {
-        for action in std::mem::take(&mut actions) {
-            in_flight.extend(execute(router.clone(), lock.txn, action));
-        }
+        in_flight.extend(actions.drain(..).filter_map(&mut send));
         let event = tokio::select! {
             Some(event) = in_flight.next() => event,
             () = sleep_until(resend_at.unwrap_or(deadline)), if resend_at.is_some() => TxnEvent::Resend,
@@ -40,15 +47,44 @@ pub async fn resolve(
                 lock.prepare_ts
             ))),
         };
-        match &event {
-            TxnEvent::Failed { .. } | TxnEvent::Moved { .. } => {
-                resend_at.get_or_insert_with(|| Instant::now() + Backoff::URGENT.steady_delay());
-            }
-            TxnEvent::Resend => resend_at = None,
-            _ => {}
-        }
         if let Some(resolution) = resolver.handle(event, &mut actions) {
             return Ok(resolution);
         }
+        if resolver.needs_resend() {
+            resend_at.get_or_insert_with(|| Instant::now() + Backoff::URGENT.steady_delay());
+        } else {
+            resend_at = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt;
+
+    use super::*;
+    use kvorum_core::shard::TxnVisibility;
+    use kvorum_types::{TxnId, TxnStatus};
+
+    #[tokio::test]
+    async fn a_query_is_sent_again_if_it_fails_or_reaches_the_wrong_shard() {
+        let (txn, commit_ts) = (TxnId { seen_ts: Timestamp(10), unique: 1 }, Timestamp(30));
+        let lock = Lock { key: "z".into(), txn, primary: "a".into(), prepare_ts: Timestamp(20) };
+        let mut queries = 0;
+        let send = |action| {
+            let TxnAction::QueryStatus { call, .. } = action else { panic!("unexpected action: {action:?}") };
+            queries += 1;
+            let event = match queries {
+                1 => TxnEvent::Moved { call, shards: Vec::new() },
+                2 => TxnEvent::Failed { call },
+                _ => TxnEvent::Status { call, status: TxnStatus::Committed { commit_ts, spans: Vec::new() } },
+            };
+            Some(std::future::ready(event).boxed())
+        };
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let resolution = run_resolver(send, &lock, Timestamp(50), deadline).await.expect("resolves");
+        assert_eq!((resolution.visibility, queries), (TxnVisibility::Committed { commit_ts }, 3));
     }
 }

@@ -32,6 +32,7 @@ pub fn commit(
         PartCheck::Valid(staged) => staged,
         PartCheck::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
         PartCheck::Aborted(reason) => {
+            // This replaces no decision, because `find_result` has found none.
             if !bugs::on(Bug::RefusalNotRecorded) {
                 record::put(context, primary, &TxnRow::Aborted { reason: reason.clone() });
             }
