@@ -45,13 +45,13 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
                 }
             }
         }
-        // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
-        for group in member.host().groups().into_iter().filter(|group| group.state().frozen.is_none()) {
-            let descriptor = group.state().descriptor.clone();
-            let leader = leader_of(&group).unwrap_or_default();
+        for group in member.host().groups() {
+            let state = group.state();
+            let descriptor = &state.descriptor;
             let newer = shards.get(&descriptor.id).is_some_and(|(known, _)| known.epoch > descriptor.epoch);
-            if !newer {
-                shards.insert(descriptor.id, (descriptor, leader));
+            // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
+            if !newer && state.frozen.is_none() {
+                shards.insert(descriptor.id, (descriptor.clone(), leader_of(&group).unwrap_or_default()));
             }
         }
         let mut shards = without_merged(shards.into_values().collect(), |(shard, _)| shard);

@@ -78,6 +78,14 @@ impl InternalRows {
         self.replicas.containing(key).ok_or_else(|| not_here("the requested shard"))
     }
 
+    /// Returns the range of the shard that contains a key, or `Moved` if this node has no replica of it.
+    pub fn shard_range(&self, key: &[u8]) -> Result<KeyRange> {
+        let replica = self.containing(key)?;
+        let range = replica.group().state().descriptor.range.clone();
+        // The shard may have been split or frozen after it was found.
+        if range.contains(key) { Ok(range) } else { Err(replica.moved(None)) }
+    }
+
     /// Returns a new timestamp, larger than all earlier ones.
     ///
     /// # Errors

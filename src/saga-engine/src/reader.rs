@@ -154,7 +154,7 @@ impl SagaReader<'_> {
             at => Timestamp(at),
         };
         self.clock.note(self.rows.at_most_now(at).await?);
-        let shard = self.rows.containing(start_key)?.group().state().descriptor.range.clone();
+        let shard = self.rows.shard_range(start_key)?;
         let whole = shard.intersect(&keyspace::saga_range()).ok_or_else(|| {
             Error::invalid("the page position is invalid; start without one, and continue with `next`")
         })?;
@@ -204,7 +204,7 @@ impl SagaReader<'_> {
     ///
     /// `Invalid` if the position is invalid. Errors from reads are passed on.
     pub async fn schedules(&self, start_key: &Bytes) -> Result<v1::SagaSchedules> {
-        let shard = self.rows.containing(start_key)?.group().state().descriptor.range.clone();
+        let shard = self.rows.shard_range(start_key)?;
         let whole = shard.intersect(&keyspace::saga_range());
         let (mut reply, page_end) = (v1::SagaSchedules::default(), self.page_end());
         for partition in start_key.get(1).copied().unwrap_or_default()..=u8::MAX {

@@ -56,10 +56,10 @@ impl Node for PeerService {
     }
 
     async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
-        let node =
-            request.into_inner().node.ok_or_else(|| Error::invalid("the request has no node: set `node`"));
-        let (node, member) =
-            (node.and_then(peer_from_proto).map_err(status)?, self.0.member().map_err(status)?);
+        let RetireRequest { node } = request.into_inner();
+        let node = node.ok_or_else(|| Error::invalid("the request has no node: set `node`"));
+        let node = node.and_then(peer_from_proto).map_err(status)?;
+        let member = self.0.member().map_err(status)?;
         respond(member.call_system_leader(placement::RETIRE, &node).await.map(|()| RetireReply {}))
     }
 

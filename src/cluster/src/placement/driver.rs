@@ -144,12 +144,13 @@ impl PlacementDriver {
                     continue;
                 }
             }
-            if self.member.strong_count() == 0 {
-                return;
-            }
+            let Some(member) = self.member.upgrade() else { return };
             every.set_period(INTERVAL);
-            let Ok(round) = self.begin_round(ROUND_TIMEOUT) else { continue };
-            match round.run().await {
+            if !member.leads_system() {
+                continue;
+            }
+            let round = async { self.begin_round(ROUND_TIMEOUT)?.run().await };
+            match round.await {
                 Ok(interval) => every.set_period(interval),
                 Err(error) => tracing::debug!(%error, "can't check the placement of replicas now; retrying"),
             }
@@ -322,7 +323,7 @@ impl DriverRound<'_> {
     pub async fn survey(&self, record: &PlacementRecord) -> Result<Survey> {
         let (member, system) = (&self.member, &self.system);
         system.check_leads()?;
-        let term = self.system.group().leadership().token();
+        let term = system.group().leadership().token();
         let records = self.records(Instant::now() + VERSION_TIMEOUT);
         let version = self.driver.version.get(member.replicas(), records.cluster_version()).await?;
         let mut nodes: BTreeMap<NodeId, NodeRecord> =

@@ -21,7 +21,7 @@ pub struct Survey {
     pub nodes: Vec<NodeRecord>,
     /// The reports of the nodes that have replied.
     pub reports: BTreeMap<NodeId, NodeReport>,
-    /// The ranges of all shards. If the leader of a shard has not replied, the range may be outdated.
+    /// The range of each shard in `picture`. If its leader has not replied, the range may be outdated.
     pub ranges: BTreeMap<ShardId, KeyRange>,
 }
 

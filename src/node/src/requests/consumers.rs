@@ -73,7 +73,7 @@ impl ConsumerState {
         if epoch != self.epoch {
             return Err(Error::denied(format!(
                 "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
-                     with epoch {epoch} is rejected: stop this process, or open the consumer again",
+                 with epoch {epoch} is rejected: stop this process, or open the consumer again",
                 self.epoch
             )));
         }

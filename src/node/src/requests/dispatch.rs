@@ -25,7 +25,9 @@ use kvorum_rpc::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest, Write
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_types::{Direction, Error, Moved, Operation, ReadAt, RequestId, Result, Timestamp, limits};
+use kvorum_types::{
+    Direction, Error, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor, Timestamp, limits,
+};
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
 /// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
@@ -254,9 +256,7 @@ impl Dispatcher {
     }
 
     async fn get_many(&self, keys: Vec<Bytes>, at: ReadAt, deadline: Instant) -> Result<Reply> {
-        let first =
-            keys.first().ok_or_else(|| Error::invalid("the request has no keys: give at least one"))?;
-        let replica = self.containing(first)?;
+        let replica = self.containing(keys.first().ok_or_else(no_keys)?)?;
         let descriptor = replica.group().state().descriptor.clone();
         if let Some(other) = keys.iter().find(|key| !descriptor.range.contains(key)) {
             // All keys of this request must be in one shard. The client's cluster map is probably outdated.
@@ -387,23 +387,31 @@ impl Dispatcher {
 
     /// Returns the replica of the shard that contains `keys`, or an error if they are in different shards.
     fn replica_for(&self, keys: &[&Bytes]) -> Result<Arc<Replica>> {
-        let first =
-            keys.first().ok_or_else(|| Error::invalid("the request has no keys: give at least one"))?;
-        let replica = self.containing(first)?;
-        let state = replica.group().state();
-        let Some(other) = keys.iter().find(|key| !state.descriptor.range.contains(key)) else {
-            return Ok(replica);
-        };
-        let error = Error::invalid(format!(
-            "keys {} and {} are in different shards, but all keys of this request must be in one shard: \
-             use a transaction instead",
-            convert::printable_internal(first),
-            convert::printable_internal(other)
-        ));
-        // The client's map may be outdated, so return the current range of the shard with the error.
-        let shard = Some(state.descriptor.clone());
-        Err(Error { moved: Some(Box::new(Moved { shard, leader: None })), ..error })
+        let replica = self.containing(keys.first().ok_or_else(no_keys)?)?;
+        check_one_shard(&replica.group().state().descriptor, keys)?;
+        Ok(replica)
     }
+}
+
+fn no_keys() -> Error {
+    Error::invalid("the request has no keys: give at least one")
+}
+
+/// Checks that the shard that was found for the first key contains all keys.
+fn check_one_shard(shard: &ShardDescriptor, keys: &[&Bytes]) -> Result<()> {
+    let Some(other) = keys.iter().find(|key| !shard.range.contains(key)) else { return Ok(()) };
+    if *other == keys[0] {
+        // The shard was split or frozen after it was found.
+        return Err(not_here(other));
+    }
+    let error = Error::invalid(format!(
+        "keys {} and {} are in different shards, but all keys of this request must be in one shard: \
+         use a transaction instead",
+        convert::printable_internal(keys[0]),
+        convert::printable_internal(other)
+    ));
+    // The client's map may be outdated, so return the current range of the shard with the error.
+    Err(Error { moved: Some(Box::new(Moved { shard: Some(shard.clone()), leader: None })), ..error })
 }
 
 fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
@@ -417,4 +425,24 @@ fn user_bound(internal: &Bytes) -> Bytes {
 
 fn not_here(key: &Bytes) -> Error {
     internal_rows::not_here(&format!("the shard that contains {}", convert::printable_internal(key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::{Epoch, ErrorKind, KeyRange, ShardId};
+
+    #[test]
+    fn a_write_is_redirected_if_its_shard_has_just_lost_the_key() {
+        let error = |end: &'static str, keys: &[&Bytes]| {
+            let range = KeyRange::new("a", Some(end.into()));
+            let shard = ShardDescriptor { id: ShardId(1), range, epoch: Epoch(2), replicas: Vec::new() };
+            check_one_shard(&shard, keys).err().map(|error| error.kind)
+        };
+        let (left, right) = (Bytes::from("b"), Bytes::from("x"));
+        assert_eq!(error("m", &[&left]), None);
+        assert_eq!(error("m", &[&left, &right]), Some(ErrorKind::Invalid));
+        assert_eq!(error("m", &[&right]), Some(ErrorKind::Moved), "after a split");
+        assert_eq!(error("a", &[&left]), Some(ErrorKind::Moved), "after a freeze");
+    }
 }

@@ -39,8 +39,7 @@ impl TxnClaims {
     /// Acquires or renews the claims, in the order of the keys, so that transactions don't wait for each other in a
     /// cycle. The caller must limit the time.
     pub async fn acquire(&mut self) -> Result<()> {
-        let shards = self.router.shard_ranges(&self.ranges).await?;
-        for shard in shards {
+        for shard in self.router.shard_ranges(&self.ranges).await? {
             let here: Vec<_> =
                 shard.overlapping(&self.ranges).iter().filter_map(|range| range.intersect(&shard)).collect();
             let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
