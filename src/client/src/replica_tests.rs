@@ -1,12 +1,16 @@
 //! Tests that the client balances its reads over the replicas, and avoids replicas that fail. The cluster is
 //! fake.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::fake::{FakeCluster, NodeFault};
+use parking_lot::Mutex;
+
+use crate::fake::{FakeCluster, FakeDialer, NodeFault, new_state};
 use crate::{Client, HedgeAfter, ReadAt, ReadPolicy};
-use kvorum_types::ErrorKind;
-use kvorum_types::NodeId;
+use kvorum_routing::request::SendMode;
+use kvorum_routing::router::Destination;
+use kvorum_types::{Error, ErrorKind, NodeId};
 
 fn endpoints(cluster: &FakeCluster) -> Vec<String> {
     (1..=3).map(|node| cluster.addr(node)).collect()
@@ -59,4 +63,53 @@ async fn hedged_reads_use_the_first_reply() {
     let got = client.get_explained("b", ReadAt::Latest).await.expect("the second replica replies");
     assert_ne!(got.read_info.expect("details of the read").node, NodeId(1));
     assert!(got.route.iter().any(|step| step.contains("sent a hedged read to node")), "{:?}", got.route);
+}
+
+/// Returns a client that has ejected node 2, which is healthy again. Needs a paused clock.
+async fn client_with_ejected_node() -> Client {
+    let mut state = new_state();
+    state.addrs.extend((1..=3).map(|node| (NodeId(node), format!("local-{node}:1"))));
+    state.always.insert(NodeId(2), NodeFault::Reply(ErrorKind::Unavailable));
+    let state = Arc::new(Mutex::new(state));
+    let builder = Client::builder().dialer(Arc::new(FakeDialer(Arc::clone(&state))));
+    let client = builder.endpoints(["local-1:1"]).connect().await.expect("connected");
+    for _ in 0..1000 {
+        if has_ejected_node(&client).await {
+            state.lock().always.clear();
+            return client;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("node 2 was not ejected");
+}
+
+async fn has_ejected_node(client: &Client) -> bool {
+    let got = client.get_explained("b", ReadAt::Latest).await.expect("read");
+    got.route.iter().any(|line| line.contains("ejected"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn bounded_reads_of_several_shards_probe_ejected_nodes() {
+    let client = client_with_ejected_node().await;
+    for _ in 0..50 {
+        client.bounded(Duration::from_secs(5)).get_many(["b", "x"]).await.expect("read");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(!has_ejected_node(&client).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_that_are_never_sent_do_not_block_probes() {
+    let client = client_with_ejected_node().await;
+    let (mode, to) = (SendMode::ReplicaRead(client.connection.routing()), Destination::Key(b"b"));
+    for _ in 0..50 {
+        let sent = client.connection.send_with(mode, to, &|_, _| Err(Error::invalid("test"))).await;
+        sent.expect_err("the request can't be built");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    for _ in 0..50 {
+        client.get("b").await.expect("read");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(!has_ejected_node(&client).await);
 }

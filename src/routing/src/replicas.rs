@@ -31,14 +31,15 @@ pub type LinkResult = Result<Reply, LinkError>;
 /// Chooses a replica for each read of a client. Contains the load balancer and the budget for hedged reads.
 pub struct ReplicaSelector {
     balancer: Mutex<Balancer>,
-    hedging: Option<Mutex<HedgeBudget>>,
+    pub(crate) hedging: Option<Mutex<HedgeBudget>>,
     /// The start of the load balancer's clock.
     began: Instant,
 }
 
 pub struct ChosenReplica {
     pub target: RequestTarget,
-    /// An ejected node that gets a copy of the read as a probe.
+    /// An ejected node that gets a copy of the read as a probe. It must be passed to `send_probe`, because the load
+    /// balancer waits for the outcome before it requests another probe.
     pub probe: Option<RequestTarget>,
     /// The number of replicas among which this one was chosen, or 0 if only the leader can serve the request.
     pub replicas: usize,
@@ -152,7 +153,7 @@ fn load_report(result: &LinkResult) -> (u32, &[u64]) {
 impl ConnectionState {
     /// Chooses the replica for a read. `tried` contains the nodes where earlier attempts failed. Returns
     /// `None` if the cached map doesn't contain the shard.
-    pub fn choose_replica(
+    pub(crate) fn choose_replica(
         &self,
         destination: Destination<'_>,
         reading: &ReadRouting<'_>,
@@ -178,83 +179,49 @@ impl ConnectionState {
         chosen(router.target(destination, selection.node)?, probe)
     }
 
-    /// Sends a read to the chosen replica, and possibly a hedged read to a second replica. Returns the second
-    /// replica if the result is from there.
-    pub async fn call_replica(
-        self: &Arc<Self>,
-        chosen: &ChosenReplica,
+    /// Sends a read to `target`, and to a second replica if `target` is slow and the budget allows it. Returns the
+    /// first successful reply, and the second replica if the result is from there.
+    pub(crate) async fn call_hedged(
+        &self,
+        budget: &Mutex<HedgeBudget>,
+        target: &RequestTarget,
         reading: &ReadRouting<'_>,
         destination: Destination<'_>,
         request: Request,
         until: Instant,
     ) -> (Option<RequestTarget>, LinkResult) {
-        if reading.is_long_poll {
-            if let Some(probe) = &chosen.probe {
-                // A long poll is not copied to the ejected node. Report the probe as cancelled, so that the
-                // balancer soon requests another one.
-                self.replicas.probe_ended(probe.node, ReadOutcome::Cancelled);
-            }
-            return (None, self.call(&chosen.target, request, until).await);
-        }
-        if let Some(probe) = &chosen.probe {
-            self.send_probe(probe, request.clone());
-        }
-        let target = &chosen.target;
-        let Some(hedging) = &self.replicas.hedging else {
-            return (None, self.call_tracked(target, request, until).await);
-        };
         let wait_us = {
-            let mut budget = hedging.lock();
+            let mut budget = budget.lock();
             budget.read_started();
             budget.wait_us()
         };
         let began = Instant::now();
-        let reply = match wait_us {
-            None => (None, self.call_tracked(target, request, until).await),
-            Some(wait_us) => {
-                let hedge_at = began + Duration::from_micros(wait_us);
-                self.call_hedged(chosen, reading, destination, request, hedge_at, until).await
+        let race = async {
+            let Some(wait_us) = wait_us else {
+                return (None, self.call_tracked(target, request, until).await);
+            };
+            let mut first = Box::pin(self.call_tracked(target, request.clone(), until));
+            if let Ok(result) = timeout_at(began + Duration::from_micros(wait_us), &mut first).await {
+                return (None, result);
+            }
+            let second = ReadRouting { prefer: None, ..*reading };
+            let other = self.choose_replica(destination, &second, &[target.node]);
+            let other = other.map(|other| other.target).filter(|other| other.node != target.node);
+            let Some(other) = other.filter(|_| budget.lock().try_spend()) else { return (None, first.await) };
+            reading.explain(|| {
+                format!("node {} is slow: sent a hedged read to node {}", target.node, other.node)
+            });
+            let mut copy = Box::pin(self.call_tracked(&other, request, until));
+            // If one of the two requests fails, wait for the other request.
+            let has_failed = |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
+            tokio::select! {
+                result = &mut first => if has_failed(&result) { (Some(other), copy.await) } else { (None, result) },
+                result = &mut copy => if has_failed(&result) { (None, first.await) } else { (Some(other), result) },
             }
         };
-        hedging.lock().read_ended(as_us(began.elapsed()));
+        let reply = race.await;
+        budget.lock().read_ended(as_us(began.elapsed()));
         reply
-    }
-
-    /// Sends the read to a second replica if the first replica has not replied by `hedge_at`. Returns the
-    /// first successful reply.
-    async fn call_hedged(
-        self: &Arc<Self>,
-        chosen: &ChosenReplica,
-        reading: &ReadRouting<'_>,
-        destination: Destination<'_>,
-        request: Request,
-        hedge_at: Instant,
-        until: Instant,
-    ) -> (Option<RequestTarget>, LinkResult) {
-        let target = &chosen.target;
-        let mut first = Box::pin(self.call_tracked(target, request.clone(), until));
-        if let Ok(result) = timeout_at(hedge_at, &mut first).await {
-            return (None, result);
-        }
-        let second = ReadRouting { prefer: None, ..*reading };
-        let other = self.choose_replica(destination, &second, &[target.node]);
-        let other = other.map(|other| other.target).filter(|other| other.node != target.node);
-        let in_budget = || self.replicas.hedging.as_ref().is_some_and(|hedging| hedging.lock().try_spend());
-        let Some(other) = other.filter(|_| in_budget()) else { return (None, first.await) };
-        reading
-            .explain(|| format!("node {} is slow: sent a hedged read to node {}", target.node, other.node));
-        let mut copy = Box::pin(self.call_tracked(&other, request, until));
-        // If one of the two requests fails, wait for the other request.
-        let has_failed = |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
-        tokio::select! {
-            result = &mut first => if has_failed(&result) { (Some(other), copy.await) } else { (None, result) },
-            result = &mut copy => if has_failed(&result) { (None, first.await) } else { (Some(other), result) },
-        }
-    }
-
-    /// Whether a read needs only [`call_tracked`](Self::call_tracked): no copy is sent, and its latency counts.
-    pub fn needs_one_call(&self, chosen: &ChosenReplica, reading: &ReadRouting<'_>) -> bool {
-        chosen.probe.is_none() && self.replicas.hedging.is_none() && !reading.is_long_poll
     }
 
     /// Sends a read, and reports its result to the load balancer.
@@ -273,7 +240,16 @@ impl ConnectionState {
         }
     }
 
-    fn send_probe(self: &Arc<Self>, target: &RequestTarget, request: Request) {
+    /// Sends a probe in the background. If `build` returns no request for the given header, reports the probe as
+    /// cancelled, so that the load balancer soon requests another one.
+    pub(crate) fn send_probe(
+        self: &Arc<Self>,
+        target: &RequestTarget,
+        build: &dyn Fn(Option<v1::Header>) -> Option<Request>,
+    ) {
+        let Some(request) = build(Some(self.header(None, PROBE_TIMEOUT))) else {
+            return self.replicas.probe_ended(target.node, ReadOutcome::Cancelled);
+        };
         let (shared, target) = (Arc::clone(self), target.clone());
         tokio::spawn(async move {
             let sent = Instant::now();

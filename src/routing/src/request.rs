@@ -140,6 +140,8 @@ impl ConnectionState {
             SendMode::Write => (Some(self.new_id(until).await?), None),
             SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => (Some(*id), None),
         };
+        // A long poll is neither timed nor copied to other nodes.
+        let timed_read = read.filter(|reading| !reading.is_long_poll);
         let mut attempts = Attempts::new(mode);
         let mut tried: Vec<NodeId> = Vec::new();
         let mut made = 0;
@@ -162,17 +164,19 @@ impl ConnectionState {
                 None => until,
             };
             made += 1;
+            if let Some(probe) = &chosen.probe {
+                self.send_probe(probe, &|header| timed_read.and_then(|_| build(header, probe).ok()));
+            }
             let target = &chosen.target;
             let header = self.header(id, attempt_until - now);
             let request = build(Some(header), target).map_err(|e| attempts.final_error(e))?;
-            let (hedged, result) = match read {
-                None => (None, self.call(target, request, attempt_until).await),
-                Some(reading) if self.needs_one_call(&chosen, reading) => {
-                    (None, self.call_tracked(target, request, attempt_until).await)
-                }
-                // Boxed because this future is large and rarely needed.
-                Some(reading) => {
-                    Box::pin(self.call_replica(&chosen, reading, destination, request, attempt_until)).await
+            let (hedged, result) = match (timed_read, &self.replicas.hedging) {
+                (None, _) => (None, self.call(target, request, attempt_until).await),
+                (Some(_), None) => (None, self.call_tracked(target, request, attempt_until).await),
+                (Some(reading), Some(budget)) => {
+                    let call = self.call_hedged(budget, target, reading, destination, request, attempt_until);
+                    // Boxed because this future is large and rarely needed.
+                    Box::pin(call).await
                 }
             };
             let target = hedged.as_ref().unwrap_or(target);
@@ -339,7 +343,7 @@ impl ConnectionState {
         Ok(ts)
     }
 
-    fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {
+    pub(crate) fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {
         // Give the node a slightly earlier deadline, so that its reply arrives in time.
         let served = left - (left / 20).min(Duration::from_millis(100));
         v1::Header {

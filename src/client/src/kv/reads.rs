@@ -219,8 +219,7 @@ impl MultiGet<'_> {
         // keys at the same timestamp, and no second round is needed.
         let one_node = match at {
             ReadAt::Bounded { .. } if groups.len() > 1 => {
-                let destination = Destination::Key(&keys[groups[0][0]]);
-                shared.choose_replica(destination, &reading, &[]).map(|chosen| chosen.target.node)
+                shared.choose_preferred(&keys[groups[0][0]], at, &reading)
             }
             _ => None,
         };

@@ -193,11 +193,8 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if there is nothing to retry.
     pub async fn retry(self, id: &str, step: Option<&str>) -> Result<()> {
-        self.client
-            .connection
-            .send_control(new_control(id, "retry", step.unwrap_or_default()))
-            .await
-            .map(drop)
+        let control = new_control(id, "retry", step.unwrap_or_default());
+        self.client.connection.send_control(control).await.map(drop)
     }
 
     /// Resolves a step that blocks a saga: a pivot whose outcome is unknown, or a step that has failed permanently.

@@ -14,7 +14,7 @@ use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
-use kvorum_types::{Error, ReadAt, Record, Result, Timestamp};
+use kvorum_types::{Error, NodeId, ReadAt, Record, Result, Timestamp};
 
 impl Connection {
     /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
@@ -73,6 +73,23 @@ impl Connection {
 }
 
 impl ConnectionState {
+    /// Chooses a replica of `key` as the preferred node of several reads. These reads bypass the load balancer, so a
+    /// probe that is due is sent here.
+    pub fn choose_preferred(
+        self: &Arc<Self>,
+        key: &Bytes,
+        at: ReadAt,
+        reading: &ReadRouting<'_>,
+    ) -> Option<NodeId> {
+        let chosen = self.choose_replica(Destination::Key(key), reading, &[])?;
+        if let Some(probe) = &chosen.probe {
+            let (at_ts, max_staleness_ms) = level_to_proto(at);
+            let get = |header| v1::GetRequest { header, key: key.clone(), at_ts, max_staleness_ms };
+            self.send_probe(probe, &|header| Some(Request::Get(get(header))));
+        }
+        Some(chosen.target.node)
+    }
+
     /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
     pub async fn get_from_shard(
         self: &Arc<Self>,
