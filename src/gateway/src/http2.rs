@@ -35,6 +35,7 @@ const HUFFMAN_X: u8 = 0xfc;
 /// Follows the frames in both directions of a connection. Leaves HTTP/1 connections unchanged.
 #[derive(Default)]
 pub struct Http2Filter {
+    /// Counts the first bytes up to the length of the preface. HTTP/1 counts too, or its connections would time out.
     pub preface_bytes: usize,
     is_http1: bool,
     received: FrameCursor,

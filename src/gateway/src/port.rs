@@ -78,7 +78,8 @@ impl PortSettings {
     }
 }
 
-/// Serves a port until `stopping` is cancelled, and then waits for the calls in progress.
+/// Serves a port until `stopping` is cancelled, and then waits for the calls in progress. Dropping the future closes
+/// all connections, and aborts their calls.
 pub fn serve(
     listener: TcpListener,
     settings: PortSettings,
@@ -86,15 +87,15 @@ pub fn serve(
     stopping: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        // If this future is dropped, the connections are closed, too.
-        let stopping = stopping.child_token();
-        let _guard = stopping.clone().drop_guard();
+        let (stopping, aborted) = (stopping.child_token(), CancellationToken::new());
+        let _guards = (aborted.clone().drop_guard(), stopping.clone().drop_guard());
         let open = TaskTracker::new();
         let incoming =
             connections::incoming(listener, settings.tls.clone(), settings.version, settings.slots.clone());
         let accept = incoming.for_each(|connection| {
             let service = layers::stack(handler.clone());
-            open.spawn(serve_connection(connection, settings.clone(), service, stopping.child_token()));
+            let stopping = stopping.child_token();
+            open.spawn(serve_connection(connection, settings.clone(), service, stopping, aborted.clone()));
             std::future::ready(())
         });
         stopping.run_until_cancelled(accept).await;
@@ -108,6 +109,7 @@ async fn serve_connection(
     settings: PortSettings,
     service: impl PortService,
     stopping: CancellationToken,
+    aborted: CancellationToken,
 ) {
     let connection = Arc::new(stream.info(settings.stream_window_bytes as usize));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
@@ -123,7 +125,7 @@ async fn serve_connection(
         ended = &mut served => ended,
         () = stopping.cancelled() => {
             served.as_mut().graceful_shutdown();
-            served.await
+            aborted.run_until_cancelled(served).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = ended {

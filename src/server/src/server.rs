@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::features::FEATURES;
 use crate::http::NodeHandle;
@@ -35,7 +35,7 @@ pub struct Node {
     addr: SocketAddr,
     etcd_addr: Option<SocketAddr>,
     temporal_addr: Option<SocketAddr>,
-    server: Option<JoinHandle<()>>,
+    server: AbortOnDropHandle<()>,
 }
 
 impl Node {
@@ -77,8 +77,8 @@ impl Node {
             let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
             task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping.clone()));
             task::spawn(core.security.clone().reload_certificates(core.stopping.clone()));
-            let server = task::spawn(async { drop(ports.await) });
-            Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server: Some(server) })
+            let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
+            Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server })
         })
     }
 
@@ -140,19 +140,17 @@ impl Node {
     }
 
     /// Stops the node: rejects new requests, transfers the leadership of its shards to other nodes, flushes
-    /// the store, and waits a few seconds for open requests to end.
+    /// the store, and waits a few seconds for open requests to end. Then it closes the remaining connections.
     ///
     /// # Errors
     ///
     /// Returns an error if the store can't be flushed. Even then, no acknowledged write is lost.
     pub async fn shutdown(mut self) -> Result<()> {
         let stopped = self.core.shutdown().await;
-        if let Some(server) = self.server.take() {
-            match tokio::time::timeout(DRAIN_TIMEOUT, server).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::error!(%error, "the gRPC server failed during shutdown"),
-                Err(_) => tracing::warn!("aborted open calls after the shutdown timeout"),
-            }
+        match tokio::time::timeout(DRAIN_TIMEOUT, &mut self.server).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "the gRPC server failed during shutdown"),
+            Err(_) => tracing::warn!("aborted open calls after the shutdown timeout"),
         }
         stopped
     }
@@ -161,9 +159,6 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.core.stop_in_background();
-        if let Some(server) = &self.server {
-            server.abort();
-        }
     }
 }
 
@@ -252,5 +247,53 @@ fn advertised(configured: Option<&str>, listening: SocketAddr) -> Result<String>
              at which clients and other nodes reach this node"
         ))),
         None => Ok(listening.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const SETTINGS_ACK: [u8; 2] = [4, 1];
+    const PING: [u8; 2] = [6, 0];
+    const PING_ACK_HEADER: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0];
+
+    /// Returns the payload of the next HTTP/2 frame with this type and these flags.
+    async fn next_frame(stream: &mut TcpStream, type_and_flags: [u8; 2]) -> std::io::Result<Vec<u8>> {
+        loop {
+            let mut header = [0; 9];
+            stream.read_exact(&mut header).await?;
+            let mut payload = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
+            stream.read_exact(&mut payload).await?;
+            if header[3..5] == type_and_flags {
+                return Ok(payload);
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_shutdown_closes_the_connections_that_remain_after_its_timeout() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let config =
+            NodeConfig { in_memory: true, listen: "127.0.0.1:0".into(), ..NodeConfig::new(directory.path()) };
+        let node = Node::start(config).await.expect("started");
+        let mut stream = TcpStream::connect(node.grpc_addr()).await.expect("connected");
+        stream.write_all(PREFACE_AND_SETTINGS).await.expect("sent");
+        next_frame(&mut stream, SETTINGS_ACK).await.expect("the handshake");
+
+        node.shutdown().await.expect("stopped");
+
+        // A graceful shutdown waits for the reply to its ping. Reply only to later pings, which are keep-alives.
+        next_frame(&mut stream, PING).await.expect("the ping of the shutdown");
+        let closed = async {
+            while let Ok(payload) = next_frame(&mut stream, PING).await {
+                let _ = stream.write_all(&[PING_ACK_HEADER, &payload].concat()).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), closed).await.expect("the node closes the connection");
     }
 }
