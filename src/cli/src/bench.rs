@@ -243,3 +243,17 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result
     });
     context.finish(text, json)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latencies_outside_the_bounds_can_be_merged() {
+        let (mut total, mut client) = (BenchStats::new(), BenchStats::new());
+        client.latencies.saturating_record(0);
+        client.latencies.saturating_record(u64::MAX);
+        total.add(client);
+        assert_eq!(total.latencies.len(), 2);
+    }
+}

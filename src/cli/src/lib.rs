@@ -303,6 +303,23 @@ mod tests {
     }
 
     #[test]
+    fn all_commands_and_arguments_have_help() {
+        let cli = Cli::command();
+        for name in ["backup", "consumer", "index", "lease", "role", "saga", "timestamp", "user"] {
+            let examples = cli.find_subcommand(name).and_then(clap::Command::get_after_help);
+            assert!(examples.is_some(), "{name} has no examples");
+        }
+        let mut commands = vec![&cli];
+        while let Some(command) = commands.pop() {
+            assert!(command.get_about().is_some(), "{command} has no description");
+            for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
+                assert!(argument.get_help().is_some(), "{} of {command} has no help", argument.get_id());
+            }
+            commands.extend(command.get_subcommands());
+        }
+    }
+
+    #[test]
     fn errors_explain_how_to_pass_values_that_begin_with_a_minus_sign() {
         let message = |line: &str| {
             let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();

@@ -8,8 +8,8 @@ use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, Se
 use serde_json::{Map, Value};
 
 /// The fields of a row in the output of `export` and `scan --output json`.
-const EXPORTED_FIELDS: [&str; 8] =
-    ["key", "key_hex", "key_tuple", "value", "value_hex", "commit_ts", "create_ts", "version"];
+const EXPORTED_FIELDS: [&str; 9] =
+    ["key", "key_hex", "key_tuple", "value", "value_hex", "commit_ts", "create_ts", "version", "lease"];
 
 /// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
 /// unique, because most programs would read only one of two fields with the same name.
@@ -68,7 +68,14 @@ pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
              field that is the key with --key"
         ));
     }
-    Ok((exported_bytes(&object, "key")?, exported_bytes(&object, "value")?))
+    let row = (exported_bytes(&object, "key")?, exported_bytes(&object, "value")?);
+    if let Some(lease) = object.get("lease") {
+        return Err(format!(
+            "the row has the lease {lease}, but imported keys never expire: remove the field with \
+             `jq -c 'del(.lease)'`, or use `kvorum backup` to copy keys with their leases"
+        ));
+    }
+    Ok(row)
 }
 
 /// Returns the key or the value of an exported row; `name` is `key` or `value`. The row has either a field
@@ -251,6 +258,13 @@ mod tests {
     fn a_scanned_row_with_a_tuple_key_is_accepted() {
         let row = r#"{"key":"\u0002a\u0000","key_tuple":"(\"a\")","value":"b","version":1}"#;
         assert_eq!(exported_row(row), Ok((b"\x02a\x00".to_vec(), b"b".to_vec())));
+    }
+
+    #[test]
+    fn the_error_for_a_row_with_a_lease_says_how_to_import_it() {
+        let reason = exported_row(r#"{"key":"a","value":"b","lease":7}"#).expect_err("a lease");
+        assert!(reason.contains("del(.lease)") && !reason.contains("--key"), "{reason}");
+        assert!(exported_row(r#"{"lease":7,"tenant":"c"}"#).expect_err("not a row").contains("--key"));
     }
 
     #[test]

@@ -132,7 +132,7 @@ impl NodeProcess {
                     restarted(self.entry.pid)?;
                     self.exited(&mut backoff).await
                 }
-                Err(error) => format!("{error:?}"),
+                Err(error) => error.message,
             };
         }
     }

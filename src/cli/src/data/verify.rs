@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::json;
-use tokio::task::block_in_place;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::admin;
@@ -54,7 +53,10 @@ struct ReplicaDiff {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let (expected, bad_lines) = block_in_place(|| read_expected(&args.source, context.hex))?;
+    let hex = context.hex;
+    let (expected, bad_lines) = tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
+        .await
+        .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
     let map = admin::get_map(context).await?;
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
     let mut list = Vec::new();
