@@ -351,7 +351,7 @@ fn merged_settings(
     if let Some(existing) = existing {
         settings = existing.updated(&update_to(&settings))?;
     }
-    for (name, value_type) in attributes {
+    for (name, value_type) in BTreeMap::from_iter(attributes) {
         let has_same_type = settings.attribute_type(name).is_none_or(|own| own as i32 == *value_type);
         require!(has_same_type, "the search attribute {name} has another type in kvorum: remove it there")?;
     }
@@ -367,4 +367,28 @@ fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
     };
     let info = UpdateNamespaceInfo { description, owner_email, data, ..Default::default() };
     rpc::UpdateNamespaceRequest { update_info: Some(info), config: Some(config), ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_workflow::api::enums::IndexedValueType;
+
+    #[test]
+    fn the_first_conflicting_search_attribute_by_name_is_reported() {
+        let attributes =
+            |kind: IndexedValueType| HashMap::from(["A", "B"].map(|name| (name.to_owned(), kind as i32)));
+        let existing = Namespace::default_namespace()
+            .with_search_attributes(&attributes(IndexedValueType::Int))
+            .unwrap();
+        let mut original = rpc::DescribeNamespaceResponse::default();
+        original.namespace_info.get_or_insert_default().name.clone_from(&existing.name);
+        // Each map has its own iteration order.
+        for _ in 0..64 {
+            let (imported, mut report) = (attributes(IndexedValueType::Bool), ImportedNamespace::default());
+            let error = merged_settings(original.clone(), &imported, Some(existing.clone()), &mut report)
+                .unwrap_err();
+            assert_eq!(error.message, "the search attribute A has another type in kvorum: remove it there");
+        }
+    }
 }

@@ -260,15 +260,11 @@ impl RunCopier {
     }
 
     fn empty_part(&self, run: &SourceRun, before: &ImportProgress) -> RunImport {
-        let mut requests = run.description.workflow_extended_info.iter().flat_map(|it| &it.request_id_infos);
         let started_ms = unix_ms(&run.info.start_time);
         RunImport {
             run_id: run.run_id.clone(),
             previous_run_id: before.run_id.clone(),
-            request_id: requests
-                .find(|(_, it)| it.event_id == 1)
-                .map(|(id, _)| id.clone())
-                .unwrap_or_default(),
+            request_id: start_request_id(run),
             started_ms,
             execution_ms: unix_ms(&run.info.execution_time).max(started_ms),
             informs_children: unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms,
@@ -287,7 +283,32 @@ impl RunCopier {
     }
 }
 
+/// Returns the id of the request that has started a run. If there are several, returns the smallest.
+fn start_request_id(run: &SourceRun) -> String {
+    let requests = run.description.workflow_extended_info.iter().flat_map(|it| &it.request_id_infos);
+    requests.filter(|(_, it)| it.event_id == 1).map(|(id, _)| id).min().cloned().unwrap_or_default()
+}
+
 fn has_pending_callback(closed: &SourceRun) -> bool {
     use kvorum_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
     closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_several_start_requests_the_smallest_id_is_copied() {
+        // Each map has its own iteration order.
+        for _ in 0..64 {
+            let mut run = SourceRun::default();
+            let requests =
+                &mut run.description.workflow_extended_info.get_or_insert_default().request_id_infos;
+            for (id, event_id) in [("a", 5), ("b", 1), ("c", 1)] {
+                requests.entry(id.to_owned()).or_default().event_id = event_id;
+            }
+            assert_eq!(start_request_id(&run), "b");
+        }
+    }
 }

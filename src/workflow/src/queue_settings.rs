@@ -112,11 +112,13 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
     }
     let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
     check_weight_count(set.len() + unset.len())?;
-    for key in set.keys().chain(unset) {
+    // Sorted, so that the same request always gets the same error.
+    let set = BTreeMap::from_iter(set);
+    for key in set.keys().copied().chain(unset) {
         require!(!key.is_empty(), "fairness weight override key must not be empty")?;
         checks::fairness_key(key)?;
     }
-    for (key, weight) in set.iter().collect::<BTreeMap<_, _>>() {
+    for (key, weight) in set {
         require!(*weight > 0.0, "invalid fairness weight for key {key:?}: must be greater than zero")?;
         let is_unset = unset.contains(key);
         require!(!is_unset, "fairness weight override key {key:?} present in both set and unset lists")?;
@@ -127,6 +129,20 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_with_several_invalid_keys_always_gets_the_same_error() {
+        // Each map has its own iteration order.
+        for _ in 0..64 {
+            let request = UpdateTaskQueueConfigRequest {
+                task_queue: "queue".to_owned(),
+                set_fairness_weight_overrides: [(String::new(), 1.0), ("k".repeat(65), 1.0)].into(),
+                ..Default::default()
+            };
+            let error = check_queue_update(&request).unwrap_err();
+            assert_eq!(error.message, "fairness weight override key must not be empty");
+        }
+    }
 
     #[test]
     fn only_settings_that_are_in_use_count_towards_the_size_limit() {

@@ -5,7 +5,7 @@ use kvorum_workflow::api::schedule::{
     Schedule, ScheduleAction, ScheduleActionResult, ScheduleInfo, ScheduleListEntry, ScheduleListInfo,
     schedule_action,
 };
-use kvorum_workflow::api::{Timestamp, execution, service};
+use kvorum_workflow::api::{Timestamp, service};
 use kvorum_workflow::time::{timestamp, unix_ms};
 use kvorum_workflow::unwrapped;
 
@@ -19,8 +19,6 @@ impl ScheduleRecord {
     pub fn describe(&self, now_ms: u64) -> service::DescribeScheduleResponse {
         let definition = self.definition.clone();
         let action = Some(schedule_action::Action::StartWorkflow(definition.workflow.0));
-        let running =
-            self.running.iter().filter_map(|running| execution(&running.workflow_id, &running.run_id));
         let info = ScheduleInfo {
             action_count: self.counters.started,
             missed_catchup_window: self.counters.missed,
@@ -28,7 +26,7 @@ impl ScheduleRecord {
             buffer_dropped: self.counters.dropped,
             state_size_bytes: kvorum_types::codec::encode(self).len() as i64,
             buffer_size: (self.waiting.len() + self.starting.len()) as i64,
-            running_workflows: running.collect(),
+            running_workflows: Vec::from_iter(self.tracked_run()),
             recent_actions: self.latest_actions(DESCRIBED_ACTIONS),
             future_action_times: self.future_times(now_ms, DESCRIBED_ACTIONS),
             create_time: timestamp(self.created_ms),

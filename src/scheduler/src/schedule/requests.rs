@@ -13,7 +13,7 @@ use kvorum_workflow::calendar::{ActionTime, canonical_spec};
 use kvorum_workflow::deployment::check_override;
 use kvorum_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration, duration_ms, unix_ms};
+use kvorum_workflow::time::{duration, optional_ms, unix_ms};
 use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
@@ -193,10 +193,8 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
     if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
         policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
     }
-    policies.catchup_window = duration(match duration_ms(&policies.catchup_window) {
-        0 => DEFAULT_CATCHUP_WINDOW_MS,
-        window_ms => window_ms.max(MIN_CATCHUP_WINDOW_MS),
-    });
+    let window_ms = optional_ms(&policies.catchup_window).unwrap_or(DEFAULT_CATCHUP_WINDOW_MS);
+    policies.catchup_window = duration(window_ms.max(MIN_CATCHUP_WINDOW_MS));
     let state = Proto(schedule.state.unwrap_or_default());
     Ok(ScheduleDefinition { spec: Proto(spec), workflow: Proto(workflow), policies: Proto(policies), state })
 }

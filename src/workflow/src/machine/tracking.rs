@@ -156,7 +156,7 @@ impl Workflow {
         self.details.get(&())?.search_attributes.indexed_fields.get(name)
     }
 
-    /// An empty list removes the search attribute.
+    /// Sets a keyword list that the server maintains. An empty list removes the search attribute.
     pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
         self.set_attribute(name, IndexedValueType::KeywordList, (!values.is_empty()).then(|| values.into()));
     }

@@ -258,7 +258,7 @@ impl WorkflowTransition<'_> {
         let (run, old) = (self.run(), &self.stored_head.run);
         let is_new = (&run.id, run.status, &run.queue, run.execution_ms)
             != (&old.id, old.status, &old.queue, old.execution_ms);
-        if self.run().is_running() && (is_new || self.workflow.details.changed_keys().next().is_some()) {
+        if self.run().is_running() && (is_new || self.workflow.details.has_changed(&())) {
             self.store_listing();
         }
         let (events, tasks) = (self.store_events(), self.changed_tasks());

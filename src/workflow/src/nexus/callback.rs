@@ -1,6 +1,6 @@
 //! Completion callbacks, with which a workflow or an update reports its outcome to a Nexus operation.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use prost::Message;
@@ -54,9 +54,10 @@ fn header<'c>(callback: &'c Callback, name: &str) -> Option<&'c str> {
     nexus.header.get(name).map(String::as_str)
 }
 
-/// Converts the names of headers to lower case.
+/// Converts the names of headers to lower case. Of names that differ only in case, the last in byte order is kept:
+/// `name` replaces `Name`.
 pub fn lowercase(header: HashMap<String, String>) -> HashMap<String, String> {
-    header.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect()
+    BTreeMap::from_iter(header).into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect()
 }
 
 /// Checks the callbacks and the links of a request, and normalizes the callbacks' headers.
@@ -83,4 +84,19 @@ pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<
     links.iter().map(Message::encoded_len).try_for_each(|bytes| {
         require!(bytes <= MAX_LINK_BYTES, "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_names_that_differ_only_in_case_the_last_in_byte_order_is_kept() {
+        // Each map has its own iteration order.
+        for _ in 0..64 {
+            let header = ["ID", "id", "Id", "Key", "KEY"].map(|name| (name.to_owned(), name.to_owned()));
+            let header = lowercase(header.into());
+            assert_eq!((header.len(), &*header["id"], &*header["key"]), (2, "id", "Key"));
+        }
+    }
 }

@@ -142,7 +142,7 @@ impl WorkflowTransition<'_> {
         }
         checked?;
         let activities = &self.workflow.activities;
-        let is_running = |activity: &PendingActivity| matches!(activity.phase, ActivityPhase::Running(_));
+        let is_running = |activity: &PendingActivity| activity.started_ms().is_some();
         let found = match &token.task {
             TokenTask::Activity { scheduled_id, start } => {
                 activities.get_key_value(scheduled_id).filter(|(_, it)| it.starts == *start && is_running(it))
@@ -195,7 +195,6 @@ impl WorkflowTransition<'_> {
                 if self.workflow.is_standalone_activity() {
                     self.change_notes(id, |notes| notes.heartbeats += 1);
                 }
-                return Ok(status);
             }
             ActivityReport::Completed(result) => {
                 self.change_activity(id, |activity| {

@@ -236,8 +236,7 @@ impl WorkflowTransition<'_> {
 
     /// Fails if an operation other than the import has changed a held run. Call this after each operation.
     pub fn check_hold(&mut self) -> ApiResult<()> {
-        if self.workflow.is_held() && self.workflow.hold.changed_keys().next().is_none() && self.has_changes()
-        {
+        if self.workflow.is_held() && !self.workflow.hold.has_changed(&()) && self.has_changes() {
             let message =
                 "the workflow is being imported. Nothing was done: retry when the import has finished";
             return Err(ApiError::new(ApiCode::ResourceExhausted, message));
