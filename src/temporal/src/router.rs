@@ -152,16 +152,15 @@ impl EngineRouter {
         decode_reply(&self.send(partition, call).await?.0)
     }
 
-    /// Sends a call to one shard after the other, and returns their replies. After a merge, two replies may cover the same
-    /// partitions.
+    /// Sends a call to one shard after the other, and returns replies that cover each partition exactly once. If shards
+    /// merge in the meantime, a partition may receive the call again.
     pub async fn call_all<R: DeserializeOwned>(&self, call: &ShardCall) -> ApiResult<Vec<R>> {
-        let (mut replies, mut next) = (Vec::new(), Some(0));
-        while let Some(partition) = next {
+        let mut replies = ShardReplies::default();
+        while let Ok(partition) = u8::try_from(replies.end()) {
             let (reply, partitions) = self.send(partition, call).await?;
-            replies.push(decode_reply(&reply)?);
-            next = u8::try_from(partitions.end.max(u16::from(partition) + 1)).ok();
+            replies.add(reply, partitions);
         }
-        Ok(replies)
+        replies.0.iter().map(|(reply, _)| decode_reply(reply)).collect()
     }
 
     /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
@@ -185,6 +184,25 @@ impl EngineRouter {
         starts.extend([partitions.start, partitions.end].into_iter().flat_map(u8::try_from));
         drop(starts);
         Ok((decode_reply::<ApiResult<Bytes>>(&reply.body)??, partitions))
+    }
+}
+
+/// Replies that cover the first partitions, without gaps or overlaps.
+#[derive(Default)]
+struct ShardReplies(Vec<(Bytes, Partitions)>);
+
+impl ShardReplies {
+    /// Returns the first partition that no reply covers.
+    fn end(&self) -> u16 {
+        self.0.last().map_or(0, |(_, partitions)| partitions.end)
+    }
+
+    /// Adds a reply in place of those that it overlaps. If this leaves a gap, the new reply is dropped too.
+    fn add(&mut self, reply: Bytes, partitions: Partitions) {
+        self.0.retain(|(_, earlier)| earlier.end <= partitions.start);
+        if self.end() == partitions.start {
+            self.0.push((reply, partitions));
+        }
     }
 }
 
@@ -213,6 +231,34 @@ pub fn wait_ms(call: &ShardCall) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Takes the partition that each call must be sent to, and the shard that replies. Returns the shards that count.
+    fn counted_shards(calls: &[(u16, Partitions)]) -> Vec<Partitions> {
+        let mut replies = ShardReplies::default();
+        for (partition, shard) in calls {
+            assert_eq!(replies.end(), *partition);
+            replies.add(Bytes::new(), shard.clone());
+        }
+        replies.0.into_iter().map(|(_, shard)| shard).collect()
+    }
+
+    #[test]
+    fn the_reply_of_a_merged_shard_replaces_those_of_its_parts() {
+        let calls = [(0, 0..64), (64, 64..128), (128, 128..192), (192, 64..256)];
+        assert_eq!(counted_shards(&calls), [0..64, 64..256]);
+    }
+
+    #[test]
+    fn both_shards_are_called_again_if_their_boundary_has_moved() {
+        let calls = [(0, 0..128), (128, 64..256), (0, 0..64), (64, 64..256)];
+        assert_eq!(counted_shards(&calls), [0..64, 64..256]);
+    }
+
+    #[test]
+    fn a_partition_is_called_again_if_a_split_has_taken_it_from_the_replying_shard() {
+        let calls = [(0, 0..128), (128, 0..128), (128, 128..256)];
+        assert_eq!(counted_shards(&calls), [0..128, 128..256]);
+    }
 
     #[test]
     fn the_time_limit_includes_the_wait_for_a_standalone_activity() {

@@ -40,8 +40,8 @@ async fn check_changelog_prefix(
 ) -> ApiResult<()> {
     let Some(prefix) = prefix else { return Ok(()) };
     call.check(NamespaceAccess::Cluster, namespace).await?;
-    let message = format!("{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes");
-    require!(prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES, "{message}")
+    let fits = prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES;
+    require!(fits, "{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes")
 }
 
 /// Returns the namespaces of one page that the caller may read, and the token for the next page.
