@@ -131,10 +131,14 @@ pub async fn user_change_password(call: &EtcdCall, request: pb::AuthUserChangePa
 }
 
 pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequest) -> Changed {
-    find_user(call, &request.user).await?;
-    if request.role != ROOT {
-        find_role(call, &request.role).await?;
-    } else if users_and_roles(call).await?.roles.iter().all(|role| role.name != ROOT) {
+    let existing = users_and_roles(call).await?;
+    if existing.users.iter().all(|user| user.name != request.user) {
+        return Err(errors::user_not_found());
+    }
+    if existing.roles.iter().all(|role| role.name != request.role) {
+        if request.role != ROOT {
+            return Err(errors::role_not_found());
+        }
         role_add(call, pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
     }
     change(call, &request.user, What::AddRole(request.role)).await

@@ -46,12 +46,12 @@ impl PartialOrd for Number {
 
 impl Ord for Number {
     fn cmp(&self, other: &Self) -> Ordering {
-        let magnitudes = (self.exponent, &self.digits).cmp(&(other.exponent, &other.digits));
-        self.signum().cmp(&other.signum()).then(if self.is_negative {
-            magnitudes.reverse()
-        } else {
-            magnitudes
-        })
+        let magnitudes = || (self.exponent, &self.digits).cmp(&(other.exponent, &other.digits));
+        match self.signum().cmp(&other.signum()) {
+            Ordering::Equal if self.is_negative => magnitudes().reverse(),
+            Ordering::Equal => magnitudes(),
+            different => different,
+        }
     }
 }
 

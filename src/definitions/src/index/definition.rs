@@ -144,11 +144,10 @@ pub struct ParsedIndexSpec {
 pub type IndexVersionId = (u64, u32);
 
 /// A validated definition of an index. Cheap to clone.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(try_from = "StoredDefinition", into = "StoredDefinition")]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IndexDefinition(Arc<StoredDefinition>);
 
-/// The serialized form of an [`IndexDefinition`]. Deserializing it validates the definition.
+/// The serialized form of an [`IndexDefinition`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct StoredDefinition {
     id: u64,
@@ -201,8 +200,8 @@ impl IndexDefinition {
 
     /// Decodes and validates the output of [`encode`](Self::encode). Fails with `Corrupt`.
     pub fn decode(stored: &[u8]) -> Result<Self> {
-        let stored: StoredDefinition = codec::decode(stored, "the definition of an index")?;
-        Self::try_from(stored)
+        let StoredDefinition { id, version, spec } = codec::decode(stored, "the definition of an index")?;
+        Self::new(id, version, spec)
             .map_err(|error| Error::corrupt(format!("the definition of an index is invalid: {error}")))
     }
 
@@ -229,20 +228,6 @@ impl IndexDefinition {
         let spec = self.spec();
         let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
         spec.on.iter().filter(move |_| spec.kind != IndexKind::Text).chain(measure)
-    }
-}
-
-impl TryFrom<StoredDefinition> for IndexDefinition {
-    type Error = Error;
-
-    fn try_from(stored: StoredDefinition) -> Result<Self> {
-        Self::new(stored.id, stored.version, stored.spec)
-    }
-}
-
-impl From<IndexDefinition> for StoredDefinition {
-    fn from(definition: IndexDefinition) -> Self {
-        Arc::unwrap_or_clone(definition.0)
     }
 }
 

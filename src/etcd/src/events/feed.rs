@@ -1,5 +1,6 @@
 //! The recent events of one shard, or of several adjacent shards.
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -24,6 +25,8 @@ pub struct ShardFeed {
     pub(super) target: watch::Sender<i64>,
     created_at: Instant,
     pub(super) advanced_at: Mutex<Option<Instant>>,
+    /// Whether the feed has ended, for example after a split. Its watchers must move to other feeds.
+    pub is_retired: AtomicBool,
 }
 
 impl ShardFeed {
@@ -32,7 +35,8 @@ impl ShardFeed {
         let mut window = RevisionWindow::default();
         window.restart_at(start);
         let (window, target) = (Mutex::new(window), watch::Sender::new(0));
-        Self { id, shards, window, target, created_at: Instant::now(), advanced_at: Mutex::default() }
+        let (advanced_at, is_retired) = (Mutex::default(), AtomicBool::new(false));
+        Self { id, shards, window, target, created_at: Instant::now(), advanced_at, is_retired }
     }
 
     pub fn window(&self) -> MutexGuard<'_, RevisionWindow> {

@@ -146,7 +146,7 @@ impl WatchHub {
             () = self.wait_until_obsolete(&client, &feed) => {}
         }
         self.feeds.lock().remove(&feed.shards);
-        feed.window().is_retired = true;
+        feed.is_retired.store(true, Ordering::Release);
         // This frees the revisions, and wakes the streams.
         self.update(&feed, |window| window.restart_at(0));
     }

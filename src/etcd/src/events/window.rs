@@ -76,8 +76,6 @@ pub struct RevisionWindow {
     /// The streams that are woken when the position advances, even without events for them.
     pub waiting: HashSet<StreamId>,
     last_stream: StreamId,
-    /// Whether the feed has ended, for example after a split. Its watchers must move to other feeds.
-    pub is_retired: bool,
 }
 
 impl RevisionWindow {

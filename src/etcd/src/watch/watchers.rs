@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
@@ -87,7 +88,7 @@ impl StreamWatchers {
     pub fn regroup(&mut self) {
         let mut moved = Vec::new();
         self.groups.retain(|_, group| {
-            if group.feed.window().is_retired {
+            if group.feed.is_retired.load(Ordering::Acquire) {
                 let position = group.feed.window().position;
                 moved.push((group.take_watchers(), position));
             }

@@ -108,7 +108,7 @@ proptest! {
             }
             let _ = text.parse::<Field>();
             let _ = FieldPath::parse(&format!("${text}"));
-            let _ = serde_json::from_str::<IndexDefinition>(text);
+            let _ = serde_json::from_str(text).map(|spec| IndexDefinition::new(1, 1, spec));
         }
     }
 
@@ -149,9 +149,9 @@ proptest! {
 
 #[test]
 fn a_reader_rejects_rows_in_the_wrong_order() {
-    let text = "{\"id\":1,\"version\":1,\"spec\":{\"name\":\"x\",\"prefix\":[],\"kind\":\"value\",\"on\":[{\"name\":\"a\",\
-                \"source\":\"$.a\"}]}}";
-    let definition: IndexDefinition = serde_json::from_str(text).expect("a definition");
+    let text = r#"{"name":"x","prefix":[],"kind":"value","on":[{"name":"a","source":"$.a"}]}"#;
+    let spec = serde_json::from_str(text).expect("JSON");
+    let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
     let rows = from_scan(&definition, [(&b"1"[..], &b"{\"a\":1}"[..]), (&b"2"[..], &b"{\"a\":2}"[..])])
         .expect("scans");
     let rows: Vec<_> = rows.into_iter().collect();
@@ -179,9 +179,10 @@ fn expensive_paths_are_rejected() {
     let deep = format!("{{\"a\":{}1{}}}", "[".repeat(200), "]".repeat(200));
     let field: Field = "x=$..b".parse().expect("a field");
     assert!(field.source.to_string().contains(".."));
-    let definition = serde_json::json!({"id": 1, "version": 1, "spec": {
-        "name": "x", "prefix": [], "kind": "value", "on": [{"name": "x", "source": "$..b"}], "on_error": "halt"}});
-    let definition: IndexDefinition = serde_json::from_value(definition).expect("a definition");
+    let text =
+        r#"{"name":"x","prefix":[],"kind":"value","on":[{"name":"x","source":"$..b"}],"on_error":"halt"}"#;
+    let spec = serde_json::from_str(text).expect("JSON");
+    let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
     let error = CombinedDeltas::default()
         .delta(&definition, b"k", None, Some(deep.as_bytes()))
         .expect_err("too deep for JSON");

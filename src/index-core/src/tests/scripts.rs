@@ -49,7 +49,8 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
     let definition = IndexDefinition::new(id, version, spec)?;
     // Check that the definition can be decoded from its binary and JSON forms.
     let stored = IndexDefinition::decode(&definition.encode())?;
-    let json: IndexDefinition = serde_json::from_str(&serde_json::to_string(&definition)?)?;
+    let spec = serde_json::from_str(&serde_json::to_string(definition.spec())?)?;
+    let json = IndexDefinition::new(id, version, spec)?;
     assert_eq!((&stored, &json), (&definition, &definition));
     Ok(definition)
 }
