@@ -8,7 +8,7 @@ target_dir=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TARGET_DIR=$target_dir
 
 # The packages to build, test and lint: all except the protobuf generator and the benchmark.
-# All scripts use the same selection, so that they share one build of the dependencies.
+# All scripts except the demo use the same selection, so that they share one build of the dependencies.
 # shellcheck disable=SC2034 # Used by the scripts.
 workspace=(--workspace --exclude kvorum-bench --exclude kvorum-proto-generator
   --features "kvorum-examples/embedded kvorum-examples/sqlite kvorum-examples/testing")

@@ -2,6 +2,7 @@
 
 /// Unlike glibc's allocator, it also returns freed pages that lie between used ones. So a node's resident memory falls
 /// again after a burst of requests.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
