@@ -8,37 +8,22 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::barrier::BarrierWait;
-use crate::blocking_reads::{BlockingReads, PAGE_READS};
+use crate::blocking_reads::PAGE_READS;
 use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_core::shard::{
-    self, CountPage, KeyCounter, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage,
-};
+use kvorum_core::shard::{self, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_raft::{Leadership, ReplicaData};
-use kvorum_storage::engine::{ViewReach, is_not_cached};
+use kvorum_storage::engine::ViewReach;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    Error, ErrorKind, KeyRange, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
+    Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
 };
 
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Reading this many keys from memory costs less than switching to another thread.
-const MAX_SHORT_READ_KEYS: usize = 4;
-
-/// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
-static COLD_GETS: BlockingReads = BlockingReads::new(16);
-
-/// The result of reading rows that may be locked.
-pub enum ReadAttempt<T> {
-    Read(T),
-    /// Locks that hide the data. The reader must first determine the outcome of their transactions.
-    Locked(Vec<Lock>),
-}
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,7 +63,8 @@ impl Replica {
         // Read the clock before calling `awake_for`. If the machine is suspended between the two calls,
         // `awake_for` detects this.
         let now = Instant::now();
-        let age = self.closed_timestamps.age(at, now, self.group.awake_for())?;
+        let awake = self.group.awake_for();
+        let age = self.context.closed_timestamps.ages.lock().age(at, now, awake)?;
         // Round up, because this is an upper bound.
         Some(age.as_millis() as u64 + 1)
     }
@@ -212,7 +198,7 @@ impl Replica {
             return Ok(ready);
         }
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let index = self.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
+        let index = self.context.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
             self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
@@ -259,11 +245,11 @@ impl Replica {
             let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
             shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
         };
-        let seen = match read_rows(1, read).await? {
-            KeyRead::Value(record) => ReadAttempt::Read(record),
-            KeyRead::Locked(lock) => ReadAttempt::Locked(vec![lock]),
+        let size_bytes = |attempt: &ReadAttempt<Option<Record>>| match attempt {
+            ReadAttempt::Read(record) => value_bytes(record),
+            ReadAttempt::Locked(_) => 0,
         };
-        Ok((seen, ready))
+        Ok((self.context.key_reads.run(1, size_bytes, read).await?, ready))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -284,14 +270,18 @@ impl Replica {
     ) -> Result<(ReadAttempt<Vec<Option<Record>>>, ReadSource)> {
         let ready = self.wait_readable_at(read_ts, deadline).await?;
         let at = read_ts.at;
-        let hold = self.gc_watermarks.protect(self.group.id(), at)?;
-        let replica = self.group.replica();
+        let (replica, watermarks) = (self.group.replica(), self.context.gc_watermarks.clone());
         let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
         let read = move |reach| {
-            let _hold = &hold;
+            // The closure must not own the hold: a stalled caller keeps the closure, and would block garbage collection.
+            let _hold = watermarks.protect(replica.group(), at)?;
             read_keys(&replica, reach, &keys, at, &resolved)
         };
-        Ok((read_rows(key_count, read).await?, ready))
+        let size_bytes = |attempt: &ReadAttempt<Vec<Option<Record>>>| match attempt {
+            ReadAttempt::Read(records) => value_bytes(records.iter().flatten()),
+            ReadAttempt::Locked(_) => 0,
+        };
+        Ok((self.context.key_reads.run(key_count, size_bytes, read).await?, ready))
     }
 
     /// Reads one page of rows at `request.at`.
@@ -309,7 +299,7 @@ impl Replica {
         let ready = self.wait_readable_at(ReadTimestamp { at: request.at, confirm }, deadline).await?;
         let replica = self.group.replica();
         let resolved = resolved.clone();
-        let hold = self.gc_watermarks.protect(self.group.id(), request.at)?;
+        let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
         // A page can cause many disk reads, which would block other tasks on this thread.
         let seen = PAGE_READS.run(move || {
             let _hold = hold;
@@ -320,11 +310,7 @@ impl Replica {
             shard::check_readable(&replica.state(), request.at)?;
             shard::scan_page(&*view, state.counts, &request, &resolved)
         });
-        let seen = match seen.await? {
-            PageRead::Page(page) => ReadAttempt::Read(page),
-            PageRead::Locked(locks) => ReadAttempt::Locked(locks),
-        };
-        Ok((seen, ready))
+        Ok((seen.await?, ready))
     }
 
     /// Counts the user keys in the first part of a range. The replica must be [readable](Self::wait_readable_at) at `at`.
@@ -339,7 +325,7 @@ impl Replica {
         resolved: ResolvedTxns,
     ) -> Result<CountPage> {
         let (replica, spans) = (self.group.replica(), self.counted_spans.clone());
-        let watermarks = self.gc_watermarks.clone();
+        let watermarks = self.context.gc_watermarks.clone();
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
             let known = spans.lock().within(&range);
@@ -364,20 +350,8 @@ impl Replica {
     }
 }
 
-/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory. A single key also stays on
-/// this thread if [`COLD_GETS`] is used up.
-async fn read_rows<T: Send + 'static>(
-    key_count: usize,
-    read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    if key_count <= MAX_SHORT_READ_KEYS {
-        match read(ViewReach::Memory) {
-            Err(error) if is_not_cached(&error) => {}
-            result => return result,
-        }
-    }
-    let read = move || read(ViewReach::Disk);
-    if key_count == 1 { COLD_GETS.run_now(read).await } else { PAGE_READS.run(read).await }
+fn value_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+    records.into_iter().map(|record| record.value.len()).sum()
 }
 
 /// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks
@@ -402,9 +376,9 @@ fn read_keys(
     let mut locks = Vec::new();
     for key in keys {
         let record = match shard::read_key(&*view, state.counts, key, at, resolved)? {
-            KeyRead::Value(record) => record,
-            KeyRead::Locked(lock) => {
-                locks.push(lock);
+            ReadAttempt::Read(record) => record,
+            ReadAttempt::Locked(found) => {
+                locks.extend(found);
                 continue;
             }
         };
@@ -415,4 +389,35 @@ fn read_keys(
         }
     }
     Ok(if locks.is_empty() { ReadAttempt::Read(records) } else { ReadAttempt::Locked(locks) })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use kvorum_storage::engine::not_cached;
+    use kvorum_types::codec::keyspace;
+
+    use super::*;
+    use crate::single_replica::SingleReplica;
+
+    #[tokio::test]
+    async fn a_waiting_cold_get_does_not_block_garbage_collection() {
+        let single = SingleReplica::start().await;
+        let (replica, watermarks) = (&single.replica, &single.replica.context.gc_watermarks);
+        let read_ts = ReadTimestamp { at: single.put("a").await, confirm: false };
+        let mut retention = replica.group.state().retention();
+        retention.watermark.safe_point = single.put("a").await;
+        // After these misses, the next get doesn't try the memory.
+        for _ in 0..17 {
+            replica.context.key_reads.run(1, |_: &()| 0, |_| Err(not_cached())).await.expect_err("misses");
+        }
+        let (keys, resolved) = ([keyspace::user_key(b"a")], ResolvedTxns::new());
+        let mut get = replica.get_at(&keys, read_ts, &resolved, Instant::now()).boxed();
+        assert!((&mut get).now_or_never().is_none());
+        watermarks.publish(replica.group.id(), retention);
+        let deletable = watermarks.deletable();
+        assert_eq!(get.await.err().map(|error| error.kind), Some(ErrorKind::TooOld));
+        assert_eq!(watermarks.deletable(), deletable);
+        single.stop().await;
+    }
 }

@@ -3,17 +3,22 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::time::{Duration, Instant, timeout};
 
-use crate::calls::{EndpointCall, ShardCall, WorkflowCall};
+use crate::calls::{
+    BatchOperationCall, EndpointCall, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
+};
+use crate::namespaces::{MAX_AGE, NamespaceCache};
 use kvorum_client::Client;
 use kvorum_types::{Timestamp, codec};
-use kvorum_workflow::api::{enums::EventType, nexus::Endpoint, service as rpc};
+use kvorum_workflow::api::{common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc};
+use kvorum_workflow::namespace::{Namespace, check_namespace_name, namespace_not_found};
 use kvorum_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
-use kvorum_workflow::{ApiResult, ObjectName, Proto};
+use kvorum_workflow::{ApiResult, ObjectName, Proto, require};
 
 /// The name of the feature whose engines answer the calls.
 pub const FEATURE: &str = "workflow";
@@ -30,11 +35,16 @@ pub struct EngineRouter {
     client: Client,
     /// The first partition of each shard. Each reply corrects it, so it follows splits and merges.
     starts: Arc<Mutex<BTreeSet<u8>>>,
+    pub(crate) namespaces: Arc<NamespaceCache>,
 }
 
 impl EngineRouter {
     pub fn new(client: Client) -> Self {
-        Self { client, starts: Arc::new(Mutex::new([0].into())) }
+        Self::with_cache(client, Arc::default())
+    }
+
+    pub(crate) fn with_cache(client: Client, namespaces: Arc<NamespaceCache>) -> Self {
+        Self { client, starts: Arc::new(Mutex::new([0].into())), namespaces }
     }
 
     /// Returns the first partition of each known shard.
@@ -50,6 +60,62 @@ impl EngineRouter {
 
     pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
         self.call(name.partition(), &ShardCall::Workflow(name.clone(), Box::new(call))).await
+    }
+
+    pub async fn schedule<R: DeserializeOwned>(&self, name: ObjectName, call: ScheduleCall) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Schedule(name, Box::new(call))).await
+    }
+
+    pub async fn batch<R: DeserializeOwned>(
+        &self,
+        name: ObjectName,
+        call: BatchOperationCall,
+    ) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Batch(name, Box::new(call))).await
+    }
+
+    /// Returns the cached settings of a namespace. They don't expire while the first partition is unavailable, so that the
+    /// workflows of other shards continue.
+    pub(crate) async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        match self.namespaces.get(name) {
+            None => self.current_namespace(name).await,
+            Some((namespace, false)) => Ok(namespace),
+            Some((old, true)) => match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
+                Ok(Err(error)) if !error.is_temporary() => Err(error),
+                Ok(Ok(namespace)) => Ok(namespace),
+                _ => Ok(old),
+            },
+        }
+    }
+
+    /// Returns the current settings of a namespace, and updates the cache.
+    pub(crate) async fn current_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        require!(!name.is_empty(), "Namespace is empty.")?;
+        check_namespace_name(name).map_err(|_| namespace_not_found(name))?;
+        let requested_at = Instant::now();
+        let found: Option<Namespace> = self.call(0, &ShardCall::ReadNamespace(name.to_owned())).await?;
+        let Some(namespace) = found.map(Arc::new) else {
+            self.namespaces.forget(name);
+            return Err(namespace_not_found(name));
+        };
+        self.namespaces.insert(name, namespace.clone(), requested_at);
+        Ok(namespace)
+    }
+
+    pub(crate) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+        self.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await
+    }
+
+    /// Checks search attributes, and adds their types. The namespace is read again before they are rejected.
+    pub(crate) async fn check_attributes(
+        &self,
+        namespace: &Namespace,
+        attributes: &mut Option<SearchAttributes>,
+    ) -> ApiResult<()> {
+        match namespace.check_search_attributes(attributes) {
+            Ok(()) => Ok(()),
+            Err(_) => self.current_namespace(&namespace.name).await?.check_search_attributes(attributes),
+        }
     }
 
     /// The two requests must have been checked.
@@ -86,27 +152,25 @@ impl EngineRouter {
         decode_reply(&self.send(partition, call).await?.0)
     }
 
-    /// Sends a call to one shard after the other, and returns their replies. `call` receives the first partition that
-    /// no reply has covered yet. The shard must ignore earlier partitions, which it can have after a merge.
-    pub async fn call_all<R: DeserializeOwned>(&self, call: impl Fn(u8) -> ShardCall) -> ApiResult<Vec<R>> {
-        let (mut replies, mut next) = (Vec::new(), Some(0));
-        while let Some(partition) = next {
-            let (reply, partitions) = self.send(partition, &call(partition)).await?;
-            replies.push(decode_reply(&reply)?);
-            next = u8::try_from(partitions.end.max(u16::from(partition) + 1)).ok();
+    /// Sends a call to one shard after the other, and returns replies that cover each partition exactly once. If shards
+    /// merge in the meantime, a partition may receive the call again.
+    pub async fn call_all<R: DeserializeOwned>(&self, call: &ShardCall) -> ApiResult<Vec<R>> {
+        let mut replies = ShardReplies::default();
+        while let Ok(partition) = u8::try_from(replies.end()) {
+            let (reply, partitions) = self.send(partition, call).await?;
+            replies.add(reply, partitions);
         }
-        Ok(replies)
+        replies.0.iter().map(|(reply, _)| decode_reply(reply)).collect()
     }
 
     /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
     pub async fn reroute(&self, namespace: &str, revision: u64) -> ApiResult<bool> {
-        Ok(!self
-            .call_all::<bool>(|_| ShardCall::Reroute(namespace.to_owned(), revision))
-            .await?
-            .contains(&false))
+        let moved: Vec<bool> = self.call_all(&ShardCall::Reroute(namespace.to_owned(), revision)).await?;
+        Ok(!moved.contains(&false))
     }
 
-    async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
+    /// Returns the encoded reply, and the partitions of the shard.
+    pub(crate) async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(Bytes, Partitions)> {
         let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
         let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
         let reply =
@@ -117,19 +181,37 @@ impl EngineRouter {
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));
-        starts.extend(
-            [partitions.start, partitions.end].into_iter().filter_map(|start| u8::try_from(start).ok()),
-        );
-        Ok((reply.body, partitions))
+        starts.extend([partitions.start, partitions.end].into_iter().flat_map(u8::try_from));
+        drop(starts);
+        Ok((decode_reply::<ApiResult<Bytes>>(&reply.body)??, partitions))
+    }
+}
+
+/// Replies that cover the first partitions, without gaps or overlaps.
+#[derive(Default)]
+struct ShardReplies(Vec<(Bytes, Partitions)>);
+
+impl ShardReplies {
+    /// Returns the first partition that no reply covers.
+    fn end(&self) -> u16 {
+        self.0.last().map_or(0, |(_, partitions)| partitions.end)
+    }
+
+    /// Adds a reply in place of those that it overlaps. If this leaves a gap, the new reply is dropped too.
+    fn add(&mut self, reply: Bytes, partitions: Partitions) {
+        self.0.retain(|(_, earlier)| earlier.end <= partitions.start);
+        if self.end() == partitions.start {
+            self.0.push((reply, partitions));
+        }
     }
 }
 
 fn decode_reply<R: DeserializeOwned>(reply: &[u8]) -> ApiResult<R> {
-    let body: ApiResult<bytes::Bytes> = codec::decode_message(reply, "the reply of a workflow engine")?;
-    Ok(codec::decode_message(&body?, "the reply of a workflow engine")?)
+    Ok(codec::decode_message(reply, "the reply of a workflow engine")?)
 }
 
-fn wait_ms(call: &ShardCall) -> u64 {
+/// Returns how long a call may wait on purpose.
+pub fn wait_ms(call: &ShardCall) -> u64 {
     match call {
         ShardCall::Poll(poll) | ShardCall::Peek(poll, _) => poll.wait_ms,
         ShardCall::Workflow(_, call) => match **call {
@@ -149,6 +231,34 @@ fn wait_ms(call: &ShardCall) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Takes the partition that each call must be sent to, and the shard that replies. Returns the shards that count.
+    fn counted_shards(calls: &[(u16, Partitions)]) -> Vec<Partitions> {
+        let mut replies = ShardReplies::default();
+        for (partition, shard) in calls {
+            assert_eq!(replies.end(), *partition);
+            replies.add(Bytes::new(), shard.clone());
+        }
+        replies.0.into_iter().map(|(_, shard)| shard).collect()
+    }
+
+    #[test]
+    fn the_reply_of_a_merged_shard_replaces_those_of_its_parts() {
+        let calls = [(0, 0..64), (64, 64..128), (128, 128..192), (192, 64..256)];
+        assert_eq!(counted_shards(&calls), [0..64, 64..256]);
+    }
+
+    #[test]
+    fn both_shards_are_called_again_if_their_boundary_has_moved() {
+        let calls = [(0, 0..128), (128, 64..256), (0, 0..64), (64, 64..256)];
+        assert_eq!(counted_shards(&calls), [0..64, 64..256]);
+    }
+
+    #[test]
+    fn a_partition_is_called_again_if_a_split_has_taken_it_from_the_replying_shard() {
+        let calls = [(0, 0..128), (128, 0..128), (128, 128..256)];
+        assert_eq!(counted_shards(&calls), [0..128, 128..256]);
+    }
 
     #[test]
     fn the_time_limit_includes_the_wait_for_a_standalone_activity() {

@@ -5,14 +5,13 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use kvorum_workflow::Proto;
 use kvorum_workflow::api::common::{Memo, Payloads, SearchAttributes, WorkflowExecution};
 use kvorum_workflow::api::enums::ScheduleOverlapPolicy;
 use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::schedule::{ScheduleActionResult, SchedulePolicies, ScheduleSpec, ScheduleState};
 use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
 use kvorum_workflow::calendar::{ActionTime, Timetable};
-use kvorum_workflow::keys::ObjectName;
+use kvorum_workflow::{ObjectName, Proto};
 
 /// The maximum number of actions that wait for the running workflow. Further actions are dropped.
 pub(super) const MAX_WAITING_ACTIONS: usize = 1000;
@@ -105,6 +104,12 @@ pub(super) struct TrackedWorkflow {
     pub(super) run_id: String,
     /// The policy for which the workflow has been canceled or terminated, if any.
     pub(super) stopped_for: Option<i32>,
+}
+
+impl TrackedWorkflow {
+    pub(super) fn new(workflow_id: String, run_id: String) -> Self {
+        Self { workflow_id, first_run_id: run_id.clone(), run_id, stopped_for: None }
+    }
 }
 
 impl ScheduleRecord {
