@@ -13,7 +13,6 @@
 
 pub mod blocking_reads;
 pub mod failpoint;
-pub mod key_reads;
 pub mod peer_call;
 pub mod wait_times;
 

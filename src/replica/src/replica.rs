@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::barrier::{Barrier, BarrierWait};
+use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
-use crate::key_reads::KeyReads;
 use crate::lock_queue::LockWaiter;
 use crate::read_index::ReadIndexes;
 use crate::recent_keys::RecentKeys;

@@ -82,7 +82,7 @@ number_id!(
 );
 number_id!(
     /// The configuration version of a shard. It increases with each change of the shard's range or replicas. If
-    /// two copies of a [`ShardDescriptor`](super::ShardDescriptor) differ, the copy with the higher epoch is newer.
+    /// two copies of a shard's descriptor differ, the copy with the higher epoch is newer.
     Epoch
 );
 

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::blocking_reads::{BlockingReads, PAGE_READS};
+use super::{BlockingReads, PAGE_READS};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::{Error, Result};
 
