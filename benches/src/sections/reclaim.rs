@@ -117,7 +117,7 @@ async fn space_percent(options: &BenchOptions) -> Result<f64> {
     let began = Instant::now();
     loop {
         sleep(Duration::from_secs(1)).await;
-        let (store, log) = (servers.read_directory("store")?, servers.directory_bytes("log")?);
+        let (store, log) = (servers.read_directory("store")?, servers.read_directory("log")?);
         let percent = 100.0 * (store + log) as f64 / PREFIX_BYTES as f64;
         if percent < SPACE_LIMIT_PERCENT || began.elapsed() >= SPACE_TIMEOUT {
             eprintln!("after {:.0?}: store {} MiB, Raft log {} MiB", began.elapsed(), store >> 20, log >> 20);
