@@ -40,6 +40,16 @@ need() {
   command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
 }
 
+# wait_until SECONDS WHAT COMMAND...: repeats the command until it succeeds.
+wait_until() {
+  local until=$((SECONDS + $1)) what=$2
+  shift 2
+  until "$@"; do
+    [ "$SECONDS" -lt "$until" ] || fail "timeout while waiting for $what"
+    sleep 0.1
+  done
+}
+
 # with_rocksdb COMMAND...: runs a command that may need the library in ROCKSDB_LIB_DIR.
 with_rocksdb() {
   env ${ROCKSDB_LIB_DIR:+"LD_LIBRARY_PATH=$ROCKSDB_LIB_DIR${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"} "$@"
