@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 use crate::barrier::BarrierWait;
 use crate::blocking_reads::PAGE_READS;
+use crate::blocking_reads::key_reads::ReadKeys;
+use crate::blocking_reads::views::{ReadViews, ReplicaKey};
 use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
@@ -238,18 +240,20 @@ impl Replica {
             Some(ready) => ready,
             None => Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?,
         };
-        let (replica, key) = (self.group.replica(), key.clone());
-        let read = move |reach| {
+        let key = ReplicaKey { replica: self.group.replica(), key: key.clone() };
+        let target = key.clone();
+        let read = move |views: &ReadViews<'_>| {
             // Get the number of locks only after the wait. If the number is 0, the read does not search for
             // locks. With an outdated number, it could miss a lock.
-            let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
-            shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
+            views.read(&target, |state, view| {
+                shard::read_key(view, state.counts, &target.key, Timestamp::MAX, &ResolvedTxns::new())
+            })
         };
         let size_bytes = |attempt: &ReadAttempt<Option<Record>>| match attempt {
             ReadAttempt::Read(record) => value_bytes(record),
             ReadAttempt::Locked(_) => 0,
         };
-        Ok((self.context.key_reads.run(1, size_bytes, read).await?, ready))
+        Ok((self.context.key_reads.run(ReadKeys::Latest(&key), size_bytes, read).await?, ready))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -272,16 +276,16 @@ impl Replica {
         let at = read_ts.at;
         let (replica, watermarks) = (self.group.replica(), self.context.gc_watermarks.clone());
         let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
-        let read = move |reach| {
+        let read = move |views: &ReadViews<'_>| {
             // The closure must not own the hold: a stalled caller keeps the closure, and would block garbage collection.
             let _hold = watermarks.protect(replica.group(), at)?;
-            read_keys(&replica, reach, &keys, at, &resolved)
+            read_keys(&replica, views.reach, &keys, at, &resolved)
         };
         let size_bytes = |attempt: &ReadAttempt<Vec<Option<Record>>>| match attempt {
             ReadAttempt::Read(records) => value_bytes(records.iter().flatten()),
             ReadAttempt::Locked(_) => 0,
         };
-        Ok((self.context.key_reads.run(key_count, size_bytes, read).await?, ready))
+        Ok((self.context.key_reads.run(ReadKeys::Counted(key_count), size_bytes, read).await?, ready))
     }
 
     /// Reads one page of rows at `request.at`.
@@ -395,10 +399,36 @@ fn read_keys(
 mod tests {
     use futures::FutureExt;
     use kvorum_storage::engine::not_cached;
+    use kvorum_storage::mvcc;
     use kvorum_types::codec::keyspace;
+    use kvorum_types::{Operation, RequestId};
 
     use super::*;
     use crate::single_replica::SingleReplica;
+
+    #[tokio::test]
+    async fn a_split_fails_only_the_gets_of_a_shared_view_whose_keys_have_moved() {
+        let single = SingleReplica::start().await;
+        let written_at = single.put("a").await;
+        let [kept, moved] = ["a", "x"].map(|key| ReplicaKey {
+            replica: single.replica.group.replica(),
+            key: keyspace::user_key(key.as_bytes()),
+        });
+        let commit_ts = |views: &ReadViews<'_>, of: &ReplicaKey| {
+            let row = views.read(of, |_, view| mvcc::latest(view, &of.key)).map_err(|error| error.kind)?;
+            Ok(row.map(|row| row.version.commit_ts))
+        };
+        let before = ReadViews::shared([&kept, &moved]);
+        let overwritten_at = single.put("a").await;
+        let split = Operation::Split { at: keyspace::user_key(b"m"), child: ShardId(2), by_operator: true };
+        let id = RequestId { seen_ts: single.timestamp().await, unique: 1 };
+        single.replica.execute(id, &split, Instant::now() + Duration::from_secs(60)).await.expect("splits");
+        let after = ReadViews::shared([&kept, &moved]);
+        assert_eq!([&kept, &moved].map(|key| commit_ts(&before, key)), [Ok(Some(written_at)), Ok(None)]);
+        let expected = [Ok(Some(overwritten_at)), Err(ErrorKind::Moved)];
+        assert_eq!([&kept, &moved].map(|key| commit_ts(&after, key)), expected);
+        single.stop().await;
+    }
 
     #[tokio::test]
     async fn a_waiting_cold_get_does_not_block_garbage_collection() {
@@ -409,7 +439,8 @@ mod tests {
         retention.watermark.safe_point = single.put("a").await;
         // After these misses, the next get doesn't try the memory.
         for _ in 0..17 {
-            replica.context.key_reads.run(1, |_: &()| 0, |_| Err(not_cached())).await.expect_err("misses");
+            let miss = replica.context.key_reads.run(ReadKeys::Counted(1), |_: &()| 0, |_| Err(not_cached()));
+            miss.await.expect_err("misses");
         }
         let (keys, resolved) = ([keyspace::user_key(b"a")], ResolvedTxns::new());
         let mut get = replica.get_at(&keys, read_ts, &resolved, Instant::now()).boxed();

@@ -6,8 +6,9 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBRawIteratorWithThreadMode, FlushOptions,
-    Options, ReadOptions, ReadTier, SnapshotWithThreadMode, WriteOptions,
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBPinnableSlice,
+    DBRawIteratorWithThreadMode, FlushOptions, Options, ReadOptions, ReadTier, SnapshotWithThreadMode,
+    WriteOptions,
 };
 
 use super::empty_ranges::EmptyRanges;
@@ -199,7 +200,7 @@ fn disable_perf_counters() {
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
-    reach: ViewReach,
+    pub reach: ViewReach,
 }
 
 impl TableReader<'_> {
@@ -221,6 +222,13 @@ impl TableReader<'_> {
             Some(value) if value.is_empty() && self.reach == ViewReach::Memory => Err(not_cached()),
             value => Ok(value.map(Bytes::from)),
         }
+    }
+
+    /// Returns the value of each of the sorted keys. Must not be used with [`ViewReach::Memory`].
+    pub fn get_sorted(&self, table: &ColumnFamily, keys: &[&Bytes]) -> Vec<Result<Option<Bytes>>> {
+        let values = self.db.batched_multi_get_cf_opt(table, keys.iter().copied(), true, &self.options());
+        let copy = |value: Option<DBPinnableSlice<'_>>| value.as_deref().map(Bytes::copy_from_slice);
+        values.into_iter().map(|value| value.map(copy).map_err(|error| read_error(&error))).collect()
     }
 
     /// Returns the rows of a range, which must not be empty.

@@ -10,9 +10,11 @@
 //! A sync usually writes the active buffer back without freezing it. Otherwise, a few new rows would displace all others.
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::blocks::{self, FamilyWrites};
@@ -27,6 +29,8 @@ use kvorum_types::{Direction, KeyRange, Result};
 
 /// A sync freezes a buffer that may have more deleted rows, such as locks, because every scan steps over them.
 const MAX_KEPT_DELETIONS: usize = 256;
+/// A view keeps at most this many prefetched rows. Their values are small, because large ones have their own family.
+const MAX_PREFETCHED_ROWS: usize = 256;
 
 /// The batches of a buffer up to a position.
 #[derive(Clone, Default)]
@@ -203,6 +207,7 @@ impl BufferedDatabase {
             reader,
             period,
             last_block: RefCell::default(),
+            prefetched: RefCell::default(),
         }
     }
 }
@@ -233,10 +238,23 @@ pub(super) struct BufferedView<'a> {
     period: Option<QuietPeriod>,
     /// Readers of the changelog get many rows from the same block.
     last_block: RefCell<Option<(Family, KeyValue)>>,
+    /// Rows of `current` in RocksDB's snapshot. `None` if it lacks the key.
+    prefetched: RefCell<HashMap<Bytes, Option<Bytes>, RandomState>>,
 }
 
 impl BufferedView<'_> {
+    /// Returns the last write of a key in the buffers: `Some(None)` for a deletion, `None` if there is no write.
+    fn get_buffered(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+        let mut newest_first = [&self.recent.active].into_iter().chain(&self.recent.frozen);
+        newest_first.find_map(|prefix| prefix.buffer.get(&prefix.end, family, key))
+    }
+
     fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        if family == Family::Current
+            && let Some(value) = self.prefetched.borrow().get(key)
+        {
+            return Ok(value.clone());
+        }
         let (loose, blocks) = self.database.tables(family)?;
         let value = self.reader.get(loose, key)?;
         let (None, Some(blocks)) = (&value, blocks) else { return Ok(value) };
@@ -278,8 +296,7 @@ impl BufferedView<'_> {
 
 impl View for BufferedView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let mut newest_first = [&self.recent.active].into_iter().chain(&self.recent.frozen);
-        match newest_first.find_map(|prefix| prefix.buffer.get(&prefix.end, family, key)) {
+        match self.get_buffered(family, key) {
             Some(written) => Ok(written),
             None => self.get_stored(family, key).map_err(|error| self.database.report(error)),
         }
@@ -299,6 +316,20 @@ impl View for BufferedView<'_> {
             }
         }
         rows
+    }
+
+    fn prefetch(&self, mut keys: Vec<&Bytes>) {
+        let (ViewReach::Disk, Ok((table, _))) = (self.reader.reach, self.database.tables(Family::Current))
+        else {
+            return;
+        };
+        keys.truncate(MAX_PREFETCHED_ROWS);
+        keys.retain(|key| self.get_buffered(Family::Current, key).is_none());
+        keys.sort_unstable();
+        keys.dedup();
+        let rows = keys.iter().zip(self.reader.get_sorted(table, &keys));
+        self.prefetched
+            .replace(rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?))).collect());
     }
 }
 
@@ -351,6 +382,35 @@ mod tests {
         crash_after("the end of this sync", buffered.database.flush(), 3);
         crash_after("freezing a partly written buffer", write(4), 3);
         crash_after("a sync of both buffers", buffered.flush(), 5);
+    }
+
+    #[test]
+    fn prefetching_keeps_a_limited_number_of_rows_and_changes_no_result() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let buffered = BufferedDatabase::new(database, 1 << 20);
+        let keys: Vec<Bytes> = (0..1000_u16).rev().map(|key| key.to_be_bytes().to_vec().into()).collect();
+        let batch = |step: usize, value: Option<&'static str>| {
+            let mut batch = WriteBatch::new();
+            for key in keys.iter().step_by(step).cloned() {
+                match value {
+                    Some(value) => batch.put(Family::Current, key, value),
+                    None => batch.delete(Family::Current, key),
+                }
+            }
+            batch
+        };
+        buffered.write_through(batch(2, Some("stored"))).expect("writes");
+        buffered.flush().expect("flushes");
+        buffered.write(batch(3, Some("buffered"))).and(buffered.write(batch(5, None))).expect("writes");
+        let [plain, prefetching] = [(); 2].map(|()| buffered.view(ViewReach::Disk));
+        buffered.write_through(batch(1, Some("later"))).expect("writes");
+        prefetching.prefetch(keys.iter().collect());
+        let unbuffered = (0..MAX_PREFETCHED_ROWS).filter(|number| number % 3 != 0 && number % 5 != 0);
+        assert_eq!(prefetching.prefetched.borrow().len(), unbuffered.count());
+        for (key, family) in keys.iter().flat_map(|key| [(key, Family::Current), (key, Family::Lock)]) {
+            assert_eq!(prefetching.get(family, key), plain.get(family, key), "{key:?}");
+        }
     }
 
     #[test]

@@ -72,6 +72,8 @@ fn batch_of(edits: &[Edit]) -> WriteBatch {
 
 #[track_caller]
 fn assert_equal(view: &dyn View, model: &dyn View, part: &KeyRange) {
+    let prefetched: Vec<_> = (0..KEYS).step_by(6).map(key).collect();
+    view.prefetch(prefetched.iter().collect());
     for family in FAMILIES {
         for key in (0..KEYS).step_by(3).map(key) {
             assert!(view.get(family, &key) == model.get(family, &key), "{family:?} {key:?}");

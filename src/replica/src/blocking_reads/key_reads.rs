@@ -2,15 +2,16 @@
 //!
 //! A get first reads only from memory, on the thread of its request. If its row is missing there, the get is *cold*, and is
 //! repeated on a thread for blocking work. A switch of threads costs more than a read from the operating system's cache, so
-//! cold gets that arrive together share a switch:
+//! cold gets that arrive together share a switch. More threads than cores help only while reads wait for the disk:
 //!
 //! ```text
-//! 5 cold gets    ──▶ 5 threads with 1 get each
-//! 128 cold gets  ──▶ 8 threads with 16 gets each
+//! 128 cold gets, recent reads were slow  ──▶ 8 threads with 16 gets each
+//! 128 cold gets, recent reads were fast  ──▶ 1 thread for each worker of the runtime, up to 8
 //! ```
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::join_all;
@@ -18,16 +19,23 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::views::{ReadViews, ReplicaKey};
 use super::{BlockingReads, PAGE_READS};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
 const MAX_SHORT_READ_KEYS: usize = 4;
-/// After this many misses in a row, only one in this many gets tries the memory first, until one succeeds.
+/// After this many misses, only one in this many gets tries the memory first.
 const MAX_MISSES: usize = 16;
-/// Cold gets that arrive together are divided among this many threads, so that the disk can serve them in parallel.
+/// A hit cancels this many misses. Without a limit, each rare hit would make the next gets search twice.
+const MISSES_PER_HIT: usize = 4;
+/// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
 const THREADS_PER_BURST: usize = 8;
+/// The gets of a thread wait for each other, so their number is limited.
+const MAX_GROUP_GETS: usize = 128;
+/// A read from the operating system's cache is faster than this, and a read from a disk is slower.
+const SLOW_READ: Duration = Duration::from_micros(100);
 
 /// A get reserves memory only after it has its value. Until then, a cold get holds a slot, and a further one for each
 /// [`SLOT_BYTES`] of its value.
@@ -36,54 +44,75 @@ const SLOT_BYTES: usize = 8 * 1024;
 
 static COLD_GETS: BlockingReads = BlockingReads::new(16);
 
+/// The keys that a read needs.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadKeys<'k> {
+    /// The read uses [`ReadViews::read`] for this key.
+    Latest(&'k ReplicaKey),
+    /// The read creates its own view for this number of keys.
+    Counted(usize),
+}
+
 /// Reads a key, and returns the function that passes the result to the caller.
-type ColdGet = Box<dyn FnOnce() -> Box<dyn FnOnce() + Send> + Send>;
+type ColdRead = Box<dyn FnOnce(&ReadViews<'_>) -> Box<dyn FnOnce() + Send> + Send>;
+type ColdGet = (Option<ReplicaKey>, ColdRead);
 
 pub struct KeyReads {
     /// The node's runtime. A caller of an embedded store may use another one, which can stop before the queue is emptied.
     runtime: Handle,
     queue: Mutex<Vec<ColdGet>>,
     slots: Arc<Semaphore>,
-    /// The number of gets since the last one that was served from memory.
+    /// The recent searches that found nothing in memory, up to [`MAX_MISSES`].
     misses: AtomicUsize,
+    /// The number of gets that have arrived while `misses` was at its limit.
+    skipped: AtomicUsize,
+    /// Whether the last group of cold gets needed less than [`SLOW_READ`] for each.
+    is_fast: AtomicBool,
 }
 
 impl Default for KeyReads {
     fn default() -> Self {
-        let (queue, misses) = Default::default();
-        Self { runtime: Handle::current(), queue, slots: Arc::new(Semaphore::new(SLOTS)), misses }
+        let (queue, misses, skipped, is_fast) = Default::default();
+        let slots = Arc::new(Semaphore::new(SLOTS));
+        Self { runtime: Handle::current(), queue, slots, misses, skipped, is_fast }
     }
 }
 
 impl KeyReads {
-    /// Runs a read of `key_count` keys, possibly more than once. `value_bytes` returns the size of its result.
+    /// Runs a read, possibly more than once. `value_bytes` returns the size of its result.
     pub(crate) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
-        key_count: usize,
+        keys: ReadKeys<'_>,
         value_bytes: fn(&T) -> usize,
-        read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
+        read: impl Fn(&ReadViews<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let (key_count, latest) = match keys {
+            ReadKeys::Latest(key) => (1, Some(key)),
+            ReadKeys::Counted(count) => (count, None),
+        };
         let from_memory = match key_count {
             1 => self.try_memory(&read),
             2..=MAX_SHORT_READ_KEYS => read_cached(&read),
             _ => None,
         };
-        let read = move || read(ViewReach::Disk);
         match from_memory {
             Some(result) => result,
-            None if key_count == 1 => self.get_cold(value_bytes, read).await,
-            None => PAGE_READS.run(read).await,
+            None if key_count == 1 => self.get_cold(latest.cloned(), value_bytes, read).await,
+            None => PAGE_READS.run(move || read(&ReadViews::separate(ViewReach::Disk))).await,
         }
     }
 
-    fn try_memory<T>(&self, read: impl FnOnce(ViewReach) -> Result<T>) -> Option<Result<T>> {
+    fn try_memory<T>(&self, read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        let tries = misses < MAX_MISSES || misses.is_multiple_of(MAX_MISSES);
-        let result = if tries { read_cached(read) } else { None };
-        if result.is_none() {
-            self.misses.fetch_add(1, Ordering::Relaxed);
-        } else if misses > 0 {
-            self.misses.store(0, Ordering::Relaxed);
+        if misses == MAX_MISSES && !self.skipped.fetch_add(1, Ordering::Relaxed).is_multiple_of(MAX_MISSES) {
+            return None;
+        }
+        let result = read_cached(read);
+        let updated =
+            if result.is_some() { misses.saturating_sub(MISSES_PER_HIT) } else { MAX_MISSES.min(misses + 1) };
+        // Gets on several cores would slow each other down if each of them wrote the counter.
+        if updated != misses {
+            self.misses.store(updated, Ordering::Relaxed);
         }
         result
     }
@@ -92,21 +121,24 @@ impl KeyReads {
     /// belong to a stream that nobody reads.
     async fn get_cold<T: Send + 'static>(
         self: &Arc<Self>,
+        latest: Option<ReplicaKey>,
         value_bytes: fn(&T) -> usize,
-        read: impl Fn() -> Result<T> + Send + 'static,
+        read: impl Fn(&ReadViews<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return read() };
+        let own_view = || ReadViews::separate(ViewReach::Disk);
+        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return read(&own_view()) };
         let (reply, replied) = oneshot::channel();
-        self.enqueue(Box::new(move || {
-            let result = read();
+        let cold_read: ColdRead = Box::new(move |views| {
+            let result = read(views);
             let further = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
             let kept = slot.semaphore().clone().try_acquire_many_owned(further).map(|slots| (result, slots));
             // Sending fails only if the caller has been cancelled.
             Box::new(move || drop(reply.send((kept, read, slot))))
-        }));
+        });
+        self.enqueue((latest, cold_read));
         let aborted = |_| Error::unavailable("the read was aborted; try again");
         let (kept, read, _slot) = replied.await.map_err(aborted)?;
-        kept.map_or_else(|_| read(), |(result, _slots)| result)
+        kept.map_or_else(|_| read(&own_view()), |(result, _slots)| result)
     }
 
     fn enqueue(self: &Arc<Self>, get: ColdGet) {
@@ -121,23 +153,41 @@ impl KeyReads {
 
     async fn run_queued(self: Arc<Self>) {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
-        let (count, per_thread) = (gets.len(), gets.len().div_ceil(THREADS_PER_BURST));
+        let count = gets.len();
+        let per_thread = MAX_GROUP_GETS.min(count.div_ceil(self.threads_per_burst()));
         let groups = (0..count).step_by(per_thread).map(|_| gets.by_ref().take(per_thread).collect());
-        join_all(groups.map(run_group)).await;
+        join_all(groups.map(|gets| self.run_group(gets))).await;
+    }
+
+    fn threads_per_burst(&self) -> usize {
+        if self.is_fast.load(Ordering::Relaxed) {
+            THREADS_PER_BURST.min(self.runtime.metrics().num_workers())
+        } else {
+            THREADS_PER_BURST
+        }
+    }
+
+    /// Wakes the callers together, so that their replies can share a message.
+    async fn run_group(&self, gets: Vec<ColdGet>) {
+        let read = || {
+            let began = Instant::now();
+            let (keys, reads): (Vec<_>, Vec<_>) = gets.into_iter().unzip();
+            let views = ReadViews::shared(keys.iter().flatten());
+            let replies: Vec<_> = reads.into_iter().map(|read| read(&views)).collect();
+            Ok((replies, began.elapsed()))
+        };
+        // After an error, the callers see that their channels are closed.
+        let Ok((replies, took)) = COLD_GETS.run(read).await else { return };
+        self.is_fast.store(took < SLOW_READ * replies.len() as u32, Ordering::Relaxed);
+        for reply in replies {
+            reply();
+        }
     }
 }
 
-fn read_cached<T>(read: impl FnOnce(ViewReach) -> Result<T>) -> Option<Result<T>> {
-    Some(read(ViewReach::Memory)).filter(|result| !result.as_ref().is_err_and(is_not_cached))
-}
-
-/// Wakes the callers together, so that their replies can share a message.
-async fn run_group(gets: Vec<ColdGet>) {
-    let replies = COLD_GETS.run(|| Ok(gets.into_iter().map(|get| get()).collect::<Vec<_>>()));
-    // After an error, the callers see that their channels are closed.
-    for reply in replies.await.into_iter().flatten() {
-        reply();
-    }
+fn read_cached<T>(read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
+    Some(read(&ReadViews::separate(ViewReach::Memory)))
+        .filter(|result| !result.as_ref().is_err_and(is_not_cached))
 }
 
 #[cfg(test)]
@@ -150,11 +200,11 @@ mod tests {
 
     /// Returns the thread that has read a value of this size.
     async fn cold_get(reads: &Arc<KeyReads>, size_bytes: usize) -> ThreadId {
-        let read = move |reach| match reach {
+        let read = move |views: &ReadViews<'_>| match views.reach {
             ViewReach::Memory => Err(not_cached()),
             ViewReach::Disk => Ok((size_bytes, thread::current().id())),
         };
-        reads.run(1, |value: &(usize, ThreadId)| value.0, read).await.unwrap().1
+        reads.run(ReadKeys::Counted(1), |value: &(usize, ThreadId)| value.0, read).await.unwrap().1
     }
 
     #[tokio::test]
@@ -169,6 +219,19 @@ mod tests {
             "{threads:?}"
         );
         assert_eq!(reads.slots.available_permits(), SLOTS);
+    }
+
+    #[tokio::test]
+    async fn fast_reads_share_a_thread_until_one_is_slow() {
+        let reads = Arc::new(KeyReads { is_fast: true.into(), ..KeyReads::default() });
+        let slow_read = |_: &ReadViews<'_>| {
+            thread::sleep(SLOW_READ);
+            Ok(thread::current().id())
+        };
+        let gets = (0..16).map(|_| reads.get_cold(None, |_| 0, slow_read));
+        let mut threads = join_all(gets).await;
+        threads.dedup();
+        assert_eq!((threads.len(), reads.threads_per_burst()), (1, THREADS_PER_BURST));
     }
 
     #[tokio::test]
@@ -212,5 +275,15 @@ mod tests {
         }
         assert_eq!(attempts, MAX_MISSES + 9);
         assert!((0..100).all(|_| reads.try_memory(|_| Ok(())).is_some()));
+    }
+
+    #[tokio::test]
+    async fn a_rare_hit_causes_few_further_searches() {
+        let (reads, mut attempts) = (KeyReads { misses: MAX_MISSES.into(), ..KeyReads::default() }, 0);
+        assert_eq!(reads.try_memory(|_| Ok(())), Some(Ok(())));
+        for _ in 0..MAX_MISSES {
+            reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
+        }
+        assert_eq!(attempts, MISSES_PER_HIT);
     }
 }

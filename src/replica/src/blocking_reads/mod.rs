@@ -3,6 +3,8 @@
 //! Such a read can't be interrupted. If its caller is cancelled, the caller's permits and memory are released, but the
 //! read continues. So each read owns its permit, and cancelling requests never lets more reads run at once.
 
+pub(crate) mod views;
+
 pub mod key_reads;
 
 use tokio::sync::Semaphore;

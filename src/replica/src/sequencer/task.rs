@@ -207,7 +207,8 @@ impl SequencerTask {
 
     async fn evaluate(&mut self, token: LeaderToken, commands: Vec<BoxedCommand>) -> Result<Evaluation> {
         self.cold_batches = self.cold_batches.saturating_sub(1);
-        let is_short = self.cold_batches == 0
+        let is_cold = self.cold_batches > 0;
+        let is_short = !is_cold
             && commands.iter().all(|command| command.budget.is_small())
             && commands.iter().map(|command| command.operation.key_count()).sum::<usize>() <= MAX_INLINE_KEYS;
         let reach = if is_short { ViewReach::Memory } else { ViewReach::Disk };
@@ -218,12 +219,12 @@ impl SequencerTask {
                 contain_panic(&commands[position], execute)
             };
             let mut batch = replica.write_timer.measure(|| {
-                evaluator.lock().evaluate(
-                    token.term(),
-                    (&state, &*replica.view_of(reach)?),
-                    &commands,
-                    &guard,
-                )
+                let view = replica.view_of(reach)?;
+                if is_cold {
+                    let small = commands.iter().filter(|command| command.budget.is_small());
+                    view.prefetch(small.flat_map(|command| command.operation.keys()).collect());
+                }
+                evaluator.lock().evaluate(token.term(), (&state, &*view), &commands, &guard)
             })?;
             metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
             let payload = batch.entry.take().map(|entry| entry.encode());

@@ -82,6 +82,10 @@ pub trait View {
     fn scan_current(&self, range: &KeyRange, direction: Direction, _at: Timestamp) -> RowIter<'_> {
         self.scan(Family::Current, range, direction)
     }
+
+    /// Announces gets of these keys in [`Family::Current`]. An engine may read some of them now, because that is cheaper
+    /// than reading them one by one. No result changes: if a row can't be read, its get returns the error.
+    fn prefetch(&self, _keys: Vec<&Bytes>) {}
 }
 
 /// Where a view looks for rows.

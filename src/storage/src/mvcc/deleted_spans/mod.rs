@@ -154,4 +154,8 @@ impl View for SkippingView<'_> {
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
         Box::new(scan::SkippingScan::new(self, range, direction, at))
     }
+
+    fn prefetch(&self, keys: Vec<&Bytes>) {
+        self.base.prefetch(keys);
+    }
 }
