@@ -327,6 +327,9 @@ impl View for BufferedView<'_> {
         keys.retain(|key| self.get_buffered(Family::Current, key).is_none());
         keys.sort_unstable();
         keys.dedup();
+        if keys.is_empty() {
+            return;
+        }
         let rows = keys.iter().zip(self.reader.get_sorted(table, &keys));
         self.prefetched
             .replace(rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?))).collect());

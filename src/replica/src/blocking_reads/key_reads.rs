@@ -28,7 +28,7 @@ use kvorum_types::{Error, Result};
 const MAX_SHORT_READ_KEYS: usize = 4;
 /// After this many misses, only one in this many gets tries the memory first.
 const MAX_MISSES: usize = 16;
-/// A hit cancels this many misses. Without a limit, each rare hit would make the next gets search twice.
+/// A hit cancels this many misses. If it cancelled all of them, a rare hit would make the next 16 gets search twice.
 const MISSES_PER_HIT: usize = 4;
 /// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
 const THREADS_PER_BURST: usize = 8;
