@@ -104,6 +104,14 @@ impl Database {
         self.change("write", || self.empty_ranges.while_adding(|| self.db.write_opt(batch, &options)))
     }
 
+    /// Returns the largest number of files that a table has in level 0. Ignores tables that don't report it.
+    pub fn level_zero_files(&self) -> u64 {
+        let files_of = |name| {
+            self.db.property_int_value_cf(self.db.cf_handle(name)?, "rocksdb.num-files-at-level0").ok()?
+        };
+        Family::ALL.into_iter().flat_map(options::table_names).filter_map(files_of).fold(0, u64::max)
+    }
+
     /// Whether a flush is queued or in progress.
     pub fn is_flushing(&self) -> Result<bool> {
         for table in self.all_tables()? {

@@ -12,6 +12,7 @@
 
 mod compaction;
 mod empty_ranges;
+mod throttle;
 
 mod options;
 

@@ -6,6 +6,7 @@ use rocksdb::{
 };
 
 use super::compaction::GcFilterFactory;
+use super::throttle::SLOWDOWN_FILES;
 use kvorum_storage::engine::{Family, GcState};
 
 const MIB: usize = 1024 * 1024;
@@ -146,12 +147,9 @@ impl RocksOptions {
         // All families are flushed when one buffer is full. Larger files need fewer compactions.
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
-        if family != Family::Value {
-            // Each flush adds a file to each changed family, however small. With RocksDB's limits of 20 and 36 files,
-            // these files would stop all writes and syncs during one long compaction of large values.
-            options.set_level_zero_slowdown_writes_trigger(48);
-            options.set_level_zero_stop_writes_trigger(64);
-        }
+        // With RocksDB's limits of 20 and 36 files, one long compaction would stop all writes and syncs.
+        options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FILES.into());
+        options.set_level_zero_stop_writes_trigger(64);
         if family == Family::Current {
             // After random writes, each compaction of level 0 rewrites the whole next level. So keep the sizes of the levels
             // close together; see docs/decisions/2026-12-30-cold-keys.md.

@@ -22,6 +22,7 @@ use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
 use super::empty_ranges::QuietPeriod;
 use super::options;
+use super::throttle::WriteThrottle;
 use kvorum_storage::engine::{
     BatchEntry, Family, KeyValue, RowIter, RowSegment, View, ViewReach, WriteBatch, merge_rows, rows,
 };
@@ -67,16 +68,18 @@ pub(super) struct BufferedDatabase {
     recent: Mutex<RecentWrites>,
     /// Held for each write to RocksDB, so that it receives the batches in order.
     writing: Mutex<()>,
+    throttle: WriteThrottle,
 }
 
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
-        Self { database, buffer_bytes, recent: Mutex::default(), writing: Mutex::default() }
+        let (recent, writing, throttle) = Default::default();
+        Self { database, buffer_bytes, recent, writing, throttle }
     }
 
     pub fn has_room(&self) -> bool {
         let recent = self.recent.lock();
-        !recent.is_pending || !self.is_full(&recent)
+        (!recent.is_pending || !self.is_full(&recent)) && !self.throttle.is_active()
     }
 
     fn is_full(&self, recent: &RecentWrites) -> bool {
@@ -86,6 +89,7 @@ impl BufferedDatabase {
     /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
     pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
+        self.throttle.wait(batch.size_bytes(), || self.database.level_zero_files());
         let fits =
             |segment: &RowSegment| !segment.has_deletions || options::blocks_name(segment.family).is_none();
         let segments = (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
@@ -124,7 +128,9 @@ impl BufferedDatabase {
         for (family, writes) in Family::ALL.into_iter().zip(families) {
             writes.add_to(&mut batch, &self.database, family)?;
         }
-        self.database.write(batch)
+        self.database.write(batch)?;
+        self.throttle.set_files(self.database.level_zero_files());
+        Ok(())
     }
 
     /// Returns when all batches so far are on disk.
@@ -385,6 +391,32 @@ mod tests {
         crash_after("the end of this sync", buffered.database.flush(), 3);
         crash_after("freezing a partly written buffer", write(4), 3);
         crash_after("a sync of both buffers", buffered.flush(), 5);
+    }
+
+    #[test]
+    fn large_writes_are_throttled_until_a_compaction_has_caught_up() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let table = database.table(Family::Value.name()).expect("exists");
+        database.db.set_options_cf(table, &[("disable_auto_compactions", "true")]).expect("is known");
+        let buffered = BufferedDatabase::new(database, 1 << 24);
+        let write = |size_bytes| {
+            let mut batch = WriteBatch::new();
+            batch.put(Family::Value, "key", vec![0; size_bytes]);
+            buffered.write(batch).expect("writes");
+        };
+        let is_throttled = || (buffered.throttle.pause_for(1 << 20).is_some(), !buffered.has_room());
+        for files in [10, 20] {
+            for _ in 0..10 {
+                write(1);
+                buffered.flush().expect("flushes");
+            }
+            assert_eq!(buffered.database.level_zero_files(), files);
+            assert_eq!(is_throttled(), (files == 20, files == 20));
+        }
+        buffered.database.compact(Family::Value.name(), &KeyRange::all()).expect("compacts");
+        write(1 << 20);
+        assert_eq!(is_throttled(), (false, false));
     }
 
     #[test]
