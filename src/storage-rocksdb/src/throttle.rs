@@ -1,7 +1,7 @@
 //! Slows large writes down while compactions lag behind, so that RocksDB's own limits are rarely reached.
 //!
 //! At these limits, RocksDB delays small writes as much as large ones, and every sync waits until a compaction has
-//! ended. With much data, this can take minutes.
+//! ended. With much data, this can take a minute or more.
 //!
 //! ```text
 //! files in level 0     16         20    24    32    48
@@ -19,7 +19,7 @@ const FREE_FILES: u32 = 16;
 pub(super) const SLOWDOWN_FILES: u8 = 48;
 /// The pause for one file above [`FREE_FILES`]. It grows with the square of their number.
 const PAUSE_PER_MIB: Duration = Duration::from_micros(1500);
-/// Shorter pauses are skipped, so that small writes never wait behind large ones.
+/// Shorter pauses are skipped, so that small writes don't wait for the turns of large ones.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
