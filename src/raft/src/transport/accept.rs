@@ -74,6 +74,10 @@ pub async fn accept(
         tracing::warn!("rejected a connection that did not begin with a Hello");
         Status::invalid_argument("the first message of a connection must be a Hello")
     })?;
+    // Otherwise, the peer would count this node as connected until it notices that the stream has ended.
+    if transport.closing.is_cancelled() {
+        return Err(shutting_down());
+    }
     let (claimed, process) = (NodeId(hello.from_node), hello.from_process);
     if let Some(copy) = transport.find_original(&hello).await.map_err(|error| refusal(&error))? {
         return Err(Status::already_exists(copy.refusal().message));
@@ -104,6 +108,10 @@ pub async fn accept(
     Ok(transport.outgoing(from, messages).boxed())
 }
 
+fn shutting_down() -> Status {
+    Status::unavailable("the node is shutting down")
+}
+
 /// Reads the frames of a connection. It never waits for a group, so that a slow group can't block the others.
 struct FrameReader {
     from: NodeId,
@@ -122,7 +130,7 @@ impl FrameReader {
                 message = frames.message() => message,
                 () = self.send_queue.closed() => break,
                 () = self.transport.closing.cancelled() => {
-                    self.send_queue.end_with(Status::unavailable("the node is shutting down"));
+                    self.send_queue.end_with(shutting_down());
                     break;
                 }
             };

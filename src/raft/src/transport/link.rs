@@ -112,15 +112,16 @@ impl LinkDriver {
                 attempt = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()) => attempt,
                 () = closing.cancelled() => break,
             };
-            let reason = match attempt {
+            match attempt {
                 Ok(Ok(open)) => {
                     backoff.reset();
-                    self.serve(open).await
+                    self.serve(open).await;
                 }
-                Ok(Err(error)) => error,
-                Err(_) => Error::unavailable(format!("connecting took longer than {CONNECT_TIMEOUT:?}")),
-            };
-            self.down(&reason);
+                Ok(Err(error)) => self.down(&error),
+                Err(_) => {
+                    self.down(&Error::unavailable(format!("connecting took longer than {CONNECT_TIMEOUT:?}")))
+                }
+            }
             tokio::select! {
                 () = backoff.wait() => {}
                 () = self.link.wake.notified() => {}
@@ -185,8 +186,8 @@ impl LinkDriver {
         Error::unavailable(status.message())
     }
 
-    /// Dispatches responses until the connection ends, and returns the reason.
-    async fn serve(&self, open: OpenConnection) -> Error {
+    /// Dispatches responses until the connection ends.
+    async fn serve(&self, open: OpenConnection) {
         let OpenConnection { connection, mut replies, process } = open;
         let to = self.link.to;
         self.transport.clear_failure(Initiator::Local, to);
@@ -210,8 +211,9 @@ impl LinkDriver {
                 Err(status) => break Error::unavailable(format!("connection lost: {}", status.message())),
             }
         };
+        // Once a caller sees that its call has failed, the link must no longer count as connected.
+        self.down(&reason);
         connection.close();
-        reason
     }
 }
 

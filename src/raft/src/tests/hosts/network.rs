@@ -210,6 +210,16 @@ async fn talk(cluster: &Cluster, messages: Vec<Frames>) -> (Vec<Frames>, Status)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_shut_down_answers_no_handshake() {
+    let cluster = Cluster::start(2, Timing::fast()).await;
+    let hello = Frames { hello: Some(valid_hello(&cluster)), frames: vec![] };
+    cluster.host(node(1)).env.transport.closing.cancel();
+    let (answered, status) = talk(&cluster, vec![hello]).await;
+    assert_eq!((answered, status.message()), (vec![], "the node is shutting down"));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_handshakes_are_rejected_with_a_clear_error() {
     let cluster = Cluster::start(2, Timing::fast()).await;
     eventually("node 2 to be known", async || cluster.host(node(1)).peers().get(node(2)).is_some()).await;
