@@ -4,7 +4,7 @@ use bytes::Bytes;
 use openraft::Membership;
 use openraft::impls::leader_id_adv;
 use openraft::impls::{EmptyNode, EntryPayload};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result};
@@ -18,10 +18,17 @@ pub type Vote = openraft::Vote<LeaderId>;
 
 /// The payload of a Raft entry: an encoded `ShardEntry`. The leader encodes it once. openraft reads each
 /// entry several times, so the bytes are reference-counted instead of copied.
-#[derive(Clone, PartialEq, Eq, derive_more::Debug, derive_more::Display, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug, derive_more::Display, Serialize)]
 #[debug("Payload({self})")]
 #[display("{} bytes", _0.len())]
 pub struct Payload(pub Bytes);
+
+impl<'de> Deserialize<'de> for Payload {
+    /// Deserialising `Bytes` would fill their memory with zeros before it copies the payload.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|bytes| Self(Bytes::copy_from_slice(bytes)))
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {
