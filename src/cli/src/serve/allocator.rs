@@ -15,7 +15,7 @@ const TRIM_THRESHOLD_BYTES: usize = 4 * 1024 * 1024;
 /// libfaketime, which the fault-injection tests need, that thread made requests twenty times slower.
 const DECAY_MS: u32 = 1000;
 /// With at least this limit, the allocators keep freed write buffers for the next ones. Otherwise, every page of a buffer
-/// causes a page fault.
+/// causes a page fault. They also ask for huge pages, which need fewer faults and address translations.
 const AMPLE_MEMORY_MIB: u64 = 4096;
 const AMPLE_MMAP_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 /// For all arenas together.
@@ -27,17 +27,22 @@ const AMPLE_DECAY_MS: u32 = 10_000;
 /// input is read.
 pub fn restart_with_settings(memory_mib: Option<u64>) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if memory_mib >= Some(AMPLE_MEMORY_MIB) {
+    let is_ample = memory_mib >= Some(AMPLE_MEMORY_MIB);
+    let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if is_ample {
         (AMPLE_DECAY_MS, AMPLE_MMAP_THRESHOLD_BYTES, AMPLE_TRIM_THRESHOLD_BYTES / cores)
     } else {
         (DECAY_MS, MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES)
     };
+    let huge_pages = if is_ample { ",thp:always" } else { "" };
     let mut settings = vec![
-        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{decay_ms},narenas:{cores}")),
+        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{decay_ms},narenas:{cores}{huge_pages}")),
         ("MALLOC_MMAP_THRESHOLD_", mmap_threshold_bytes.to_string()),
         ("MALLOC_TRIM_THRESHOLD_", trim_threshold_bytes.to_string()),
         ("MALLOC_ARENA_MAX", cores.to_string()),
     ];
+    if is_ample {
+        settings.push(("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1".to_owned()));
+    }
     settings.retain(|(name, _)| std::env::var_os(name).is_none());
     if !cfg!(all(target_os = "linux", target_env = "gnu")) || settings.is_empty() {
         return;
