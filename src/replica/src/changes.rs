@@ -153,6 +153,7 @@ impl Replica {
                     // timeout.
                     std::future::pending::<()>().await;
                 }
+                self.announce_subscribers();
                 tokio::time::sleep_until(checked_at + CHECK_INTERVAL).await;
             };
             // Check once more after the timeout.

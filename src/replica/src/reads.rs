@@ -16,7 +16,7 @@ use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{self, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
-use kvorum_raft::{Leadership, ReplicaData};
+use kvorum_raft::{Leadership, ReplicaData, task};
 use kvorum_storage::engine::ViewReach;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
@@ -111,7 +111,23 @@ impl Replica {
             }
         }
         self.group.mark_used();
-        self.read_index_in_background(need, deadline).await
+        let index = self.read_index_in_background(need, deadline).await?;
+        self.group.replica().needed_index.note_reader(index);
+        Ok(index)
+    }
+
+    /// Tells the leader that this follower has subscribers, so that the leader doesn't delay the changes of a busy shard.
+    pub(crate) fn announce_subscribers(&self) {
+        let (shard, applied_index) = (self.group.id(), self.group.applied_index());
+        let Some(leader) = self.group.leadership().other_leader() else { return };
+        if self.group.replica().needed_index.begin_announcement(leader, applied_index) {
+            let (read_indexes, deadline) =
+                (self.context.read_indexes.clone(), Instant::now() + CATCH_UP_TIMEOUT);
+            // After an error, changes only arrive some milliseconds later, until the next announcement.
+            task::spawn(async move {
+                read_indexes.fetch(leader, shard, ReadRequirement::Latest(Vec::new()), deadline).await.ok()
+            });
+        }
     }
 
     /// Like [`read_index`](Self::read_index), but keeps the shard awake only briefly.
