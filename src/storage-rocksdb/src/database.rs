@@ -11,6 +11,7 @@ use rocksdb::{
     WriteOptions,
 };
 
+use super::block_cache::BlockCache;
 use super::empty_ranges::EmptyRanges;
 use super::options::{self, RocksOptions};
 use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, RowIter, ViewReach, not_cached};
@@ -22,6 +23,7 @@ const DEFAULT_FAMILY: &str = "default";
 pub(super) struct Database {
     pub db: DB,
     pub gc: GcState,
+    pub blocks: BlockCache,
     pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
@@ -36,24 +38,28 @@ impl Database {
         let (db_options, gc) = (options.database(), GcState::default());
         refuse_unknown_families(&db_options, path)?;
         std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
-        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&gc))
+        let blocks = BlockCache::new(options.block_cache_bytes);
+        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&blocks.cache, &gc))
             .map_err(|error| open_error(path, &error))?;
-        Ok(Self::new(db, gc, OnceLock::new()))
+        Ok(Self::new(db, blocks, gc, OnceLock::new()))
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
         let (mut db_options, gc) = (options.database(), GcState::default());
         db_options.create_if_missing(false);
         refuse_unknown_families(&db_options, path)?;
-        let db = DB::open_cf_descriptors_read_only(&db_options, path, options.tables(&gc), false)
-            .map_err(|error| engine_error("open", &error))?;
-        Ok(Self::new(db, gc, Error::unavailable("the database was opened only for reading").into()))
+        let blocks = BlockCache::new(options.block_cache_bytes);
+        let db =
+            DB::open_cf_descriptors_read_only(&db_options, path, options.tables(&blocks.cache, &gc), false)
+                .map_err(|error| engine_error("open", &error))?;
+        Ok(Self::new(db, blocks, gc, Error::unavailable("the database was opened only for reading").into()))
     }
 
-    fn new(db: DB, gc: GcState, failed: OnceLock<Error>) -> Self {
+    fn new(db: DB, blocks: BlockCache, gc: GcState, failed: OnceLock<Error>) -> Self {
         Self {
             db,
             gc,
+            blocks,
             failed,
             empty_ranges: EmptyRanges::default(),
             on_corruption: OnceLock::new(),
@@ -102,6 +108,12 @@ impl Database {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.change("write", || self.empty_ranges.while_adding(|| self.db.write_opt(batch, &options)))
+    }
+
+    /// Calls [`BlockCache::choose_layout`] for the table of `current`.
+    pub fn choose_layout(&self, added_bytes: usize) -> Result<()> {
+        self.table(Family::Current.name())
+            .map(|table| self.blocks.choose_layout(&self.db, table, added_bytes))
     }
 
     /// Returns the largest number of files that a table has in level 0. Ignores tables that don't report it.
@@ -233,8 +245,15 @@ impl TableReader<'_> {
     }
 
     /// Returns the value of each of the sorted keys. Must not be used with [`ViewReach::Memory`].
-    pub fn get_sorted(&self, table: &ColumnFamily, keys: &[&Bytes]) -> Vec<Result<Option<Bytes>>> {
-        let values = self.db.batched_multi_get_cf_opt(table, keys.iter().copied(), true, &self.options());
+    pub fn get_sorted(
+        &self,
+        table: &ColumnFamily,
+        keys: &[&Bytes],
+        fills_cache: bool,
+    ) -> Vec<Result<Option<Bytes>>> {
+        let mut options = self.options();
+        options.fill_cache(fills_cache);
+        let values = self.db.batched_multi_get_cf_opt(table, keys.iter().copied(), true, &options);
         let copy = |value: Option<DBPinnableSlice<'_>>| value.as_deref().map(Bytes::copy_from_slice);
         values.into_iter().map(|value| value.map(copy).map_err(|error| read_error(&error))).collect()
     }

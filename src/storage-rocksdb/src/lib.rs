@@ -19,6 +19,7 @@ mod options;
 mod buffer;
 mod database;
 
+mod block_cache;
 mod blocks;
 mod staging;
 
@@ -178,7 +179,7 @@ impl Engine for RocksEngine {
                 .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, paths))
                 .map_err(|error| engine_error("ingest staged rows into", &error))?;
         }
-        Ok(())
+        self.database().choose_layout(usize::MAX)
     }
 
     fn discard_staged(&self, staged: &str) -> Result<()> {

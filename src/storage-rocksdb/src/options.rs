@@ -103,12 +103,12 @@ impl RocksOptions {
         self.write_buffer_bytes / 6
     }
 
-    /// Returns the options of all column families, which share one cache. `gc` provides the compaction filters.
-    pub(super) fn tables(&self, gc: &GcState) -> Vec<ColumnFamilyDescriptor> {
-        let (cache, mut tables) = (Cache::new_lru_cache(self.block_cache_bytes), Vec::new());
+    /// Returns the options of all column families, which share `cache`. `gc` provides the compaction filters.
+    pub(super) fn tables(&self, cache: &Cache, gc: &GcState) -> Vec<ColumnFamilyDescriptor> {
+        let mut tables = Vec::new();
         for family in Family::ALL {
             for name in table_names(family) {
-                let (mut options, has_blocks) = (self.family(family, &cache), name != family.name());
+                let (mut options, has_blocks) = (self.family(family, cache), name != family.name());
                 if Family::SHARD_DATA.contains(&family) {
                     let filters = GcFilterFactory { family, has_blocks, gc: gc.clone() };
                     options.set_compaction_filter_factory(filters);
@@ -192,6 +192,7 @@ fn table_format(family: Family) -> BlockBasedOptions {
     }
     if family == Family::Current {
         // A get that misses the cache reads a small block, and only a part of the file's index and filter.
+        // `BlockCache` disables the partitions while the cache is large enough.
         blocks.set_block_size(4 * 1024);
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);

@@ -48,7 +48,7 @@ impl WriteThrottle {
 
     /// Blocks until a write may begin. Calls `count_files` first, because a compaction may have ended since the last count.
     pub fn wait(&self, size_bytes: usize, count_files: impl FnOnce() -> u64) {
-        if !self.is_active() || self.pause_for(size_bytes).is_none() {
+        if self.pause_for(size_bytes).is_none() {
             return;
         }
         let turn = self.turn.lock();

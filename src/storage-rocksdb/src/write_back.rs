@@ -130,7 +130,7 @@ impl BufferedDatabase {
         }
         self.database.write(batch)?;
         self.throttle.set_files(self.database.level_zero_files());
-        Ok(())
+        self.database.choose_layout(size_bytes)
     }
 
     /// Returns when all batches so far are on disk.
@@ -336,7 +336,8 @@ impl View for BufferedView<'_> {
         if keys.is_empty() {
             return;
         }
-        let rows = keys.iter().zip(self.reader.get_sorted(table, &keys));
+        let rows =
+            keys.iter().zip(self.reader.get_sorted(table, &keys, self.database.blocks.admits_search()));
         self.prefetched
             .replace(rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?))).collect());
     }

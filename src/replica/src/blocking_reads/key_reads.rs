@@ -26,8 +26,9 @@ use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
 const MAX_SHORT_READ_KEYS: usize = 4;
-/// After this many misses, only one in this many gets tries the memory first.
+/// After this many misses, only one in [`GETS_PER_TRY`] gets tries the memory first.
 const MAX_MISSES: usize = 16;
+const GETS_PER_TRY: usize = 64;
 /// A hit cancels this many misses. If it cancelled all of them, a rare hit would make the next 16 gets search twice.
 const MISSES_PER_HIT: usize = 4;
 /// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
@@ -104,7 +105,8 @@ impl KeyReads {
 
     fn try_memory<T>(&self, read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        if misses == MAX_MISSES && !self.skipped.fetch_add(1, Ordering::Relaxed).is_multiple_of(MAX_MISSES) {
+        if misses == MAX_MISSES && !self.skipped.fetch_add(1, Ordering::Relaxed).is_multiple_of(GETS_PER_TRY)
+        {
             return None;
         }
         let result = read_cached(read);
@@ -270,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn the_memory_is_rarely_tried_while_all_reads_miss() {
         let (reads, mut attempts) = (KeyReads::default(), 0);
-        for _ in 0..10 * MAX_MISSES {
+        for _ in 0..MAX_MISSES + 9 * GETS_PER_TRY {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
         }
         assert_eq!(attempts, MAX_MISSES + 9);

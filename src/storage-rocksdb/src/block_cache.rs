@@ -1,0 +1,121 @@
+//! RocksDB's cache for blocks of rows, and for *metadata*: the indexes and filters of files. Two rules make reads cheaper
+//! if the rows don't fit into it.
+//!
+//! - Most blocks are then evicted before their second read. Inserting them costs CPU time, and displaces metadata. So a full
+//!   cache admits only a sample. A block that is read often is soon part of it.
+//! - A search is faster if the metadata of a file is *whole*. But once the metadata of all files exceeds the cache, each
+//!   search would read hundreds of kilobytes. So before that happens, new files of `current` get *partitioned* metadata.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use rocksdb::{Cache, ColumnFamily, DB};
+
+/// A full cache admits the blocks of one in this many searches for several keys.
+const SEARCHES_PER_ADMISSION: usize = 8;
+/// With this many keys for each byte of the cache, the filters alone fill it. A filter has ten bits for each key.
+const MAX_KEYS_PER_BYTE: f64 = 0.8;
+const WHOLE_METADATA: &str = "{partition_filters=false;index_type=kBinarySearch}";
+const PARTITIONED_METADATA: &str = "{partition_filters=true;index_type=kTwoLevelIndexSearch}";
+
+pub(super) struct BlockCache {
+    pub cache: Cache,
+    capacity_bytes: usize,
+    searches: AtomicUsize,
+    layout: Mutex<MetadataLayout>,
+}
+
+#[derive(Default)]
+struct MetadataLayout {
+    /// False only if new files certainly get partitioned metadata.
+    may_be_whole: bool,
+    /// The metadata is measured again after this many more bytes of rows.
+    unmeasured_bytes: usize,
+}
+
+impl BlockCache {
+    pub fn new(capacity_bytes: usize) -> Self {
+        let (searches, layout) = Default::default();
+        Self { cache: Cache::new_lru_cache(capacity_bytes), capacity_bytes, searches, layout }
+    }
+
+    /// Returns whether the next search for several keys should add its blocks to the cache.
+    pub fn admits_search(&self) -> bool {
+        self.searches.fetch_add(1, Ordering::Relaxed).is_multiple_of(SEARCHES_PER_ADMISSION)
+            || self.cache.get_usage() < self.capacity_bytes / 8 * 7
+    }
+
+    /// Chooses the layout of the next files of `table`, after rows of this size were added. Pass `usize::MAX` if the size is
+    /// unknown. Older versions of RocksDB, such as 7.8, can't change the layout, and keep the partitioned one.
+    pub fn choose_layout(&self, db: &DB, table: &ColumnFamily, added_bytes: usize) {
+        let mut layout = self.layout.lock();
+        layout.unmeasured_bytes = layout.unmeasured_bytes.saturating_sub(added_bytes);
+        if layout.unmeasured_bytes > 0 {
+            return;
+        }
+        layout.unmeasured_bytes = self.capacity_bytes / 2;
+        let fits = self.fits_metadata(db, table) == Some(true);
+        if fits == layout.may_be_whole {
+            return;
+        }
+        let format = if fits { WHOLE_METADATA } else { PARTITIONED_METADATA };
+        let changed = db.set_options_cf(table, &[("block_based_table_factory", format)]);
+        // RocksDB also reports an error if it has changed the layout, but can't store its options.
+        layout.may_be_whole = fits || changed.is_err();
+        tracing::debug!(format, ?changed, "chose the layout of indexes and filters");
+    }
+
+    /// Returns whether the metadata of a table needs at most two thirds of the cache, or `None` if this is unknown.
+    fn fits_metadata(&self, db: &DB, table: &ColumnFamily) -> Option<bool> {
+        // The exact size needs the properties of all files, and there may be thousands.
+        let keys = db.property_int_value_cf(table, "rocksdb.estimate-num-keys").ok()??;
+        if keys as f64 > MAX_KEYS_PER_BYTE * self.capacity_bytes as f64 {
+            return Some(false);
+        }
+        let properties = db.property_value_cf(table, "rocksdb.aggregated-table-properties").ok()??;
+        let size_bytes = |name| {
+            let property = properties.split("; ").find(|property| property.starts_with(name))?;
+            property.rsplit('=').next()?.parse::<usize>().ok()
+        };
+        Some(
+            size_bytes("index block size")? + size_bytes("filter block size")? <= self.capacity_bytes / 3 * 2,
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::Database;
+    use crate::options::RocksOptions;
+    use kvorum_storage::engine::Family;
+
+    #[test]
+    fn only_a_full_cache_admits_a_sample() {
+        let admitted = |cache: BlockCache| (0..80).filter(|_| cache.admits_search()).count();
+        assert_eq!([1 << 20, 0].map(BlockCache::new).map(admitted), [80, 10]);
+    }
+
+    #[test]
+    fn new_files_get_partitioned_metadata_before_it_exceeds_the_cache() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = RocksOptions { block_cache_bytes: 64 * 1024, ..RocksOptions::default() };
+        let database = Database::open(dir.path(), &options).expect("opens");
+        let (db, table) = (&database.db, database.table(Family::Current.name()).expect("exists"));
+        let can_change =
+            db.set_options_cf(table, &[("block_based_table_factory", PARTITIONED_METADATA)]).is_ok();
+        // The metadata of each file has about 26 KiB.
+        let add_file = |number: u64| {
+            let fits = database.blocks.fits_metadata(db, table);
+            database.blocks.choose_layout(db, table, usize::MAX);
+            let mut batch = rocksdb::WriteBatch::default();
+            (20_000 * number..20_000 * (number + 1))
+                .for_each(|key| batch.put_cf(table, key.to_be_bytes(), ""));
+            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            let properties = db.property_value_cf(table, "rocksdb.aggregated-table-properties");
+            (fits, properties.expect("reads").expect("exists").contains("index partitions"))
+        };
+        let expected = [(Some(true), !can_change), (Some(true), !can_change), (Some(false), true)];
+        assert_eq!([0, 1, 2].map(add_file), expected);
+    }
+}
