@@ -22,6 +22,10 @@ use crate::{KEYS, Result, VALUE_BYTES};
 /// With the shards for the system, for indexes and for sagas, the node has seven replicas.
 const USER_SHARDS: u32 = 4;
 
+/// Rounds with many keys are this much longer than others. In a short round, a build may not write enough to start a
+/// compaction, which is a large part of the cost of a put.
+const LENGTH_FACTOR: u32 = 5;
+
 const SNAPSHOT_SHARDS: u32 = 64;
 /// How often each key is written before the snapshots are sent.
 const VERSIONS: u64 = 5;
@@ -60,7 +64,7 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
                 // Otherwise, the operating system may have cached only the files of the build that was imported last.
                 cluster.servers.read_directory("store")?;
                 let measurement = async {
-                    let measured = measure(&cluster.system, &load, options.length()).await?;
+                    let measured = measure(&cluster.system, &load, options.length() * LENGTH_FACTOR).await?;
                     // The CPU time includes the compactions that the load has started.
                     wait_until_idle(&cluster.servers).await.map(|()| measured)
                 };
