@@ -9,8 +9,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use rocksdb::{Cache, ColumnFamily, DB};
+use rocksdb::{Cache, ColumnFamily, DB, LruCacheOptions};
 
+/// The cache has parts with their own locks and limits. By default, a part can be as small as 512 KiB, and two whole filters
+/// then keep displacing each other.
+const MIN_PART_BYTES: usize = 16 * 1024 * 1024;
+const MAX_PARTS: usize = 64;
 /// A full cache admits the blocks of one in this many searches for several keys.
 const SEARCHES_PER_ADMISSION: usize = 8;
 /// With this many keys for each byte of the cache, the filters alone fill it. A filter has ten bits for each key.
@@ -35,8 +39,10 @@ struct MetadataLayout {
 
 impl BlockCache {
     pub fn new(capacity_bytes: usize) -> Self {
-        let (searches, layout) = Default::default();
-        Self { cache: Cache::new_lru_cache(capacity_bytes), capacity_bytes, searches, layout }
+        let (searches, layout, mut options): (_, _, LruCacheOptions) = Default::default();
+        options.set_capacity(capacity_bytes);
+        options.set_num_shard_bits((capacity_bytes / MIN_PART_BYTES).clamp(1, MAX_PARTS).ilog2() as i32);
+        Self { cache: Cache::new_lru_cache_opts(&options), capacity_bytes, searches, layout }
     }
 
     /// Returns whether the next search for several keys should add its blocks to the cache.
