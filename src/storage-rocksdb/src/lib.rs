@@ -10,6 +10,7 @@
 
 // In order of dependency: a module may only import modules above it.
 
+mod block_cache;
 mod compaction;
 mod empty_ranges;
 mod throttle;
@@ -19,7 +20,6 @@ mod options;
 mod buffer;
 mod database;
 
-mod block_cache;
 mod blocks;
 mod staging;
 
