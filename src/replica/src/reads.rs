@@ -123,7 +123,7 @@ impl Replica {
         if self.group.replica().needed_index.begin_announcement(leader, applied_index) {
             let (read_indexes, deadline) =
                 (self.context.read_indexes.clone(), Instant::now() + CATCH_UP_TIMEOUT);
-            // After an error, changes only arrive some milliseconds later, until the next announcement.
+            // An error affects only latency: the leader may delay changes until the next announcement.
             task::spawn(async move {
                 read_indexes.fetch(leader, shard, ReadRequirement::Latest(Vec::new()), deadline).await.ok()
             });

@@ -34,7 +34,7 @@ struct MetadataLayout {
     /// False only if new files certainly get partitioned metadata.
     may_be_whole: bool,
     /// The metadata is measured again after this many more bytes of rows.
-    unmeasured_bytes: usize,
+    bytes_until_check: usize,
 }
 
 impl BlockCache {
@@ -55,11 +55,11 @@ impl BlockCache {
     /// unknown. Older versions of RocksDB, such as 7.8, can't change the layout, and keep the partitioned one.
     pub fn choose_layout(&self, db: &DB, table: &ColumnFamily, added_bytes: usize) {
         let mut layout = self.layout.lock();
-        layout.unmeasured_bytes = layout.unmeasured_bytes.saturating_sub(added_bytes);
-        if layout.unmeasured_bytes > 0 {
+        layout.bytes_until_check = layout.bytes_until_check.saturating_sub(added_bytes);
+        if layout.bytes_until_check > 0 {
             return;
         }
-        layout.unmeasured_bytes = self.capacity_bytes / 2;
+        layout.bytes_until_check = self.capacity_bytes / 2;
         let fits = self.fits_metadata(db, table) == Some(true);
         if fits == layout.may_be_whole {
             return;
@@ -112,8 +112,8 @@ mod tests {
             db.set_options_cf(table, &[("block_based_table_factory", PARTITIONED_METADATA)]).is_ok();
         // The metadata of each file has about 26 KiB.
         let add_file = |number: u64| {
-            let fits = database.blocks.fits_metadata(db, table);
-            database.blocks.choose_layout(db, table, usize::MAX);
+            let fits = database.block_cache.fits_metadata(db, table);
+            database.block_cache.choose_layout(db, table, usize::MAX);
             let mut batch = rocksdb::WriteBatch::default();
             (20_000 * number..20_000 * (number + 1))
                 .for_each(|key| batch.put_cf(table, key.to_be_bytes(), ""));

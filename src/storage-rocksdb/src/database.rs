@@ -23,7 +23,7 @@ const DEFAULT_FAMILY: &str = "default";
 pub(super) struct Database {
     pub db: DB,
     pub gc: GcState,
-    pub blocks: BlockCache,
+    pub block_cache: BlockCache,
     pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
@@ -38,28 +38,37 @@ impl Database {
         let (db_options, gc) = (options.database(), GcState::default());
         refuse_unknown_families(&db_options, path)?;
         std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
-        let blocks = BlockCache::new(options.block_cache_bytes);
-        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&blocks.cache, &gc))
+        let block_cache = BlockCache::new(options.block_cache_bytes);
+        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&block_cache.cache, &gc))
             .map_err(|error| open_error(path, &error))?;
-        Ok(Self::new(db, blocks, gc, OnceLock::new()))
+        Ok(Self::new(db, block_cache, gc, OnceLock::new()))
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
         let (mut db_options, gc) = (options.database(), GcState::default());
         db_options.create_if_missing(false);
         refuse_unknown_families(&db_options, path)?;
-        let blocks = BlockCache::new(options.block_cache_bytes);
-        let db =
-            DB::open_cf_descriptors_read_only(&db_options, path, options.tables(&blocks.cache, &gc), false)
-                .map_err(|error| engine_error("open", &error))?;
-        Ok(Self::new(db, blocks, gc, Error::unavailable("the database was opened only for reading").into()))
+        let block_cache = BlockCache::new(options.block_cache_bytes);
+        let db = DB::open_cf_descriptors_read_only(
+            &db_options,
+            path,
+            options.tables(&block_cache.cache, &gc),
+            false,
+        )
+        .map_err(|error| engine_error("open", &error))?;
+        Ok(Self::new(
+            db,
+            block_cache,
+            gc,
+            Error::unavailable("the database was opened only for reading").into(),
+        ))
     }
 
-    fn new(db: DB, blocks: BlockCache, gc: GcState, failed: OnceLock<Error>) -> Self {
+    fn new(db: DB, block_cache: BlockCache, gc: GcState, failed: OnceLock<Error>) -> Self {
         Self {
             db,
             gc,
-            blocks,
+            block_cache,
             failed,
             empty_ranges: EmptyRanges::default(),
             on_corruption: OnceLock::new(),
@@ -113,7 +122,7 @@ impl Database {
     /// Calls [`BlockCache::choose_layout`] for the table of `current`.
     pub fn choose_layout(&self, added_bytes: usize) -> Result<()> {
         self.table(Family::Current.name())
-            .map(|table| self.blocks.choose_layout(&self.db, table, added_bytes))
+            .map(|table| self.block_cache.choose_layout(&self.db, table, added_bytes))
     }
 
     /// Returns the largest number of files that a table has in level 0. Ignores tables that don't report it.

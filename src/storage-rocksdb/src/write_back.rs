@@ -337,7 +337,7 @@ impl View for BufferedView<'_> {
             return;
         }
         let rows =
-            keys.iter().zip(self.reader.get_sorted(table, &keys, self.database.blocks.admits_search()));
+            keys.iter().zip(self.reader.get_sorted(table, &keys, self.database.block_cache.admits_search()));
         self.prefetched
             .replace(rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?))).collect());
     }

@@ -38,11 +38,16 @@ impl NeededIndex {
         self.readers_until.fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
     }
 
-    /// Returns whether a follower with subscribers must now ask its leader for a read index.
+    /// Returns whether a follower with subscribers must now ask its leader for a read index. If so, records
+    /// that it has asked.
     pub fn begin_announcement(&self, leader: NodeId, applied_index: u64) -> bool {
         let mut announced = self.announced.lock();
-        announced.take_if(|(told, at)| *told != leader || applied_index >= *at + READER_ENTRIES / 2);
-        announced.is_none() && announced.replace((leader, applied_index)).is_none()
+        let is_due =
+            announced.is_none_or(|(told, at)| told != leader || applied_index >= at + READER_ENTRIES / 2);
+        if is_due {
+            *announced = Some((leader, applied_index));
+        }
+        is_due
     }
 
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
