@@ -69,7 +69,7 @@ impl Workflow {
                 let due_ms = at_ms + duration_ms(&timer.start_to_fire_timeout);
                 self.timers.insert(timer.timer_id.clone(), PendingTimer { started_id: id, due_ms });
             }
-            Event::TimerFiredEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
+            Event::TimerFiredEventAttributes(timer) => self.track_fired_timer(timer),
             Event::TimerCanceledEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
             Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => {
                 self.details.change((), |details| details.upsert_attributes(&upsert.search_attributes));
@@ -117,6 +117,14 @@ impl Workflow {
             details.metadata = event.user_metadata.clone().map(Proto);
             details.upsert_attributes(&started.search_attributes);
         });
+    }
+
+    /// If a timer fires during a workflow task, this task can start another timer with the same id. The history then
+    /// has the start of the second timer before the end of the first one.
+    fn track_fired_timer(&mut self, fired: &history::TimerFiredEventAttributes) {
+        if self.timers.get(&fired.timer_id).is_some_and(|timer| timer.started_id == fired.started_event_id) {
+            self.timers.remove(&fired.timer_id);
+        }
     }
 
     fn track_pause(&mut self, pause: Option<WorkflowExecutionPauseInfo>) {

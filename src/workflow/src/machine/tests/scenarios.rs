@@ -67,6 +67,21 @@ fn a_timer_that_fires_while_it_is_being_cancelled_is_cancelled() {
 }
 
 #[test]
+fn a_reset_keeps_a_timer_that_has_the_id_of_one_that_has_just_fired() {
+    let mut world = WorkflowWorld::started("w");
+    world.run_task(vec![timer("t", 100)]);
+    world.signal("s").expect("recorded");
+    let task = world.take_task().expect("ready").task_token;
+    world.pass(100);
+    world.complete(&task, vec![timer("t", 100)], Vec::new()).expect("a valid token").expect("valid commands");
+    world.run_task(Vec::new());
+    assert_eq!(world.events_from(10), "TimerStarted TimerFired TaskScheduled TaskStarted TaskCompleted");
+    world.reset(14).expect("valid").expect("a new run");
+    world.pass(100);
+    assert_eq!(world.events_from(14), "TaskFailed TaskScheduled TimerFired");
+}
+
+#[test]
 fn only_the_current_attempt_can_complete_an_activity() {
     let mut world = WorkflowWorld::started("w");
     world.run_task(vec![activity("a")]);
