@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::appender::FileAppender;
 use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
@@ -47,9 +47,10 @@ pub trait SegmentDirectory: Send + Sync + 'static {
 pub trait SegmentFile: Send + Sync {
     fn length(&self) -> Result<u64>;
 
+    /// May also [pad](Self::pad) the file to the end of a block.
     fn append(&self, bytes: &[u8]) -> Result<()>;
 
-    /// Writes up to `size_bytes` zeros after the appended bytes. Later appends overwrite them.
+    /// Writes about `size_bytes` zeros after the appended bytes, if there is space. Later appends overwrite them.
     fn pad(&self, _size_bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -120,7 +121,7 @@ impl DiskSegments {
         file_system().rename(&unfinished, &path).map_err(io_error("create", &path))?;
         reached("segment_renamed");
         sync_directory(&self.path)?;
-        Ok(Arc::new(DiskSegment { file, path, end: AtomicU64::new(contents.len() as u64) }))
+        Ok(DiskSegment::ending_at(contents.len() as u64, file, path))
     }
 }
 
@@ -143,8 +144,8 @@ impl SegmentDirectory for DiskSegments {
         let path = self.file(number, EXTENSION);
         let mode = if self.is_read_only { OpenMode::Read } else { OpenMode::Write };
         let file = file_system().open(&path, mode).map_err(io_error("open", &path))?;
-        let end = file.length().map_err(io_error("read", &path))?.into();
-        Ok(Arc::new(DiskSegment { file, path, end }))
+        let end = file.length().map_err(io_error("read", &path))?;
+        Ok(DiskSegment::ending_at(end, file, path))
     }
 
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
@@ -186,10 +187,16 @@ impl SegmentDirectory for DiskSegments {
 }
 
 struct DiskSegment {
+    /// Reads use the page cache, because they need its read-ahead. A direct write removes its blocks from this cache.
     file: FileHandle,
-    /// Where the next bytes are appended.
-    end: AtomicU64,
     path: PathBuf,
+    appender: Mutex<FileAppender>,
+}
+
+impl DiskSegment {
+    fn ending_at(end: u64, file: FileHandle, path: PathBuf) -> Arc<Self> {
+        Arc::new(Self { file, path, appender: Mutex::new(FileAppender::new(end)) })
+    }
 }
 
 impl SegmentFile for DiskSegment {
@@ -198,12 +205,12 @@ impl SegmentFile for DiskSegment {
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
-        let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        self.file.write_all_at(bytes, offset).map_err(io_error("write", &self.path))
+        let open_direct = || file_system().open(&self.path, OpenMode::Direct);
+        self.appender.lock().append(&self.file, open_direct, bytes).map_err(io_error("write", &self.path))
     }
 
     fn pad(&self, size_bytes: u64) -> Result<()> {
-        match self.file.write_all_at(&vec![0; size_bytes as usize], self.end.load(Ordering::Relaxed)) {
+        match self.appender.lock().pad(&self.file, size_bytes as usize) {
             // The remaining space may still be enough for the records.
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
             written => written.map_err(io_error("write", &self.path)),
@@ -211,7 +218,7 @@ impl SegmentFile for DiskSegment {
     }
 
     fn trim(&self) -> Result<()> {
-        self.file.set_len(self.end.load(Ordering::Relaxed)).map_err(io_error("truncate", &self.path))
+        self.file.set_len(self.appender.lock().close()).map_err(io_error("truncate", &self.path))
     }
 
     fn sync(&self) -> Result<()> {

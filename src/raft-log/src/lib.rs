@@ -18,6 +18,7 @@
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
+mod appender;
 pub mod entry;
 mod files;
 mod index;
@@ -39,6 +40,7 @@ pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
+use kvorum_platform::fs::DIRECT_BLOCK_BYTES;
 use kvorum_platform::{reached, tunable};
 use kvorum_types::{Error, Result, ShardId};
 
@@ -262,7 +264,8 @@ impl SegmentLog {
             reached("log_appended");
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
-            if tail.length > tail.file_bytes {
+            // An append fills the rest of its last block with zeros.
+            if tail.length.next_multiple_of(DIRECT_BLOCK_BYTES as u64) > tail.file_bytes {
                 self.grow(tail, bytes)?;
             }
         }
@@ -283,12 +286,10 @@ impl SegmentLog {
     fn grow(&self, tail: &mut Tail, record_bytes: u64) -> Result<()> {
         let padding_bytes =
             MAX_PADDING_BYTES.min(tail.length / 4).min(self.segment_bytes.saturating_sub(tail.length));
-        let mut file_bytes = tail.length;
         if padding_bytes >= 4 * record_bytes {
             tail.file.pad(padding_bytes)?;
-            file_bytes = tail.file.length()?;
         }
-        self.set_file_bytes(tail, file_bytes);
+        self.set_file_bytes(tail, tail.file.length()?);
         Ok(())
     }
 

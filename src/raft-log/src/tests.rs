@@ -366,14 +366,14 @@ fn the_format_of_records_is_unchanged() {
 
 #[test]
 fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
-    const LIMIT_BYTES: u64 = 8 * TEST_SEGMENT_BYTES;
+    // Most records must be larger than a block. Smaller ones rarely change the size of any file.
+    const SEGMENT_BYTES: u64 = 200_000;
+    const LIMIT_BYTES: u64 = 8 * SEGMENT_BYTES;
     let dir = tempfile::tempdir().expect("a directory");
     let directory = Arc::new(DiskSegments::open(dir.path()).expect("opens"));
     SegmentLog::create(&*directory).expect("creates");
     let open = || {
-        SegmentLog::open_with(directory.clone(), TEST_SEGMENT_BYTES)
-            .expect("opens")
-            .with_recycling(LIMIT_BYTES)
+        SegmentLog::open_with(directory.clone(), SEGMENT_BYTES).expect("opens").with_recycling(LIMIT_BYTES)
     };
     let (mut log, group, mut overwrites) = (open(), ShardId(1), 0);
     let files_bytes = || -> u64 {
@@ -381,13 +381,13 @@ fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
         directory.list().expect("lists").into_iter().map(length).sum()
     };
     for index in 0..300 {
-        let entry = entry(1, index, index as usize * 37 % 200);
+        let entry = entry(1, index, index as usize * 37 % 200 * 160);
         let mut changes = vec![LogChange::Append { group, entry, end_position: index }];
         changes.extend((index % 40 == 39).then(|| LogChange::Purge { group, upto: log_id(1, index - 25) }));
         let before_bytes = files_bytes();
         log.write(&changes, false).expect("writes");
         overwrites += usize::from(files_bytes() == before_bytes);
-        assert!(log.size_bytes() == files_bytes() && files_bytes() < LIMIT_BYTES + TEST_SEGMENT_BYTES);
+        assert!(log.size_bytes() == files_bytes() && files_bytes() < LIMIT_BYTES + SEGMENT_BYTES);
         let recovered = SegmentLog::open(Arc::new(DiskSegments::read_only(dir.path()))).expect("recovers");
         assert_eq!(contents(&recovered), contents(&log));
         if index % 97 == 0 {
@@ -397,7 +397,7 @@ fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
     assert!(overwrites > 120, "{overwrites}");
     log.write(&[LogChange::Purge { group, upto: log_id(1, 299) }], true).expect("writes");
     log.shrink(0).expect("shrinks");
-    assert!(files_bytes() < TEST_SEGMENT_BYTES / 4, "a full disk gets all unused space");
+    assert!(files_bytes() < SEGMENT_BYTES / 4, "a full disk gets all unused space");
 }
 
 #[test]
