@@ -22,6 +22,7 @@ mod schedule;
 mod sections;
 mod selection;
 mod servers;
+mod stolen_time;
 mod system;
 mod targets;
 
@@ -37,6 +38,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use options::{BenchOptions, BenchSection};
 use report::Results;
 use sections::{compare, growth, reclaim, run, soak};
+use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
 pub const VALUE_BYTES: usize = 256;
@@ -102,13 +104,17 @@ async fn run(args: &Args) -> Result<()> {
     let (mut all_targets, mut failures, mut has_results) = (Vec::new(), Vec::new(), false);
     for &section in options.sections() {
         let (name, began, mut results) = (section.name(), Instant::now(), Results::default());
+        let core_times = CoreTimes::now()?;
         let error =
             Box::pin(measure(section, options, &mut results)).await.err().map(|error| error.to_string());
         let targets = targets::compare(section, options, &results);
         if !results.is_empty() || error.is_some() {
             has_results = true;
-            println!("\n{name}, in {:.0?}\n{}", began.elapsed(), results.text());
+            let stolen_percent = CoreTimes::now()?.stolen_percent_since(core_times);
+            println!("\n{name}, in {:.0?}, with {stolen_percent:.0} % stolen time", began.elapsed());
+            println!("{}", results.text());
             let mut json = results.json(options);
+            json["stolen_percent"] = stolen_percent.into();
             json["etcd_version"] = etcd_version.as_str().into();
             json["targets"] = targets::json(&targets).into();
             json["error"] = error.clone().into();
