@@ -143,9 +143,8 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             let path = dir.path().join("file");
             let file = file_system().open(&path, OpenMode::Create).expect("opens");
-            let open_direct = || match is_refused {
-                true => Err(ErrorKind::InvalidInput.into()),
-                false => file_system().open(&path, OpenMode::Direct),
+            let open_direct = || {
+                if is_refused { Err(ErrorKind::InvalidInput.into()) } else { file_system().open(&path, OpenMode::Direct) }
             };
             let supports_direct = open_direct().is_ok();
             let (mut appender, mut expected) = (FileAppender::new(0), Vec::new());
