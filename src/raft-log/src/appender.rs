@@ -8,7 +8,7 @@
 //! append b              aaabbbbb  bb000000
 //! ```
 //!
-//! A torn write can't damage `a`, because its bytes are overwritten with themselves. The page cache does the same.
+//! A torn write can't damage `a`, because its bytes are overwritten with themselves.
 
 use std::io::{self, ErrorKind};
 
@@ -29,7 +29,7 @@ pub(crate) struct FileAppender {
 struct BlockWriter {
     /// `None` if the file system has refused direct I/O.
     direct: Option<FileHandle>,
-    /// Has an aligned part of [`MAX_WRITE_BYTES`], which begins with the used bytes of the last block.
+    /// Contains the buffer that [`aligned`] returns. This buffer begins with the used bytes of the file's last block.
     memory: Vec<u8>,
 }
 
