@@ -8,6 +8,7 @@ use rocksdb::{
 use super::compaction::GcFilterFactory;
 use super::throttle::SLOWDOWN_FILES;
 use kvorum_storage::engine::{Family, GcState};
+use kvorum_storage::journal;
 
 const MIB: usize = 1024 * 1024;
 
@@ -58,7 +59,8 @@ pub struct RocksOptions {
     pub background_jobs: u16,
     /// The maximum number of open files.
     pub max_open_files: u32,
-    /// The size of the files that compactions create. A compaction needs free space for about twelve of them.
+    /// The size of the files that compactions create; those of journals can be smaller. A compaction needs free space for
+    /// about twelve of them, or for eight flushes and the first level.
     pub file_bytes: u64,
 }
 
@@ -108,7 +110,8 @@ impl RocksOptions {
         let mut tables = Vec::new();
         for family in Family::ALL {
             for name in table_names(family) {
-                let (mut options, has_blocks) = (self.family(family, cache), name != family.name());
+                let has_blocks = name != family.name();
+                let mut options = self.family(family, has_blocks, cache);
                 if Family::SHARD_DATA.contains(&family) {
                     let filters = GcFilterFactory { family, has_blocks, gc: gc.clone() };
                     options.set_compaction_filter_factory(filters);
@@ -124,7 +127,29 @@ impl RocksOptions {
         tables
     }
 
-    fn family(&self, family: Family, cache: &Cache) -> Options {
+    /// Sets the sizes of files and levels; see docs/decisions/2026-12-31-level-sizes.md.
+    ///
+    /// A flush contains keys from all over a table: random keys, or the ends of several journals. So each compaction of
+    /// level 0 rewrites the whole next level, which must not be much larger than the flushed files.
+    fn size_levels(&self, options: &mut Options, family: Family, has_blocks: bool) {
+        let buffer_bytes = self.write_buffer_bytes as u64;
+        // In lower levels, new rows of a journal overlap only the file with its end. Small files keep this cheap.
+        let journal_file_bytes = self.file_bytes.min(buffer_bytes / 4);
+        let (file_bytes, first_level_bytes) = match (journal::FAMILIES.contains(&family), has_blocks) {
+            (true, true) => (journal_file_bytes, 4 * journal_file_bytes),
+            // Single rows of journals are usually small, and only a small part of each flush.
+            (true, false) => (journal_file_bytes, journal_file_bytes),
+            (false, _) => (self.file_bytes, self.file_bytes.max(buffer_bytes)),
+        };
+        options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_target_file_size_base(file_bytes);
+        options.set_max_bytes_for_level_base(first_level_bytes);
+        options.set_max_bytes_for_level_multiplier(6.0);
+        options.set_level_zero_file_num_compaction_trigger(8);
+        options.set_max_compaction_bytes(12 * self.file_bytes);
+    }
+
+    fn family(&self, family: Family, has_blocks: bool, cache: &Cache) -> Options {
         let mut blocks = table_format(family);
         blocks.set_block_cache(cache);
         // Keep indexes and filters in the block cache, so that their memory is bounded regardless of the
@@ -140,29 +165,20 @@ impl RocksOptions {
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
         }
         options.set_block_based_table_factory(&blocks);
-        options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_target_file_size_base(self.file_bytes);
-        options.set_max_bytes_for_level_base(4 * self.file_bytes);
-        options.set_max_compaction_bytes(12 * self.file_bytes);
+        self.size_levels(&mut options, family, has_blocks);
         // All families are flushed when one buffer is full. Larger files need fewer compactions.
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
         // With RocksDB's limits of 20 and 36 files, one long compaction would stop all writes and syncs.
         options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FILES.into());
         options.set_level_zero_stop_writes_trigger(64);
-        if family == Family::Current {
-            // After random writes, each compaction of level 0 rewrites the whole next level. So keep the sizes of the levels
-            // close together; see docs/decisions/2026-12-30-cold-keys.md.
-            options.set_level_zero_file_num_compaction_trigger(8);
-            options.set_max_bytes_for_level_base(self.file_bytes.max(self.write_buffer_bytes as u64));
-            options.set_max_bytes_for_level_multiplier(6.0);
-        }
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it
                 // needs no compression, and only a small write buffer.
                 options.set_compression_type(DBCompressionType::None);
                 options.set_write_buffer_size(8 * MIB);
+                options.set_level_zero_file_num_compaction_trigger(4);
             }
             Family::Lock => {
                 // Locks are usually deleted after a few milliseconds. With a small buffer that is flushed
@@ -207,4 +223,49 @@ pub(super) fn staged_files(family: Family) -> Options {
     options.set_block_based_table_factory(&table_format(family));
     options.set_compression_type(DBCompressionType::Lz4);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::database::Database;
+
+    const FLUSHES: u64 = 160;
+    const ROW_BYTES: usize = 1024;
+
+    /// Flushes rows into a table with a 32nd of the sizes of a small node. Returns the size of all files that were
+    /// created, divided by the size of the rows. Files that exist only between two compactions are not counted.
+    fn write_amplification(name: &str, rows_per_flush: u64, key_of: impl Fn(u64) -> u64) -> f64 {
+        let dir = tempfile::tempdir().expect("a directory");
+        let options =
+            RocksOptions { write_buffer_bytes: MIB, file_bytes: 2 * MIB as u64, ..RocksOptions::default() };
+        let database = Database::open(dir.path(), &options).expect("opens");
+        let (db, table) = (&database.db, database.table(name).expect("exists"));
+        let mut files = HashMap::new();
+        for flush in 0..FLUSHES {
+            let mut batch = rocksdb::WriteBatch::default();
+            for row in flush * rows_per_flush..(flush + 1) * rows_per_flush {
+                batch.put_cf(table, key_of(row).to_be_bytes(), [0; ROW_BYTES]);
+            }
+            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            let is_busy = |name| db.property_int_value_cf(table, name).expect("reads") != Some(0);
+            let is_idle = |_| {
+                std::thread::sleep(Duration::from_millis(1));
+                !["rocksdb.compaction-pending", "rocksdb.num-running-compactions"].into_iter().any(is_busy)
+            };
+            assert!((0..60_000).any(is_idle), "the compactions don't end");
+            files.extend(db.live_files().expect("lists").into_iter().map(|file| (file.name, file.size)));
+        }
+        files.values().sum::<usize>() as f64 / (FLUSHES * rows_per_flush) as f64 / ROW_BYTES as f64
+    }
+
+    #[test]
+    fn compactions_rarely_rewrite_the_rows_of_journals() {
+        let four_shards = write_amplification("history_blocks", 160, |row| (row % 4) << 32 | row);
+        let late_rows = write_amplification("request", 25, |row| row.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        assert!(four_shards < 5.0 && late_rows < 7.0, "{four_shards} and {late_rows}");
+    }
 }
