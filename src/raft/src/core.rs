@@ -22,6 +22,7 @@ use super::log::cache::LogCacheBudget;
 use super::log::reader::Log;
 use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
 use super::log::writer::LogWriter;
+use super::net::active_followers::ActiveFollowers;
 use super::net::network::NetworkFactory;
 use super::net::send_times::LogPositions;
 use super::net::snapshot_transfer::SnapshotSender;
@@ -163,11 +164,7 @@ impl RaftCore {
                 transport: Arc::clone(&env.transport),
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
-                positions: LogPositions {
-                    last_index: log_store.last_index.subscribe(),
-                    applied: replica.watch(),
-                    needed_index: replica.needed_index.watch(),
-                },
+                positions: log_positions(&log_store, &replica),
             };
             let config = env.timing.raft_config(vote_guard.until.is_none(), tick)?;
             let raft =
@@ -255,6 +252,18 @@ impl RaftCore {
         // Wait for all earlier writes to the log. Errors can be ignored, because a failed writer stops
         // writing.
         writer.sync().await.ok();
+    }
+}
+
+fn log_positions(log_store: &LogStore, replica: &Arc<ReplicaData>) -> LogPositions {
+    // The tasks of the replication can outlive the core, and must not keep the engine open.
+    let weak = Arc::downgrade(replica);
+    let voters = move || weak.upgrade().map_or_else(Vec::new, |it| it.state().descriptor.replicas.clone());
+    LogPositions {
+        last_index: log_store.last_index.subscribe(),
+        applied: replica.watch(),
+        needed_index: replica.needed_index.watch(),
+        followers: Arc::new(ActiveFollowers::new(voters)),
     }
 }
 

@@ -40,12 +40,12 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::send_times::{LogPositions, SentPosition};
+use super::send_times::{LogPositions, SentEntries, SentPosition};
 use crate::TypeConfig;
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
 use crate::transport::{self, AppendCall, CallError};
 use kvorum_raft_log::entry::{LogId, counted_bytes};
-use kvorum_types::codec;
+use kvorum_types::{NodeId, codec};
 
 /// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
 const WINDOW_BYTES: usize = 8 * 1024 * 1024;
@@ -56,7 +56,7 @@ type AppendRequest = AppendEntriesRequest<TypeConfig>;
 struct InFlightRequest {
     size_bytes: usize,
     last: Option<LogId>,
-    has_entries: bool,
+    entries: usize,
     _permit: Option<BytePermit>,
 }
 
@@ -72,12 +72,11 @@ struct AppendWindow {
 }
 
 impl AppendWindow {
-    /// Whether the response to the oldest request can show that the follower is spare. Probes and commits are always answered
-    /// after their entries were applied, and large entries gain nothing from a batch.
-    fn may_be_spare(&self) -> bool {
-        let has_small_entries =
-            |it: &InFlightRequest| it.has_entries && (it.size_bytes as u64) < LARGE_ENTRIES_BYTES;
-        self.matched && self.in_flight.front().is_some_and(has_small_entries)
+    /// Returns the entries of the oldest request. Omits probes and commits, whose responses don't show how fast the
+    /// follower is.
+    fn oldest_entries(&self) -> Option<SentEntries> {
+        let oldest = self.in_flight.front().filter(|_| self.matched)?;
+        Some(SentEntries { last: oldest.last?, mean_bytes: oldest.size_bytes.checked_div(oldest.entries)? })
     }
 
     fn is_idle(&self) -> bool {
@@ -90,7 +89,7 @@ impl AppendWindow {
 
     /// Returns the index that the log must reach before openraft is asked for another request, if any.
     fn awaited_index(&self) -> Option<u64> {
-        Some(self.in_flight.back().filter(|newest| newest.has_entries)?.last?.index + 1)
+        Some(self.in_flight.back().filter(|newest| newest.entries > 0)?.last?.index + 1)
     }
 
     /// Returns `request` if it must be sent now, and holds it otherwise. A previously held request is dropped
@@ -98,10 +97,10 @@ impl AppendWindow {
     fn offer(&mut self, request: AppendRequest) -> Option<AppendRequest> {
         // Don't hold any request until the follower has accepted one: openraft may use these requests to find
         // the last matching entry.
-        let only_commits = request.entries.is_empty()
-            && request.prev_log_id.is_some()
-            && request.leader_commit == request.prev_log_id;
-        if self.matched && only_commits {
+        let only_commits = self.matched && request.entries.is_empty() && request.prev_log_id.is_some();
+        // A held request suppresses the response to the last entry, which the commit of that entry may need.
+        let delays_commit = !self.in_flight.is_empty() && request.leader_commit != request.prev_log_id;
+        if only_commits && !delays_commit {
             self.held = Some(request);
             return None;
         }
@@ -110,8 +109,8 @@ impl AppendWindow {
     }
 
     fn record_sent(&mut self, request: &AppendRequest, size_bytes: usize, permit: Option<BytePermit>) {
-        let (last, has_entries) = (last_log_id(request), !request.entries.is_empty());
-        self.in_flight.push_back(InFlightRequest { size_bytes, last, has_entries, _permit: permit });
+        let (last, entries) = (last_log_id(request), request.entries.len());
+        self.in_flight.push_back(InFlightRequest { size_bytes, last, entries, _permit: permit });
         self.in_flight_bytes += size_bytes;
         let [last_index, commit_index] =
             [last, request.leader_commit.min(last)].map(|id| id.map_or(0, |id| id.index));
@@ -126,7 +125,7 @@ impl AppendWindow {
         let Some(answered) = self.in_flight.pop_front() else { return true };
         self.in_flight_bytes -= answered.size_bytes;
         let later = match self.in_flight.front() {
-            Some(next) => (!next.has_entries).then_some(next.last),
+            Some(next) => (next.entries == 0).then_some(next.last),
             None => self.held.as_ref().map(|held| held.prev_log_id),
         };
         later != Some(answered.last)
@@ -170,7 +169,7 @@ async fn next_request(
 /// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
 /// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
 pub(crate) fn stream_appends<S>(
-    mut call: AppendCall,
+    (follower, mut call): (NodeId, AppendCall),
     mut input: S,
     positions: LogPositions,
     large_appends: ByteSemaphore,
@@ -183,22 +182,24 @@ where
         let mut window = AppendWindow::default();
         let mut input_ended = false;
         let mut deadline = Instant::now() + stall;
-        let (mut held_since, mut batch_at, mut last_index) = (Instant::now(), None, positions.last_index.clone());
+        let (mut held_since, mut last_index) = (Instant::now(), positions.last_index.clone());
+        // Runs while the follower is spare.
+        let mut batch = std::pin::pin!(Fuse::terminated());
         // Responses must be received while a large request waits, because they return the permits that it needs.
         let mut waiting = std::pin::pin!(Fuse::terminated());
         while !(input_ended && window.is_idle()) {
-            if let Some(due) = batch_at.take().filter(|_| window.is_idle() && waiting.is_terminated()) {
-                positions.end_of_batch(due, window.sent).await;
-            }
             let mut permit = None;
-            let takes_input = window.has_room() && !input_ended && waiting.is_terminated();
+            let takes_input = window.has_room() && !input_ended && waiting.is_terminated() && batch.is_terminated();
             let to_send = tokio::select! {
                 biased;
                 answer = call.recv(), if !window.in_flight.is_empty() => {
                     deadline = Instant::now() + stall;
                     let answer = decode_result(answer);
                     let ended = !matches!(answer, Ok(Ok(_)));
-                    batch_at = positions.next_batch_at(window.sent).filter(|_| window.may_be_spare());
+                    let acknowledged = window.oldest_entries().filter(|_| !ended && batch.is_terminated());
+                    if let Some(limits) = acknowledged.and_then(|entries| positions.next_batch(follower, entries)) {
+                        batch.set(positions.end_of_batch(limits, window.sent).fuse());
+                    }
                     if ended || window.record_acknowledged() {
                         yield answer;
                     }
@@ -207,6 +208,7 @@ where
                     }
                     continue;
                 }
+                () = &mut batch, if !batch.is_terminated() => None,
                 (request, acquired) = &mut waiting, if !waiting.is_terminated() => {
                     permit = Some(acquired);
                     Some(request)
@@ -272,7 +274,6 @@ mod tests {
     use openraft::vote::RaftLeaderId;
 
     use super::*;
-    use kvorum_types::NodeId;
 
     type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 
@@ -324,18 +325,13 @@ mod tests {
     }
 
     #[test]
-    fn only_small_entries_after_a_match_can_make_a_follower_spare() {
-        let cases = [
-            (matched(), 1, 10),
-            (AppendWindow::default(), 1, 10),
-            (matched(), 0, 10),
-            (matched(), 1, 1 << 20),
-        ];
-        let may_be_spare = cases.map(|(mut window, entries, size_bytes)| {
-            window.record_sent(&request(1, entries, 1), size_bytes, None);
-            window.may_be_spare()
-        });
-        assert_eq!(may_be_spare, [true, false, false, false]);
+    fn only_entries_after_a_match_can_make_a_follower_spare() {
+        let oldest =
+            [(matched(), 2), (AppendWindow::default(), 2), (matched(), 0)].map(|(mut window, entries)| {
+                window.record_sent(&request(1, entries, 1), 10, None);
+                window.oldest_entries().map(|entries| (entries.last.index, entries.mean_bytes))
+            });
+        assert_eq!(oldest, [Some((3, 5)), None, None]);
     }
 
     #[test]
@@ -370,7 +366,17 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_below_the_last_entry_is_sent_at_once() {
+    fn an_earlier_commit_is_held_once_the_last_entry_is_acknowledged() {
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 2, 1)));
+        assert!(window.record_acknowledged());
+        assert!(!send(&mut window, request(3, 0, 2)), "openraft has not processed the response yet");
+        assert!(!send(&mut window, request(3, 0, 3)));
+        assert_eq!(window.held.and_then(|held| held.leader_commit), Some(log_id(3)));
+    }
+
+    #[test]
+    fn a_commit_below_an_unacknowledged_entry_is_sent_at_once() {
         let mut window = matched();
         assert!(send(&mut window, request(1, 2, 1)));
         assert!(send(&mut window, request(3, 0, 2)), "the last entry's commit may depend on its response");

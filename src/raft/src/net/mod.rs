@@ -1,5 +1,6 @@
 //! Raft's messages and snapshots between nodes, on top of the transport.
 
+pub(super) mod active_followers;
 pub(super) mod append_stream;
 pub(super) mod impostors;
 pub(super) mod inbound;

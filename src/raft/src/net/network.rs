@@ -150,8 +150,8 @@ impl PeerNetwork {
             };
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
-            let large_appends = self.link.large_appends.clone();
-            let answers = stream_appends(call, input, self.local.positions.clone(), large_appends, stall);
+            let (positions, large_appends) = (self.local.positions.clone(), self.link.large_appends.clone());
+            let answers = stream_appends((self.target, call), input, positions, large_appends, stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;

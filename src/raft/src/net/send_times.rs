@@ -1,7 +1,7 @@
 //! Decides how long a leader can keep entries and commits from a follower, so that they share a message.
 //!
-//! A message costs both nodes much more CPU time than a small entry. A follower is *spare* if its last entry was applied
-//! without its response. While no reader needs the entries, it gets them in batches:
+//! A message costs both nodes much more CPU time than a small entry. While no reader needs the entries, a
+//! [spare follower](super::active_followers) gets them in batches:
 //!
 //! ```text
 //! entries          1   2   3   4   5   6 ─ not applied in time ─╮
@@ -12,12 +12,16 @@
 //! Raft tolerates any delay of a message, so these times affect only latency. All functions are cancel-safe. A closed
 //! channel means that the group has stopped, and ends the wait.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::active_followers::ActiveFollowers;
 use crate::ApplyProgress;
+use kvorum_raft_log::entry::LogId;
+use kvorum_types::NodeId;
 
 /// How long to hold a request that only advances the commit index, so that the next request with entries can
 /// replace it. This delays only follower reads that need the newly committed entry.
@@ -25,10 +29,15 @@ const COMMIT_HOLD: Duration = Duration::from_millis(2);
 /// How long to hold entries and commits that nobody needs. The entries of a shard with busy workers are several
 /// milliseconds apart.
 const UNNEEDED_HOLD: Duration = Duration::from_millis(40);
-/// If the other replicas need longer than this for an entry, a spare follower gets it, too.
+/// If the other replicas need longer than this for a small entry, a spare follower gets it, too.
 const HEDGE_DELAY: Duration = Duration::from_millis(5);
+/// Larger entries need longer. They also show that the leader is busy, and reads its responses late.
+const HEDGE_DELAY_PER_KIB: Duration = Duration::from_micros(100);
+const MAX_HEDGE_DELAY: Duration = Duration::from_millis(20);
 /// A follower that lacks this many entries gets them immediately.
-const MAX_HELD_ENTRIES: u64 = 16;
+const MAX_HELD_ENTRIES: usize = 16;
+/// The intended size of a batch. A larger one would no longer stay in the CPU's cache while it is copied.
+const BATCH_BYTES: usize = 512 * 1024;
 
 /// Positions in the leader's log.
 #[derive(Clone)]
@@ -38,6 +47,7 @@ pub(crate) struct LogPositions {
     pub applied: watch::Receiver<ApplyProgress>,
     /// The last entry for which readers on followers may be waiting.
     pub needed_index: watch::Receiver<u64>,
+    pub followers: Arc<ActiveFollowers>,
 }
 
 /// What a follower knows once it has received all requests.
@@ -47,24 +57,58 @@ pub(super) struct SentPosition {
     pub commit_index: u64,
 }
 
+/// The entries of an append request.
+#[derive(Clone, Copy)]
+pub(super) struct SentEntries {
+    pub last: LogId,
+    pub mean_bytes: usize,
+}
+
+/// When the next batch of a spare follower ends.
+#[derive(Clone, Copy)]
+pub(super) struct BatchLimits {
+    due: Instant,
+    entries: usize,
+    hedge_delay: Duration,
+}
+
+impl BatchLimits {
+    /// Returns the limits for entries of this size.
+    fn new(entry_bytes: usize) -> Self {
+        let entry_kib = (entry_bytes.min(BATCH_BYTES) / 1024) as u32;
+        Self {
+            due: Instant::now() + UNNEEDED_HOLD,
+            entries: MAX_HELD_ENTRIES.min(BATCH_BYTES / entry_bytes.max(1)),
+            hedge_delay: MAX_HEDGE_DELAY.min(HEDGE_DELAY + HEDGE_DELAY_PER_KIB * entry_kib),
+        }
+    }
+}
+
 impl LogPositions {
-    /// Call this when a follower has just answered all requests. If it is spare, returns when its next batch is due.
-    pub(super) fn next_batch_at(&self, sent: SentPosition) -> Option<Instant> {
-        let is_applied = self.applied.borrow().index >= sent.last_index;
+    /// Records that a follower has acknowledged entries. If it is now spare, returns the limits of its next batch. Don't
+    /// call this again until that batch has ended.
+    pub(super) fn next_batch(&self, follower: NodeId, acknowledged: SentEntries) -> Option<BatchLimits> {
+        let (limits, applied_index) =
+            (BatchLimits::new(acknowledged.mean_bytes), self.applied.borrow().index);
         // With an index, readers need every other entry.
-        let is_needed = *self.needed_index.borrow() >= sent.last_index.saturating_sub(1);
-        (is_applied && !is_needed).then(|| Instant::now() + UNNEEDED_HOLD)
+        let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
+        let may_wait = !is_needed && limits.entries > 1;
+        self.followers.acknowledge(follower, acknowledged.last, may_wait).then_some(limits)
     }
 
     /// Waits until a spare follower must get its next request.
-    pub(super) async fn end_of_batch(&self, due: Instant, sent: SentPosition) {
-        let Self { mut last_index, mut applied, mut needed_index } = self.clone();
+    pub(super) async fn end_of_batch(&self, limits: BatchLimits, sent: SentPosition) {
+        let Self { mut last_index, mut applied, mut needed_index, followers } = self.clone();
         let late_entry = async {
-            for index in sent.last_index + 1..=sent.last_index + MAX_HELD_ENTRIES {
-                if last_index.wait_for(|last| *last >= index).await.is_err()
-                    || timeout(HEDGE_DELAY, applied.wait_for(|applied| applied.index >= index)).await.is_err()
-                {
+            for index in (sent.last_index + 1..).take(limits.entries) {
+                if last_index.wait_for(|last| *last >= index).await.is_err() {
                     return;
+                }
+                if timeout(limits.hedge_delay, applied.wait_for(|applied| applied.index >= index))
+                    .await
+                    .is_err()
+                {
+                    return followers.pause(index);
                 }
             }
         };
@@ -72,7 +116,7 @@ impl LogPositions {
             biased;
             _ = needed_index.wait_for(|needed| *needed > sent.commit_index) => {}
             () = late_entry => {}
-            () = sleep_until(due) => {}
+            () = sleep_until(limits.due) => {}
         }
     }
 
@@ -89,6 +133,7 @@ impl LogPositions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_raft_log::entry::LeaderId;
 
     const SENT: SentPosition = SentPosition { last_index: 10, commit_index: 9 };
 
@@ -96,30 +141,50 @@ mod tests {
     fn positions(last: u64, applied: u64, needed: u64) -> (LogPositions, impl Sized) {
         let applied = watch::channel(ApplyProgress { index: applied, ..ApplyProgress::default() });
         let (last, needed) = (watch::channel(last), watch::channel(needed));
+        let followers = Arc::new(ActiveFollowers::new(|| [1, 2, 3].map(NodeId).to_vec()));
         (
-            LogPositions { last_index: last.1, applied: applied.1, needed_index: needed.1 },
+            LogPositions { last_index: last.1, applied: applied.1, needed_index: needed.1, followers },
             (last.0, applied.0, needed.0),
         )
     }
 
+    /// Lets both followers acknowledge an entry. Returns whether the second one is then spare.
+    fn is_second_spare(positions: &LogPositions, index: u64, mean_bytes: usize) -> bool {
+        let last = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        let [first, second] =
+            [2, 3].map(|node| positions.next_batch(NodeId(node), SentEntries { last, mean_bytes }));
+        assert!(first.is_none());
+        second.is_some()
+    }
+
     #[test]
-    fn a_follower_is_spare_only_if_neither_the_commit_nor_a_reader_needed_it() {
-        let is_spare = |(applied, needed)| positions(10, applied, needed).0.next_batch_at(SENT).is_some();
-        assert_eq!([(10, 8), (9, 8), (10, 9)].map(is_spare), [true, false, false]);
+    fn a_follower_is_spare_before_the_commit_unless_entries_are_needed_or_too_large_for_a_batch() {
+        let is_spare =
+            |(needed, kib): (u64, usize)| is_second_spare(&positions(10, 9, needed).0, 10, kib * 1024);
+        assert_eq!([(7, 0), (7, 256), (7, 257), (8, 0)].map(is_spare), [true, true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_ends_early_for_a_late_entry_a_reader_or_a_backlog() {
-        for (last, applied, needed, expected) in [
-            (10, 10, 9, UNNEEDED_HOLD),
-            (13, 13, 9, UNNEEDED_HOLD),
-            (13, 12, 9, HEDGE_DELAY),
-            (13, 13, 10, Duration::ZERO),
-            (99, 99, 9, Duration::ZERO),
+        for (last, applied, needed, entry_kib, expected_ms, is_late) in [
+            (10, 10, 9, 0, 40, false),
+            (15, 15, 9, 0, 40, false),
+            (15, 15, 9, 100, 0, false),
+            (13, 12, 9, 0, 5, true),
+            (13, 12, 9, 100, 15, true),
+            (12, 11, 9, 256, 20, true),
+            (13, 13, 10, 0, 0, false),
+            (99, 99, 9, 0, 0, false),
         ] {
             let ((positions, _senders), began) = (positions(last, applied, needed), Instant::now());
-            positions.end_of_batch(began + UNNEEDED_HOLD, SENT).await;
-            assert_eq!(began.elapsed(), expected, "last {last}, applied {applied}, needed {needed}");
+            positions.end_of_batch(BatchLimits::new(entry_kib * 1024), SENT).await;
+            let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
+            let is_needed = applied <= needed + 1;
+            assert_eq!(
+                actual,
+                (expected_ms, is_late || is_needed),
+                "{last}, {applied}, {needed}, {entry_kib} KiB"
+            );
         }
     }
 

@@ -10,6 +10,7 @@ use openraft::network::{NetStreamAppend, RPCOption};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 
 use super::*;
+use crate::net::active_followers::ActiveFollowers;
 use crate::net::network::{NetworkFactory, PeerNetwork};
 use crate::net::send_times::LogPositions;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
@@ -104,7 +105,8 @@ async fn sender_to(host: &Host, target: NodeId) -> PeerNetwork {
     let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
     let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
     let (_, applied) = tokio::sync::watch::channel(crate::ApplyProgress::default());
-    let positions = LogPositions { applied, needed_index: last_index.clone(), last_index };
+    let followers = Arc::new(ActiveFollowers::new(Vec::new));
+    let positions = LogPositions { applied, needed_index: last_index.clone(), last_index, followers };
     let mut factory = NetworkFactory { transport, snapshot_sender, group: SHARD, positions };
     factory.new_client(target, &EmptyNode {}).await
 }

@@ -1,0 +1,129 @@
+//! Chooses the followers that get each entry at once.
+//!
+//! A follower is *active* while it gets each entry at once, and otherwise *spare*. It can become spare if enough
+//! active voters have acknowledged an entry before it. So the leader and the active followers are a majority:
+//!
+//! ```text
+//! voters 1 (leader), 2, 3    acknowledgement    afterwards
+//!                            entry 7 by 2       2 is active
+//!                            entry 7 by 3       3 is spare
+//!                            entry 8 by 2       2 is active
+//! ```
+//!
+//! The order of the acknowledgements counts, and not the commit. A busy leader reads all of them before it commits.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use kvorum_raft_log::entry::LogId;
+use kvorum_types::NodeId;
+
+/// After a late entry, no follower becomes spare for this number of entries.
+const PAUSE_ENTRIES: u64 = 16;
+
+/// The followers of one group. Its append streams share this value.
+pub(crate) struct ActiveFollowers {
+    /// Returns the voters of the group, including the leader.
+    voters: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
+    state: Mutex<FollowerState>,
+}
+
+#[derive(Default)]
+struct FollowerState {
+    /// The last entry that each active follower has acknowledged.
+    acknowledged: BTreeMap<NodeId, LogId>,
+    paused_until_index: u64,
+}
+
+impl ActiveFollowers {
+    pub fn new(voters: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) -> Self {
+        Self { voters: Box::new(voters), state: Mutex::default() }
+    }
+
+    /// Records an acknowledgement, and returns whether its follower is now spare. The follower stays active unless
+    /// `may_wait` is true.
+    pub(super) fn acknowledge(&self, follower: NodeId, entry: LogId, may_wait: bool) -> bool {
+        let (voters, mut state) = ((self.voters)(), self.state.lock());
+        state.acknowledged.retain(|node, _| *node != follower && voters.contains(node));
+        let faster = state.acknowledged.values().filter(|other| **other >= entry).count();
+        let is_spare = may_wait && faster >= voters.len() / 2 && entry.index >= state.paused_until_index;
+        if !is_spare {
+            state.acknowledged.insert(follower, entry);
+        }
+        is_spare
+    }
+
+    /// Notes that the leader and the active followers have needed too long for an entry. The cause may last, as with a
+    /// slow disk on the leader. Without a pause, each further entry would then wait as long.
+    pub(super) fn pause(&self, late_index: u64) {
+        self.state.lock().paused_until_index = late_index + PAUSE_ENTRIES;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use kvorum_raft_log::entry::LeaderId;
+
+    fn followers(voters: u64) -> ActiveFollowers {
+        ActiveFollowers::new(move || (1..=voters).map(NodeId).collect())
+    }
+
+    fn entry(term: u64, index: u64) -> LogId {
+        LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
+    }
+
+    /// Returns the followers that become spare. Each acknowledgement consists of a follower and an index.
+    fn spare(followers: &ActiveFollowers, acknowledgements: &[(u64, u64)]) -> Vec<u64> {
+        let is_spare =
+            |(node, index): &&(u64, u64)| followers.acknowledge(NodeId(*node), entry(1, *index), true);
+        acknowledgements.iter().filter(is_spare).map(|(node, _)| *node).collect()
+    }
+
+    #[test]
+    fn only_followers_behind_a_majority_become_spare() {
+        assert_eq!(spare(&followers(3), &[(2, 7), (3, 7), (2, 8)]), [3]);
+        assert_eq!(spare(&followers(5), &[(5, 7), (4, 7), (3, 7), (2, 7)]), [3, 2]);
+        assert_eq!(spare(&followers(2), &[(2, 7), (2, 7)]), [0; 0]);
+    }
+
+    #[test]
+    fn spare_followers_and_learners_are_not_part_of_the_majority() {
+        assert_eq!(spare(&followers(3), &[(2, 8), (3, 7), (3, 9), (2, 9), (3, 9)]), [3, 2]);
+        assert_eq!(spare(&followers(3), &[(9, 7), (2, 7), (9, 7)]), [9]);
+    }
+
+    #[test]
+    fn an_acknowledgement_from_an_earlier_term_does_not_count() {
+        let followers = followers(3);
+        assert!(!followers.acknowledge(NodeId(2), entry(1, 100), true));
+        assert!(!followers.acknowledge(NodeId(3), entry(2, 7), true));
+    }
+
+    #[test]
+    fn all_followers_stay_active_after_a_late_entry() {
+        let followers = followers(3);
+        followers.pause(7);
+        assert_eq!(spare(&followers, &[(2, 22), (3, 22), (2, 23), (3, 23)]), [3]);
+    }
+
+    proptest! {
+        #[test]
+        fn a_majority_stays_active(
+            voters in 1..8_u64,
+            steps in prop::collection::vec((2..10_u64, 0..3_u64, any::<bool>()), 0..64),
+        ) {
+            let (followers, mut indexes, mut is_spare) = (followers(voters), [0; 10], [false; 10]);
+            for (node, entries, may_wait) in steps {
+                indexes[node as usize] += entries;
+                is_spare[node as usize] =
+                    followers.acknowledge(NodeId(node), entry(1, indexes[node as usize]), may_wait);
+                let active = (1..=voters).filter(|node| !is_spare[*node as usize]).count();
+                prop_assert!(active as u64 > voters / 2);
+            }
+        }
+    }
+}
