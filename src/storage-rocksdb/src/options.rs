@@ -112,6 +112,9 @@ impl RocksOptions {
             for name in table_names(family) {
                 let has_blocks = name != family.name();
                 let mut options = self.family(family, has_blocks, cache);
+                if family == Family::Current {
+                    options = self.cache_flushed_rows(options);
+                }
                 if Family::SHARD_DATA.contains(&family) {
                     let filters = GcFilterFactory { family, has_blocks, gc: gc.clone() };
                     options.set_compaction_filter_factory(filters);
@@ -125,6 +128,19 @@ impl RocksOptions {
             }
         }
         tables
+    }
+
+    /// Keeps flushed rows in the block cache, unless one flush would displace a large part of it. Otherwise, the keys
+    /// that were written last would be cold after each flush.
+    fn cache_flushed_rows(&self, mut options: Options) -> Options {
+        const ON_FLUSH: &str = "block_based_table_factory={prepopulate_block_cache=kFlushOnly}";
+        if self.block_cache_bytes < 2 * self.write_buffer_bytes {
+            return options;
+        }
+        options.get_options_from_string(ON_FLUSH).unwrap_or_else(|error| {
+            tracing::warn!(%error, "this RocksDB can't keep flushed rows in its cache");
+            options
+        })
     }
 
     /// Sets the sizes of files and levels; see docs/decisions/2026-12-31-level-sizes.md.
@@ -232,6 +248,7 @@ mod tests {
 
     use super::*;
     use crate::database::Database;
+    use kvorum_storage::engine::{ViewReach, not_cached};
 
     const FLUSHES: u64 = 160;
     const ROW_BYTES: usize = 1024;
@@ -260,6 +277,27 @@ mod tests {
             files.extend(db.live_files().expect("lists").into_iter().map(|file| (file.name, file.size)));
         }
         files.values().sum::<usize>() as f64 / (FLUSHES * rows_per_flush) as f64 / ROW_BYTES as f64
+    }
+
+    #[test]
+    fn flushed_rows_stay_in_memory_only_if_the_cache_is_large() {
+        let read_after_flush = |block_cache_bytes| {
+            let dir = tempfile::tempdir().expect("a directory");
+            let options =
+                RocksOptions { block_cache_bytes, write_buffer_bytes: 8 * MIB, ..RocksOptions::default() };
+            let database = Database::open(dir.path(), &options).expect("opens");
+            let table = database.table(Family::Current.name()).expect("exists");
+            let mut batch = rocksdb::WriteBatch::default();
+            (0..1000_u32).for_each(|key| batch.put_cf(table, key.to_be_bytes(), [0; ROW_BYTES]));
+            database.choose_layout(usize::MAX).expect("chooses");
+            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            let row = database.snapshot(ViewReach::Memory).get(table, &500_u32.to_be_bytes());
+            (row.map(|row| row.is_some()), database.block_cache.cache.get_usage() > 1000 * ROW_BYTES)
+        };
+        assert_eq!(
+            [16 * MIB, 15 * MIB].map(read_after_flush),
+            [(Ok(true), true), (Err(not_cached()), false)]
+        );
     }
 
     #[test]
