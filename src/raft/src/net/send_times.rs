@@ -66,13 +66,13 @@ pub(super) struct SentEntries {
 
 /// When the next batch of a spare follower ends.
 #[derive(Clone, Copy)]
-pub(super) struct BatchLimits {
+pub(super) struct SpareLimits {
     due: Instant,
     entries: usize,
     hedge_delay: Duration,
 }
 
-impl BatchLimits {
+impl SpareLimits {
     /// Returns the limits for entries of this size.
     fn new(entry_bytes: usize) -> Self {
         let entry_kib = (entry_bytes.min(BATCH_BYTES) / 1024) as u32;
@@ -87,9 +87,9 @@ impl BatchLimits {
 impl LogPositions {
     /// Records that a follower has acknowledged entries. If it is now spare, returns the limits of its next batch. Don't
     /// call this again until that batch has ended.
-    pub(super) fn next_batch(&self, follower: NodeId, acknowledged: SentEntries) -> Option<BatchLimits> {
+    pub(super) fn next_batch(&self, follower: NodeId, acknowledged: SentEntries) -> Option<SpareLimits> {
         let (limits, applied_index) =
-            (BatchLimits::new(acknowledged.mean_bytes), self.applied.borrow().index);
+            (SpareLimits::new(acknowledged.mean_bytes), self.applied.borrow().index);
         // With an index, readers need every other entry.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
         let may_wait = !is_needed && limits.entries > 1;
@@ -97,7 +97,7 @@ impl LogPositions {
     }
 
     /// Waits until a spare follower must get its next request.
-    pub(super) async fn end_of_batch(&self, limits: BatchLimits, sent: SentPosition) {
+    pub(super) async fn end_of_batch(&self, limits: SpareLimits, sent: SentPosition) {
         let Self { mut last_index, mut applied, mut needed_index, followers } = self.clone();
         let late_entry = async {
             for index in (sent.last_index + 1..).take(limits.entries) {
@@ -177,7 +177,7 @@ mod tests {
             (99, 99, 9, 0, 0, false),
         ] {
             let ((positions, _senders), began) = (positions(last, applied, needed), Instant::now());
-            positions.end_of_batch(BatchLimits::new(entry_kib * 1024), SENT).await;
+            positions.end_of_batch(SpareLimits::new(entry_kib * 1024), SENT).await;
             let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
             let is_needed = applied <= needed + 1;
             assert_eq!(
