@@ -8,6 +8,7 @@ mod network;
 mod recovery;
 mod split;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,11 @@ use kvorum_types::{
 };
 
 const SHARD: ShardId = ShardId(5);
-const CLUSTER: ClusterId = ClusterId(77);
+
+thread_local! {
+    /// Each test has its own cluster id, because it may get a port that a stopped node of another test has used.
+    static CLUSTER: Cell<ClusterId> = Cell::new(ClusterId(rand::random()));
+}
 
 /// The gRPC service of a test node. It supports only the calls that `Host` handles.
 struct Service(Arc<Host>);
@@ -94,9 +99,14 @@ fn node(id: u64) -> NodeId {
 }
 
 impl Cluster {
+    /// Starts new nodes, and waits until all are connected. Before that, they may not know each other's addresses.
     async fn start(count: u64, timing: Timing) -> Self {
         let disk = || -> Disk { (Arc::new(MemoryEngine::new()), Arc::new(MemorySegments::default())) };
-        Self::on((1..=count).map(|id| (node(id), disk())).collect(), timing).await
+        let cluster = Self::on((1..=count).map(|id| (node(id), disk())).collect(), timing).await;
+        for (from, to) in (1..=count).flat_map(|from| (1..=count).map(move |to| (node(from), node(to)))) {
+            eventually("a connection", async || from == to || cluster.host(from).is_connected(to)).await;
+        }
+        cluster
     }
 
     async fn on(disks: BTreeMap<NodeId, Disk>, timing: Timing) -> Self {
@@ -124,7 +134,7 @@ impl Cluster {
             connector: kvorum_tls::Connector::default(),
             engine,
             log,
-            cluster: CLUSTER,
+            cluster: CLUSTER.get(),
             node: record.clone(),
             peers: self.nodes.values().map(|node| node.record.clone()).collect(),
             timing: self.timing.clone(),

@@ -174,7 +174,7 @@ async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::C
 fn hello() -> Hello {
     Hello {
         protocol_version: 9,
-        cluster_id: CLUSTER.to_string(),
+        cluster_id: CLUSTER.get().to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
         from_process: crate::process_id(),
@@ -326,7 +326,7 @@ async fn an_incomplete_snapshot_is_rejected() {
     let vote = openraft::Vote::<openraft::type_config::alias::LeaderIdOf<crate::TypeConfig>>::new(1, node(2));
     let meta = codec::encode_message(group.replica().applied().as_ref());
     let head = SnapshotHead {
-        cluster_id: CLUSTER.to_string(),
+        cluster_id: CLUSTER.get().to_string(),
         from_node: 2,
         to_node: 1,
         group: SHARD.0,
