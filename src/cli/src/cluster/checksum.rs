@@ -22,6 +22,9 @@ Examples:
 
 Exit code 1: replicas differ, or with --wait, some did not catch up in time.";
 
+/// The lowest time limit for a node's checksums. It is longer than for other calls, because the node reads all its rows.
+const MIN_READ_TIMEOUT: Duration = Duration::from_secs(120);
+
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -66,8 +69,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let map = admin::get_map(context).await?;
     let deadline = args.wait.map(|wait| Instant::now() + wait);
     let is_behind = |replicas: &Vec<_>| ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind;
+    let timeout = MIN_READ_TIMEOUT.max(context.deadline).max(args.wait.unwrap_or_default());
     let shards = loop {
-        let shards = checksums(context, &map.nodes).await;
+        let shards = checksums(context, &map.nodes, timeout).await;
         let have_caught_up = matches!(&shards, Ok(shards) if !shards.values().any(is_behind));
         if have_caught_up || deadline.is_none_or(|at| Instant::now() >= at) {
             break shards?;
@@ -84,13 +88,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 /// Returns the checksums of all replicas.
 ///
 /// # Errors
-/// `Unavailable` if a node is unreachable.
-async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksums> {
-    // Use a longer deadline than for other operations, because the nodes read all of their rows from disk.
-    let deadline = context.deadline.max(Duration::from_secs(120));
+/// `Unavailable` if a node is unreachable, or needs longer than `timeout`.
+async fn checksums(context: &CliContext, nodes: &[Node], timeout: Duration) -> Result<ShardChecksums> {
     let replies = try_join_all(nodes.iter().map(|node| async move {
-        let mut client = admin::connect(context, &node.grpc_addr, deadline).await?;
-        let reply = admin::message(client.checksum(ChecksumRequest { shard: None }).await)?;
+        let mut client = admin::connect(context, &node.grpc_addr, timeout).await?;
+        let began = Instant::now();
+        let reply = admin::message(client.checksum(ChecksumRequest { shard: None }).await);
+        let reply = reply
+            .map_err(|error| if began.elapsed() >= timeout { too_slow(node.id, timeout) } else { error })?;
         Ok::<_, Error>((node.id, reply.replicas))
     }))
     .await?;
@@ -101,6 +106,14 @@ async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksum
         }
     }
     Ok(shards)
+}
+
+fn too_slow(node: u64, timeout: Duration) -> Error {
+    Error::unavailable(format!(
+        "node {node} has not read all its rows within {}, so nothing was compared: allow more time, for example with \
+         --wait 1h",
+        humantime::format_duration(timeout)
+    ))
 }
 
 fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Result<(), CliError> {
