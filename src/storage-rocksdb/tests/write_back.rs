@@ -256,9 +256,12 @@ fn a_cached_view_returns_the_right_row_or_a_miss() {
 
 #[test]
 fn syncs_keep_recent_rows_in_memory_unless_many_rows_were_deleted() {
+    // A larger cache would also keep the flushed rows.
+    let options =
+        RocksOptions { write_buffer_bytes: 2 << 20, block_cache_bytes: 2 << 20, ..RocksOptions::default() };
     for (deletions, is_kept) in [(1, true), (300, false)] {
         let dir = tempfile::tempdir().expect("a directory");
-        let engine = open(dir.path());
+        let engine = RocksEngine::open(&dir.path().join("db"), &options).expect("opens");
         for first in 0..3 {
             for number in 0..deletions {
                 let mut batch = WriteBatch::new();
