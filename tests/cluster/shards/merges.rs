@@ -19,6 +19,7 @@ impl Cluster {
         let shards = self.shards(client).await;
         let position = shards.iter().position(|id| *id == shard).expect("the shard exists");
         let neighbour = shards[position + 1];
+        self.wait_for_replicas([shard, neighbour]).await;
         eventually("the merge is accepted", async || {
             self.change(merge(shard), false).await.map_err(|error| error.to_string())
         })
@@ -29,6 +30,25 @@ impl Cluster {
             } else {
                 Ok(())
             }
+        })
+        .await;
+    }
+
+    /// Waits until all voters have started their replicas of the shards. After a split, this needs a sync of each store. A
+    /// merge that begins earlier is abandoned.
+    async fn wait_for_replicas(&self, shards: [u64; 2]) {
+        eventually("all replicas have started", async || {
+            for shard in self.placement().await?.shards.iter().filter(|shard| shards.contains(&shard.id)) {
+                for voter in &shard.voters {
+                    let status =
+                        self.nodes[*voter as usize - 1].status().await.map_err(|error| error.to_string())?;
+                    if !status.replicas.iter().flat_map(|replica| &replica.shard).any(|it| it.id == shard.id)
+                    {
+                        return Err(format!("node {voter} has no replica of shard {}", shard.id));
+                    }
+                }
+            }
+            Ok(())
         })
         .await;
     }
