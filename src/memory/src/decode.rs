@@ -49,16 +49,6 @@ struct MessageShape {
     struct_bytes: usize,
 }
 
-impl MessageShape {
-    fn field(&self, number: u32) -> Option<&FieldShape> {
-        // Most messages number their fields from 1, without gaps.
-        let usual = self.fields.get((number as usize).wrapping_sub(1)).filter(|field| field.number == number);
-        usual.or_else(|| {
-            self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?)
-        })
-    }
-}
-
 /// The shapes of all messages in a set of `.proto` files.
 #[derive(Default)]
 pub struct DecodeCosts {
@@ -177,7 +167,7 @@ impl DecodeCosts {
 
     /// Returns `None` at the first fault, and after too many fields.
     fn walk(&self, position: usize, mut rest: &[u8], depth: usize, tally: &mut WireTally) -> Option<()> {
-        let shape = &self.types[position];
+        let fields = &self.types[position].fields;
         while !rest.is_empty() {
             tally.fields += 1;
             if tally.fields > MAX_FIELDS || depth > MAX_DEPTH {
@@ -193,9 +183,9 @@ impl DecodeCosts {
                 WireType::StartGroup | WireType::EndGroup => 0,
             };
             let data = rest.split_off(..length)?;
-            let Some(field) = shape.field(number) else { continue };
-            let copies = if field.is_repeated { ELEMENT_COPIES } else { 0 };
-            match field.content {
+            let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else { continue };
+            let copies = if fields[nth].is_repeated { ELEMENT_COPIES } else { 0 };
+            match fields[nth].content {
                 // Each byte of a packed field can be an element.
                 FieldContent::Scalar => tally.size_bytes += copies * SCALAR_BYTES * length.max(1),
                 FieldContent::Text => tally.size_bytes += copies * HANDLE_BYTES + QUOTED_COPIES * length,
