@@ -69,8 +69,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let map = admin::get_map(context).await?;
     let deadline = args.wait.map(|wait| Instant::now() + wait);
     let is_behind = |replicas: &Vec<_>| ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind;
-    let timeout = MIN_READ_TIMEOUT.max(context.deadline).max(args.wait.unwrap_or_default());
     let shards = loop {
+        let remaining = deadline.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        let timeout = MIN_READ_TIMEOUT.max(context.deadline).max(remaining);
         let shards = checksums(context, &map.nodes, timeout).await;
         let have_caught_up = matches!(&shards, Ok(shards) if !shards.values().any(is_behind));
         if have_caught_up || deadline.is_none_or(|at| Instant::now() >= at) {
@@ -110,9 +111,8 @@ async fn checksums(context: &CliContext, nodes: &[Node], timeout: Duration) -> R
 
 fn too_slow(node: u64, timeout: Duration) -> Error {
     Error::unavailable(format!(
-        "node {node} has not read all its rows within {}, so nothing was compared: allow more time, for example with \
-         --wait 1h",
-        humantime::format_duration(timeout)
+        "node {node} has not read all its rows within {} s, so nothing was compared: allow more time with --wait",
+        timeout.as_secs()
     ))
 }
 
