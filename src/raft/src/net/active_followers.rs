@@ -10,7 +10,7 @@
 //!                            entry 8 by 2       2 is active
 //! ```
 //!
-//! The order of the acknowledgements counts, and not the commit. A busy leader reads all of them before it commits.
+//! The rule uses the order of the acknowledgements, because a busy leader often reads all of them before it commits.
 
 use std::collections::BTreeMap;
 

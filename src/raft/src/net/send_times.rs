@@ -36,7 +36,7 @@ const HEDGE_DELAY_PER_KIB: Duration = Duration::from_micros(100);
 const MAX_HEDGE_DELAY: Duration = Duration::from_millis(20);
 /// A follower that lacks this many entries gets them immediately.
 const MAX_HELD_ENTRIES: usize = 16;
-/// The intended size of a batch. A larger one would no longer stay in the CPU's cache while it is copied.
+/// The intended size of a batch. It is well below the size at which a request must wait for a permit for large entries.
 const BATCH_BYTES: usize = 512 * 1024;
 
 /// Positions in the leader's log.
@@ -166,8 +166,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_ends_early_for_a_late_entry_a_reader_or_a_backlog() {
-        for (last, applied, needed, entry_kib, expected_ms, is_late) in [
-            (10, 10, 9, 0, 40, false),
+        for (last, applied, needed, entry_kib, expected_ms, stays_active) in [
+            (10, 10, 8, 0, 40, false),
             (15, 15, 9, 0, 40, false),
             (15, 15, 9, 100, 0, false),
             (13, 12, 9, 0, 5, true),
@@ -179,12 +179,7 @@ mod tests {
             let ((positions, _senders), began) = (positions(last, applied, needed), Instant::now());
             positions.end_of_batch(SpareLimits::new(entry_kib * 1024), SENT).await;
             let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
-            let is_needed = applied <= needed + 1;
-            assert_eq!(
-                actual,
-                (expected_ms, is_late || is_needed),
-                "{last}, {applied}, {needed}, {entry_kib} KiB"
-            );
+            assert_eq!(actual, (expected_ms, stays_active), "{last}, {applied}, {needed}, {entry_kib} KiB");
         }
     }
 

@@ -34,7 +34,6 @@ async fn calls_reach_other_nodes_and_the_local_node() {
     let mut cluster = Cluster::start(2, Timing::fast()).await;
     let limit = Duration::from_secs(20);
     let host = Arc::clone(cluster.host(node(1)));
-    eventually("a connection", async || host.is_connected(node(2))).await;
     for to in [node(1), node(2)] {
         let answer = host.call(to, ECHO, Bytes::from_static(b"hi"), limit).await.expect("answers");
         assert_eq!(answer, "1 said hi");
@@ -65,7 +64,6 @@ async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
     const WAITING: usize = 1024;
     let cluster = Cluster::start(2, Timing::fast()).await;
     let host = Arc::clone(cluster.host(node(1)));
-    eventually("a connection", async || host.is_connected(node(2))).await;
     let limit = Duration::from_secs(20);
     let call = |kind| host.call(node(2), kind, Bytes::from_static(b"hi"), limit);
     let mut waiting: futures::stream::FuturesUnordered<_> = (0..=WAITING).map(|_| call(NEVER)).collect();
