@@ -365,23 +365,27 @@ impl Cluster {
     }
 
     async fn init(&self, shards: u32) {
-        let request = InitRequest { nodes: self.endpoints(), shards, ..InitRequest::default() };
-        eventually("the cluster is bootstrapped", async || {
+        // With a separate call for this setting, the placement driver could move a replica in between.
+        let max_moves = Some(0);
+        let request = InitRequest { nodes: self.endpoints(), shards, max_moves, ..InitRequest::default() };
+        let has_settings = eventually("the cluster is bootstrapped", async || {
             let mut service = self.nodes[0].service().await.map_err(|error| error.to_string())?;
             // The call waits for the first leaders, which may take longer than other calls.
             let mut request = tonic::Request::new(request.clone());
             request.set_timeout(PATIENCE);
             match service.init(request).await {
-                Ok(_) => Ok(()),
+                Ok(_) => Ok(true),
                 // The call may have bootstrapped the cluster although it failed, for example with a timeout.
                 Err(status) => match self.nodes[0].status().await {
-                    Ok(status) if !status.cluster_id.is_empty() => Ok(()),
+                    Ok(status) if !status.cluster_id.is_empty() => Ok(false),
                     _ => Err(status.to_string()),
                 },
             }
         })
         .await;
-        self.set_max_moves(0).await;
+        if !has_settings {
+            self.set_max_moves(0).await;
+        }
     }
 
     /// Sets how many shards may change their replicas at the same time. Most tests depend on the locations of

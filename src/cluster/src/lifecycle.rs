@@ -231,22 +231,23 @@ impl NodeLifecycle {
         self.adopt(plan.own_assignment(self.own.store)?).await?;
         // Do this before waiting for the leaders, because the placement driver waits only a few seconds for
         // the settings.
-        self.store_settings((request.replicas != 0).then_some(request.replicas)).await?;
+        self.store_settings(&request).await?;
         self.wait_for_leaders().await?;
         Ok(plan)
     }
 
-    /// Stores the number of replicas, as soon as the system shard has a leader. `None` stands for the default.
-    async fn store_settings(&self, replicas: Option<u32>) -> Result<()> {
+    /// Stores the settings of the placement driver, as soon as the system shard has a leader.
+    async fn store_settings(&self, init: &v1::InitRequest) -> Result<()> {
         let member = self.member()?;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let what = Some(What::Settings(v1::PlacementSettings { replicas, ..Default::default() }));
+        let (replicas, max_moves) = ((init.replicas != 0).then_some(init.replicas), init.max_moves);
+        let what = Some(What::Settings(v1::PlacementSettings { replicas, max_moves, ..Default::default() }));
         let request = Protobuf(v1::ChangePlacementRequest { what, dry_run: false });
         let store = || member.call_system_leader(placement::CHANGE_PLACEMENT, &request);
         Backoff::REQUEST.retry(store, |_| Instant::now() < deadline).await.map(drop).map_err(|error| {
             Error::unavailable(format!(
                 "the cluster is bootstrapped, but its settings are not stored ({error}): run `kvorum cluster \
-                 settings --replicas N`"
+                 settings` with the same --replicas and --max-moves"
             ))
         })
     }

@@ -5133,6 +5133,9 @@ pub struct InitRequest {
     /// The number of replicas of each shard, at most one per node. 0 means 3, or fewer if there are fewer nodes.
     #[prost(uint32, tag = "5")]
     pub replicas: u32,
+    /// The initial value of `PlacementSettings.max_moves`. With 0, replicas stay on the nodes where they are created.
+    #[prost(uint32, optional, tag = "6")]
+    pub max_moves: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InitReply {

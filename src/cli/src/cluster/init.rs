@@ -51,6 +51,10 @@ pub struct Args {
     /// The number of replicas of each shard, at most 7. [default: 3, or the number of nodes if that is less]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
+    /// The maximum number of shards whose replicas are moved at the same time. With 0, nothing is moved, repaired or
+    /// split until you change this with `kvorum cluster settings`. [default: 2]
+    #[arg(long, value_name = "N")]
+    max_moves: Option<u32>,
 }
 
 /// Reads at most [`MAX_SAMPLE_KEYS`] sample keys from a file. If the file has more keys, they are taken at
@@ -84,6 +88,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         shards: args.shards.unwrap_or(0),
         sample_keys: args.sample_keys.map(sample_keys).transpose()?.unwrap_or_default(),
         replicas: args.replicas.unwrap_or(0),
+        max_moves: args.max_moves,
     };
     let reply = init(context, request, context.deadline).await?;
     let (cluster_id, shards) = (reply.cluster_id, reply.shards.len());
