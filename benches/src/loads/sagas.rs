@@ -48,7 +48,8 @@ fn start_worker(client: &Client) -> Worker {
 pub async fn measure(system: &System, clients: usize, steps: u32, length: Duration) -> Result<Measurement> {
     let client = client(system)?;
     let name = format!("bench-{steps}");
-    let mut saga = Saga::define(&name, 1).queue("bench").retention_ms(0);
+    // Keep the default retention. Expired sagas are deleted in the background, which would be charged to later loads.
+    let mut saga = Saga::define(&name, 1).queue("bench");
     for step in 0..steps {
         saga = saga.step(Step::activity(format!("step-{step}")).handler("nothing"));
     }
