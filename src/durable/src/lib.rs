@@ -56,7 +56,7 @@ pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::EngineHost;
 pub use kvorum_raft::task::spawn;
 pub use queues::{QueueFigures, QueueRate, RateBuckets, TaskFigures, TaskFlow, TaskOffer};
-pub use store::{EngineShard, ShardStore, StoredRows};
+pub use store::{CONCURRENT_DELETIONS, EngineShard, ShardStore, StoredRows};
 pub use timers::Timers;
 pub use waiters::{ChangeSubscription, ChangeWaiters, WaitLimit, stopped};
 pub use work_memory::{WorkKind, WorkMemory};

@@ -11,6 +11,8 @@ use kvorum_types::codec::keyspace::saga_prefix;
 use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 const DELETIONS_PER_TXN: usize = 1_000;
+/// The number of expired processes that a shard deletes at once, so that their transactions share log entries.
+pub const CONCURRENT_DELETIONS: usize = 32;
 
 pub type StoredRows = Vec<(Bytes, Record)>;
 
@@ -66,14 +68,28 @@ impl dyn ShardStore {
         Ok(Some(rows))
     }
 
-    /// Deletes a range in several transactions. Each fails if one of the keys `guards` has changed after `at`.
-    pub async fn delete_range(&self, range: KeyRange, at: Timestamp, guards: &[Bytes]) -> Result<()> {
-        let mut range = Some(range);
-        while let Some(rows) = self.next_page(&mut range, at, DELETIONS_PER_TXN).await? {
-            let writes: Vec<_> = rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }).collect();
-            if !writes.is_empty() {
-                self.commit(at, guards.to_vec(), writes).await?;
+    /// Deletes the rows that `ranges` had at `at`, and `last_keys`. Many rows need several transactions, of which the last one
+    /// deletes all `last_keys`. Each fails if one of the keys `guards` has changed after `at`.
+    pub async fn delete(
+        &self,
+        ranges: &[KeyRange],
+        last_keys: Vec<Bytes>,
+        at: Timestamp,
+        guards: &[Bytes],
+    ) -> Result<()> {
+        let mut writes = Vec::new();
+        for range in ranges {
+            let mut rest = Some(range.clone());
+            while let Some(rows) = self.next_page(&mut rest, at, DELETIONS_PER_TXN - writes.len()).await? {
+                writes.extend(rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }));
+                if writes.len() >= DELETIONS_PER_TXN {
+                    self.commit(at, guards.to_vec(), std::mem::take(&mut writes)).await?;
+                }
             }
+        }
+        writes.extend(last_keys.into_iter().map(|key| TxnWrite::Delete { key }));
+        if !writes.is_empty() {
+            self.commit(at, guards.to_vec(), writes).await?;
         }
         Ok(())
     }

@@ -1,10 +1,11 @@
 //! Connects sagas to the driver.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 
 use crate::cached::{self, CachedSaga, SAGA_ROWS, task_with_number};
 use crate::definition_cache::share_bytes;
@@ -13,8 +14,8 @@ use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
 use crate::wire::Payloads;
 use kvorum_durable::{
-    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask, StoredRows,
-    TaskOffer, WorkMemory,
+    CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate,
+    ReadyTask, StoredRows, TaskOffer, WorkMemory,
 };
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
@@ -24,7 +25,7 @@ use kvorum_saga_core::{
 use kvorum_types::codec::keyspace::{
     SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row, saga_row_range,
 };
-use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite, codec};
+use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, codec};
 
 /// A saga without running or ready tasks stays in memory only if its next timer fires within this time.
 const CACHE_WINDOW_MS: u64 = 10_000;
@@ -162,36 +163,73 @@ impl ProcessEngine for SagaEngine {
     }
 
     async fn delete_expired(&self) -> Result<()> {
-        while let Some(due) = self.expiries.pop_due(self.driver.store(), &self.driver.clock).await? {
-            match self.delete_saga(&due.key).await {
-                // Don't let one damaged saga block the others.
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    tracing::error!(key = ?due.key, %error, "can't delete an expired saga because it is damaged");
+        loop {
+            let mut group = Vec::new();
+            let deleted = async {
+                while group.len() < CONCURRENT_DELETIONS
+                    && let Some(due) = self.expiries.pop_due(self.driver.store(), &self.driver.clock).await?
+                {
+                    group.push(due.key);
                 }
-                deleted => deleted.inspect_err(|_| self.expiries.set_at_most(&due.key, 0))?,
+                self.delete_sagas(&group).await
+            };
+            if let Err(error) = deleted.await {
+                for closed_key in &group {
+                    self.expiries.set_at_most(closed_key, 0);
+                }
+                return Err(error);
+            }
+            if group.len() < CONCURRENT_DELETIONS {
+                return Ok(());
             }
         }
-        Ok(())
     }
 }
 
 impl SagaEngine {
-    /// Deletes all rows of an expired saga. The state row, and the row that lists the saga by expiry time, are
-    /// deleted last. If the deletion is interrupted, a later run therefore still finds the saga. Each transaction
-    /// checks that the state row hasn't changed, because a new saga may already have the same id.
-    async fn delete_saga(&self, closed_key: &Bytes) -> Result<()> {
-        let (store, id, guards) = (self.driver.store(), id_from_key(closed_key)?, vec![closed_key.clone()]);
-        let (as_of, Some(record)) = store.find(&guards, ReadAt::Latest).await? else { return Ok(()) };
-        let state = SagaState::decode(&record.value)?;
-        let definition = self.definition_of(&state).await?;
-        if expires_ms(&state, &definition) > self.driver.clock.now_ms() {
+    /// Deletes those of the sagas that have expired. Reads one state at a time, because a state can be large.
+    async fn delete_sagas(&self, closed_keys: &[Bytes]) -> Result<()> {
+        if closed_keys.is_empty() {
             return Ok(());
         }
-        for kind in [SAGA_HISTORY, SAGA_PAYLOAD, SAGA_LEASE, SAGA_COMMITTED_STEP] {
-            store.delete_range(saga_row_range(&id, kind), as_of, &guards).await?;
+        let (as_of, mut deletions) = (self.driver.store().now().await?, Vec::new());
+        for key in closed_keys {
+            if let Some(last_keys) = skip_damaged(key, self.expired_keys(key, as_of).await)? {
+                deletions
+                    .push(async move { skip_damaged(key, self.delete_saga(key, last_keys, as_of).await) });
+            }
         }
-        let keys = closed_saga_keys(&id, &definition, &state);
-        let writes = keys.into_iter().map(|key| TxnWrite::Delete { key }).collect();
-        store.commit(as_of, guards, writes).await.map(drop)
+        join_all(deletions).await.into_iter().collect()
+    }
+
+    /// If a saga has expired, returns the keys of its state row and of the rows that list it.
+    async fn expired_keys(&self, closed_key: &Bytes, as_of: Timestamp) -> Result<Option<Vec<Bytes>>> {
+        let found = self.driver.store().find(slice::from_ref(closed_key), ReadAt::Snapshot(as_of)).await?;
+        let (_, Some(record)) = found else { return Ok(None) };
+        let (id, state) = (id_from_key(closed_key)?, SagaState::decode(&record.value)?);
+        let definition = self.definition_of(&state).await?;
+        let has_expired = expires_ms(&state, &definition) <= self.driver.clock.now_ms();
+        Ok(has_expired.then(|| closed_saga_keys(&id, &definition, &state)))
+    }
+
+    /// Deletes all rows of a saga. Those from [`expired_keys`](Self::expired_keys) are deleted last, so that a later pass
+    /// still finds the saga if the deletion is interrupted. Each transaction checks that the state row hasn't changed,
+    /// because a new saga may already have the same id.
+    async fn delete_saga(&self, closed_key: &Bytes, last_keys: Vec<Bytes>, as_of: Timestamp) -> Result<()> {
+        let id = id_from_key(closed_key)?;
+        let ranges = [SAGA_HISTORY, SAGA_PAYLOAD, SAGA_LEASE, SAGA_COMMITTED_STEP]
+            .map(|kind| saga_row_range(&id, kind));
+        self.driver.store().delete(&ranges, last_keys, as_of, slice::from_ref(closed_key)).await
+    }
+}
+
+/// Only logs the error of a damaged saga, so that it doesn't block the deletion of the others.
+fn skip_damaged<T: Default>(key: &Bytes, result: Result<T>) -> Result<T> {
+    match result {
+        Err(error) if error.kind == ErrorKind::Corrupt => {
+            tracing::error!(?key, %error, "can't delete an expired saga because it is damaged");
+            Ok(T::default())
+        }
+        other => other,
     }
 }

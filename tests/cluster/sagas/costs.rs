@@ -1,14 +1,15 @@
-//! Counts the commands that the steps of a saga need.
+//! Counts the commands that sagas need for their steps and for their deletion.
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use kvorum::Client;
-use kvorum::client::{SagaStart, SagaStatus};
+use kvorum::client::{SagaFilter, SagaStart, SagaStatus};
 use kvorum::saga::{Saga, SagaSpec, Step};
 
 use super::{Log, recording_worker, spawn};
 use crate::raw;
-use crate::support::Cluster;
+use crate::support::{Cluster, eventually};
 
 const STEPS: usize = 10;
 const SAGAS: usize = 20;
@@ -89,4 +90,36 @@ async fn a_step_costs_one_command() {
         // saga's transition, and the dispatch.
         assert!(for_txns <= one + 3.0 * steps + 0.5, "{for_txns}");
     }
+}
+
+/// If each deletion needed its own log entries, sagas could end much faster than they are deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_sagas_are_deleted_together_and_others_are_kept() {
+    const EXPIRED: u64 = 500;
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let sagas = client.sagas();
+    for saga in [Saga::define("brief", 1).retention_ms(0), Saga::define("kept", 1)] {
+        sagas.define(&saga.step(Step::activity("do")).check().expect("a definition")).await.expect("defined");
+    }
+    let start_and_end = async |name: &str, id: String| {
+        sagas.start(SagaStart::new(name, &id).input("input")).await.expect("started");
+        assert!(sagas.terminate(&id, "a test").await.expect("terminated"));
+    };
+    start_and_end("kept", "kept".to_owned()).await;
+    for group in 0..EXPIRED / 50 {
+        join_all((0..50).map(|nth| start_and_end("brief", format!("{group}-{nth}")))).await;
+    }
+    let before = count_commands(&cluster).await;
+    eventually("only the saga with the long retention is left", async || {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        match &sagas.list(SagaFilter::all()).all().await.map_err(|error| error.to_string())?[..] {
+            [only] if only.id == "kept" => Ok(()),
+            others => Err(format!("there are {} sagas", others.len())),
+        }
+    })
+    .await;
+    let entries = count_commands(&cluster).await - before;
+    println!("{entries} log entries have deleted {EXPIRED} sagas");
+    assert!(entries < EXPIRED, "{entries} log entries");
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt};
 
 use super::support::{HOUR_MS, Job, Jobs, NOW_MS, TestStore, key, until};
 use crate::timers::MANY_TRANSIENT;
 use crate::window::MAX_WINDOW_BYTES;
-use crate::{EngineClock, ProcessEngine, Timers};
-use kvorum_types::KeyRange;
+use crate::{EngineClock, ProcessEngine, ShardStore, Timers};
 use kvorum_types::codec::keyspace::{saga_range, saga_shard_starts};
+use kvorum_types::{ErrorKind, KeyRange};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -201,5 +201,23 @@ async fn retries_precede_an_older_stored_timer_only_if_there_are_many() {
         }
         clock.advance_to(NOW_MS);
         assert_eq!(timers.next_due(&store, &clock).await.key[3], first_letter);
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_fills_its_transactions_and_ends_with_the_last_keys() {
+    for (rows_per_range, transactions) in [(3, 1), (1_200, 3)] {
+        let (store, head) = (Arc::<TestStore>::default(), [Bytes::from("head")]);
+        let rows = (0..rows_per_range).flat_map(|row| ["a", "b"].map(|range| format!("{range}{row}")));
+        let keys = rows.chain(["head".into(), "other".into()]);
+        let at = store.write(keys.map(|key| Job::sleeping(1).head(&key.into())).collect());
+        let (shard, ranges): (Arc<dyn ShardStore>, _) = (store.clone(), ["a", "b"].map(KeyRange::prefix));
+        let deleted = shard.subscribe(|_| true);
+        let outdated = shard.delete(&ranges, head.to_vec(), at.prev(), &head).await;
+        assert_eq!(outdated.map_err(|error| error.kind), Err(ErrorKind::Conflict));
+        shard.delete(&ranges, head.to_vec(), at, &head).await.expect("deletes");
+        assert_eq!(store.0.lock().commits, 1 + transactions);
+        assert!(store.0.lock().values.keys().eq(["other"]));
+        assert_eq!(deleted.skip(2 * rows_per_range).next().await, Some(("head".into(), true)));
     }
 }

@@ -31,7 +31,7 @@ impl WorkflowEngine {
     }
 
     async fn delete_closed(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
-        self.store.delete_range(name.history_range(run_id, 1), self.store.now().await?, &[]).await?;
+        self.store.delete(&[name.history_range(run_id, 1)], Vec::new(), self.store.now().await?, &[]).await?;
         if self.change(name, |transition| Ok(transition.delete_run(run_id))).await?.0 {
             return Ok(());
         }

@@ -4,13 +4,12 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use super::state::WorkflowEngine;
+use kvorum_durable::CONCURRENT_DELETIONS;
 use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
 use kvorum_types::{Error, KeyRange};
 use kvorum_visibility::index::decode_listing;
 use kvorum_workflow::keys::{listing_start, namespace_prefix};
 use kvorum_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};
-
-const CONCURRENT_DELETIONS: usize = 32;
 
 impl WorkflowEngine {
     /// Visits only the namespaces that have runs in the partition.
