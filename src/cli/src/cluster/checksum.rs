@@ -12,7 +12,8 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells};
-use kvorum_rpc::v1::{ChecksumRequest, Node, ReplicaChecksum};
+use crate::progress::{self, Unit};
+use kvorum_rpc::v1::{ChecksumRequest, GetMapReply, Node, ReplicaChecksum};
 use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
@@ -22,7 +23,7 @@ Examples:
 
 Exit code 1: replicas differ, or with --wait, some did not catch up in time.";
 
-/// The lowest time limit for a node's checksums. It is longer than for other calls, because the node reads all its rows.
+/// The lowest time limit for the checksum of a replica. It is longer than for other calls, because all its rows are read.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args, Debug)]
@@ -68,17 +69,15 @@ impl ReplicaAgreement {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let map = admin::get_map(context).await?;
     let deadline = args.wait.map(|wait| Instant::now() + wait);
-    let is_behind = |replicas: &Vec<_>| ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind;
-    let shards = loop {
-        let remaining = deadline.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
-        let timeout = MIN_READ_TIMEOUT.max(context.deadline).max(remaining);
-        let shards = checksums(context, &map.nodes, timeout).await;
-        let have_caught_up = matches!(&shards, Ok(shards) if !shards.values().any(is_behind));
-        if have_caught_up || deadline.is_none_or(|at| Instant::now() >= at) {
-            break shards?;
+    let mut shards = ShardChecksums::new();
+    loop {
+        let compared = compare_remaining(context, &map, &mut shards, deadline).await;
+        let is_complete = compared.is_ok() && !shards.values().any(|replicas| is_behind(replicas));
+        if is_complete || deadline.is_none_or(|at| Instant::now() >= at) {
+            break compared?;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
-    };
+    }
     let verdicts = shards.values().map(|replicas| ReplicaAgreement::of(replicas));
     let worst = verdicts.max().unwrap_or(ReplicaAgreement::Equal);
     print(context, &shards, worst == ReplicaAgreement::Equal)?;
@@ -86,34 +85,61 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     Ok(if worst <= accepted { Exit::Success } else { Exit::Negative })
 }
 
-/// Returns the checksums of all replicas.
-///
-/// # Errors
-/// `Unavailable` if a node is unreachable, or needs longer than `timeout`.
-async fn checksums(context: &CliContext, nodes: &[Node], timeout: Duration) -> Result<ShardChecksums> {
-    let replies = try_join_all(nodes.iter().map(|node| async move {
-        let mut client = admin::connect(context, &node.grpc_addr, timeout).await?;
-        let began = Instant::now();
-        let reply = admin::message(client.checksum(ChecksumRequest { shard: None }).await);
-        let reply = reply
-            .map_err(|error| if began.elapsed() >= timeout { too_slow(node.id, timeout) } else { error })?;
-        Ok::<_, Error>((node.id, reply.replicas))
-    }))
-    .await?;
-    let mut shards = ShardChecksums::new();
-    for (node, replicas) in replies {
-        for replica in replicas {
-            shards.entry(replica.shard).or_default().push((node, replica));
-        }
-    }
-    Ok(shards)
+fn is_behind(replicas: &[(u64, ReplicaChecksum)]) -> bool {
+    ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind
 }
 
-fn too_slow(node: u64, timeout: Duration) -> Error {
-    Error::unavailable(format!(
-        "node {node} has not read all its rows within {} s, so nothing was compared: allow more time with --wait",
-        timeout.as_secs()
-    ))
+/// Reads the shards that have no final result yet, one at a time. All replicas of a shard thus begin together, and are
+/// usually at the same log index, however long the other shards have taken.
+///
+/// # Errors
+/// `Unavailable` if a node is unreachable or too slow. `Invalid` if a replica is removed in the meantime.
+async fn compare_remaining(
+    context: &CliContext,
+    map: &GetMapReply,
+    shards: &mut ShardChecksums,
+    deadline: Option<Instant>,
+) -> Result<()> {
+    shards.retain(|_, replicas| !is_behind(replicas));
+    let mut remaining: BTreeMap<u64, Vec<&Node>> = BTreeMap::new();
+    // Ask the nodes, because the map may lack new shards and replicas.
+    for (node, status) in map.nodes.iter().zip(admin::status_of_all(context, map).await) {
+        let ids = status?.replicas.into_iter().filter_map(|replica| Some(replica.shard?.id));
+        for shard in ids.filter(|shard| !shards.contains_key(shard)) {
+            remaining.entry(shard).or_default().push(node);
+        }
+    }
+    let bar = progress::bar(Some(remaining.len() as u64), Unit::Shards);
+    for (shard, nodes) in remaining {
+        let wait = deadline.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        let timeout = MIN_READ_TIMEOUT.max(context.deadline).max(wait);
+        let replicas = nodes.into_iter().map(|node| read_replica(context, node, shard, timeout));
+        shards.insert(shard, try_join_all(replicas).await?);
+        bar.inc(1);
+    }
+    Ok(())
+}
+
+/// Returns the ID of the node, and the checksum of its replica.
+async fn read_replica(
+    context: &CliContext,
+    node: &Node,
+    shard: u64,
+    timeout: Duration,
+) -> Result<(u64, ReplicaChecksum)> {
+    let mut client = admin::connect(context, &node.grpc_addr, timeout).await?;
+    let began = Instant::now();
+    let reply = admin::message(client.checksum(ChecksumRequest { shard: Some(shard) }).await);
+    if reply.is_err() && began.elapsed() >= timeout {
+        return Err(Error::unavailable(format!(
+            "node {} has not read shard {shard} within {} s, so the comparison is incomplete: allow more time with --wait",
+            node.id,
+            timeout.as_secs()
+        )));
+    }
+    let missing =
+        || Error::unavailable(format!("node {} has sent no checksum for shard {shard}: retry", node.id));
+    Ok((node.id, reply?.replicas.pop().ok_or_else(missing)?))
 }
 
 fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Result<(), CliError> {
