@@ -244,8 +244,7 @@ pub const BUG_HUNTS: [BugHunt; 18] = [
         shown_by: &["stale-completion", "leftover-effect"],
         ..DEFAULT
     },
-    // The bug shows if a commit is sent while the worker holds its lease, but a paused node executes the
-    // commit only after the lease has expired.
+    // The bug shows if a commit is executed after its lease has expired. The workers delay some commits on purpose.
     BugHunt {
         bug: "SagaTxnWithoutLease",
         about: "the transaction of a saga step commits even if its worker has lost the lease",

@@ -7,10 +7,12 @@ use bytes::Bytes;
 use kvorum::client::{SagaTask, TaskKind, Txn};
 use kvorum::saga::Failure;
 use kvorum::{Client, ErrorKind};
+use kvorum_rpc::v1;
+use kvorum_types::RequestId;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::context::{WorkerContext, task_of};
+use super::context::{REQUEST_TIMEOUT, WorkerContext, task_of};
 use crate::check::saga::{COMPENSATED, count_key};
 use crate::history::saga::{SagaValue, TaskReport};
 use crate::history::{Function, Op, OpValue};
@@ -18,8 +20,8 @@ use crate::workload::bucket_key;
 
 /// The minimum and maximum duration of a normal attempt in milliseconds.
 const WORK_MS: (u64, u64) = (0, 40);
-/// The minimum and maximum delay of a late call to the external service, in milliseconds. The worker never
-/// learns the result of this call.
+/// The minimum and maximum delay of a late commit or a late call to the external service, in milliseconds. The worker
+/// never learns the result.
 const CALL_DELAY_MS: (u64, u64) = (100, 2_500);
 /// The minimum and maximum time between the commit of a late transaction and the end of its lease.
 const COMMIT_MARGIN_MS: (u64, u64) = (0, 30);
@@ -42,7 +44,7 @@ enum AttemptBehavior {
     /// The attempt takes effect late: the call to the external service is delayed, or the transaction commits
     /// just before the lease ends.
     Late,
-    /// The attempt never finishes.
+    /// The attempt never finishes. For a transaction, a commit arrives after the lease has ended.
     Hangs,
 }
 
@@ -191,7 +193,7 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
         AttemptBehavior::draw(shared.may_refuse(&task))
     };
     let done = match behavior {
-        AttemptBehavior::Succeeds | AttemptBehavior::FailsAfter => Ok(()),
+        AttemptBehavior::Succeeds | AttemptBehavior::FailsAfter | AttemptBehavior::Hangs => Ok(()),
         AttemptBehavior::Late => {
             // Wait until shortly before the end of the lease. The commit may then arrive after the lease has
             // ended.
@@ -202,21 +204,46 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
         AttemptBehavior::FailsBefore => Err(nothing()),
         AttemptBehavior::FailsBlind => Err(unknown()),
         AttemptBehavior::Refuses => Err(Failure::refused("nothing can be done")),
-        AttemptBehavior::Hangs => std::future::pending().await,
     };
-    let count = if task.kind == TaskKind::Action { 1 } else { COMPENSATED };
+    let key = Bytes::from(bucket_key(&count_key(&task.saga_id, &task.step)));
+    let delta = if task.kind == TaskKind::Action { 1 } else { COMPENSATED };
     let done = done.and_then(|()| {
-        txn.add(bucket_key(&count_key(&task.saga_id, &task.step)), count)?;
+        txn.add(key.clone(), delta)?;
         Ok(output_of(&task, true))
     });
     // Record the outcome before the commit. The checker finds out from the rows in the store whether the
     // transaction was committed.
     shared.ends(invoke, &done);
+    if behavior == AttemptBehavior::Hangs {
+        if let Some(client) = shared.client() {
+            shared.main.spawn(commit_after(lease_end, client, task, v1::AddStep { key, delta }));
+        }
+        return std::future::pending().await;
+    }
     if behavior == AttemptBehavior::FailsAfter && done.is_ok() && rand::rng().random_ratio(1, 2) {
         // This error aborts the transaction, so its writes must not take effect.
         return Err(unknown());
     }
     done.map(Bytes::from)
+}
+
+/// Begins the transaction of a step now, but sends its commit after the lease has ended, as if the network had delayed it.
+/// The client library would not send it any more. The checker sees in the rows whether it took effect.
+async fn commit_after(
+    lease_end: Instant,
+    client: Client,
+    task: SagaTask,
+    add: v1::AddStep,
+) -> kvorum::Result<()> {
+    let id = RequestId { seen_ts: client.timestamp().await?, unique: rand::random() };
+    let commit = v1::CommitRequest {
+        start_ts: id.seen_ts.0,
+        writes: vec![v1::Write { write: Some(v1::write::Write::Add(add)) }],
+        saga_step: Some(v1::SagaStepDone { output: output_of(&task, true).into(), token: task.token }),
+        ..Default::default()
+    };
+    sleep_until(lease_end + random_duration(CALL_DELAY_MS)).await;
+    client.connection().shared.commit(commit, id, Instant::now() + REQUEST_TIMEOUT).await.map(drop)
 }
 
 /// Reports the result of a task, and records the response.
