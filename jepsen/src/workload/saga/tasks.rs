@@ -216,7 +216,13 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
     shared.ends(invoke, &done);
     if behavior == AttemptBehavior::Hangs {
         if let Some(client) = shared.client() {
-            shared.main.spawn(commit_after(lease_end, client, task, v1::AddStep { key, delta }));
+            shared.service.start_delayed_call();
+            let context = Arc::clone(&shared);
+            shared.main.spawn(async move {
+                // The store should refuse this commit. The checker reads the outcome from the rows.
+                let _ = commit_after(lease_end, client, task, v1::AddStep { key, delta }).await;
+                context.service.finish_delayed_call();
+            });
         }
         return std::future::pending().await;
     }
@@ -228,7 +234,7 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
 }
 
 /// Begins the transaction of a step now, but sends its commit after the lease has ended, as if the network had delayed it.
-/// The client library would not send it any more. The checker sees in the rows whether it took effect.
+/// The client library would not send it any more.
 async fn commit_after(
     lease_end: Instant,
     client: Client,
