@@ -51,8 +51,8 @@ pub struct Args {
     /// The number of replicas of each shard, at most 7. [default: 3, or the number of nodes if that is less]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// The maximum number of shards whose replicas are moved at the same time. With 0, nothing is moved, repaired or
-    /// split until you change this with `kvorum cluster settings`. [default: 2]
+    /// The maximum number of shards whose replicas are moved at the same time. 0 pauses automatic moves, repairs,
+    /// splits and merges until you change this with `kvorum cluster settings`. [default: 2]
     #[arg(long, value_name = "N")]
     max_moves: Option<u32>,
 }
