@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::Instant;
 
 use crate::context::CliContext;
+use kvorum_pacing::Backoff;
 use kvorum_routing::AuthenticatedChannel;
 use kvorum_routing::endpoints::{ChosenCluster, choose_cluster};
 use kvorum_rpc::convert;
@@ -61,15 +63,33 @@ pub async fn try_each<T>(context: &CliContext, call: impl AsyncFn(&str) -> Resul
     .await
 }
 
+/// Repeats [`try_each`] for up to `patience` while the cluster is unavailable, for example during an election.
+/// `read` must change nothing.
+pub async fn try_each_for<T>(
+    context: &CliContext,
+    patience: Duration,
+    read: impl AsyncFn(&str) -> Result<T>,
+) -> Result<T> {
+    let began = Instant::now();
+    let may_retry = |error: &Error| {
+        matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) && began.elapsed() < patience
+    };
+    let result = Backoff::BACKGROUND.retry(|| try_each(context, &read), may_retry).await;
+    result.map_err(|error| match error.kind {
+        ErrorKind::Moved => Error::unavailable(
+            "the system shard has no known leader. Nothing was changed: see `kvorum status`, and retry",
+        ),
+        _ => error,
+    })
+}
+
 /// Returns the cluster of most endpoints, or `None` if the options leave no choice.
 async fn majority(context: &CliContext) -> Result<Option<ChosenCluster>> {
     if context.cluster_id.is_some() || context.endpoints.len() < 2 {
         return Ok(None);
     }
     let endpoints: Vec<_> = context.endpoints.iter().map(|endpoint| endpoint.as_str().into()).collect();
-    choose_cluster(&context.dialer()?, &endpoints, tokio::time::Instant::now() + context.deadline)
-        .await
-        .map(Some)
+    choose_cluster(&context.dialer()?, &endpoints, Instant::now() + context.deadline).await.map(Some)
 }
 
 /// Makes a call to the endpoints in turn. Returns the first success, or the last error.

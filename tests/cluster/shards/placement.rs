@@ -322,3 +322,20 @@ async fn a_rolling_restart_fails_no_write() {
     println!("the slowest write took {} ms", longest_pause.as_millis());
     cluster.assert_equal_replicas().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_wait_for_the_election_of_the_system_shard() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let leader = cluster.system_leader().await;
+    cluster.kill(leader);
+    let survivor = &cluster.nodes[(leader + 1) % 3];
+    std::thread::scope(|scope| {
+        for line in ["cluster shards", "cluster nodes", "cluster settings --grace 1h", "user list"] {
+            scope.spawn(move || {
+                let arguments: Vec<_> = ["--deadline", "60s"].into_iter().chain(line.split(' ')).collect();
+                let output = command(survivor, &arguments);
+                assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+            });
+        }
+    });
+}

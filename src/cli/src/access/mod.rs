@@ -22,7 +22,7 @@ async fn connect(context: &CliContext, address: &str) -> Result<AccessClient<Aut
 }
 
 async fn list(context: &CliContext) -> Result<v1::ListAccessReply> {
-    admin::try_each(context, async |address| {
+    admin::try_each_for(context, context.deadline, async |address| {
         let reply = connect(context, address).await?.list_access(v1::ListAccessRequest {}).await;
         admin::read_reply(context, address, reply).await
     })

@@ -11,7 +11,9 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, or_dash, print_line};
+use kvorum_routing::AuthenticatedChannel;
 use kvorum_rpc::v1::change_placement_request::What;
+use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
     PlacementStep, SetNodeState,
@@ -134,15 +136,11 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
 async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> {
     let began = Instant::now();
     loop {
-        let obstacle = get(context).await.map(|placement| {
-            find_node(&placement, id)
-                .map(|node| node.stop_obstacle.clone())
-                .filter(|obstacle| !obstacle.is_empty())
-        });
-        let is_final =
-            obstacle.as_ref().map_or_else(|error| error.kind == ErrorKind::Denied, Option::is_none);
-        if is_final || began.elapsed() >= OBSTACLE_PATIENCE {
-            return obstacle;
+        let obstacle = find_node(&get(context).await?, id)
+            .map(|node| node.stop_obstacle.clone())
+            .filter(|obstacle| !obstacle.is_empty());
+        if obstacle.is_none() || began.elapsed() >= OBSTACLE_PATIENCE {
+            return Ok(obstacle);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -205,7 +203,7 @@ async fn wait(
     let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
     let mut last_progress = Instant::now();
     loop {
-        match get(context).await {
+        match get_once(context).await {
             Ok(placement) => {
                 let Some(node) = find_node(&placement, id) else { break };
                 if node.state() != state {
@@ -243,18 +241,33 @@ async fn wait(
     Ok(())
 }
 
+/// Returns the placement. Waits for up to `--deadline` if the system shard has no leader.
 pub(crate) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
-    admin::try_each(context, async |endpoint| {
+    Ok(reach_driver(context, context.deadline).await?.1)
+}
+
+/// Like [`get`], but asks each endpoint only once.
+pub(crate) async fn get_once(context: &CliContext) -> Result<GetPlacementReply> {
+    Ok(reach_driver(context, Duration::ZERO).await?.1)
+}
+
+/// Returns a connection to a node that reaches the placement driver, and the driver's reply.
+async fn reach_driver(
+    context: &CliContext,
+    patience: Duration,
+) -> Result<(ClusterClient<AuthenticatedChannel>, GetPlacementReply)> {
+    admin::try_each_for(context, patience, async |endpoint| {
         let mut node = admin::connect(context, endpoint, context.deadline).await?;
-        admin::message(node.get_placement(GetPlacementRequest {}).await)
+        let reply = node.get_placement(GetPlacementRequest {}).await;
+        Ok((node, admin::read_reply(context, endpoint, reply).await?))
     })
     .await
 }
 
-/// Sends a change to the first endpoint that can be reached. Returns the next steps of the placement driver.
+/// Sends a change to the placement driver. Returns its next steps.
 pub(crate) async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
-    let connect = async |endpoint: &str| admin::connect(context, endpoint, context.deadline).await;
-    let mut node = admin::try_each(context, connect).await?;
+    // A change such as a split must not be sent twice, so use a read to wait for the end of an election.
+    let (mut node, _) = reach_driver(context, context.deadline).await?;
     let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
     Ok(admin::message(reply)?.next)
 }

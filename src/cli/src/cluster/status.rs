@@ -74,7 +74,7 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
     let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
-    let (summary, details) = replication(&map, &statuses, placement::get(context).await.ok());
+    let (summary, details) = replication(&map, &statuses, placement::get_once(context).await.ok());
     let text = format!("{prefix}{}{problems}{summary}", text(&map, &statuses));
     context.answer(all_ready && all_have_leaders, text, json(&map, &statuses).with("replication", details))
 }

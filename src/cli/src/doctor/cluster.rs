@@ -24,7 +24,7 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     status::confirm_leaders(&mut map, &statuses);
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
     let mut own = Vec::from_iter(of_shards(&map));
-    match placement::get(context).await {
+    match placement::get_once(context).await {
         Ok(placement) => own.extend(of_placement(&placement)),
         Err(error) if problems.is_empty() && own.is_empty() => return Err(error),
         // The other problems explain the error.
