@@ -10,6 +10,7 @@ mod operations;
 mod reads;
 mod security;
 mod snapshots;
+mod transactions;
 mod watches;
 
 use std::net::UdpSocket;

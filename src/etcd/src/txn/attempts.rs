@@ -18,7 +18,7 @@ use super::snapshot::TxnSnapshot;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
 use crate::keys::{KeyPrefix, is_single};
-use crate::pb::{KeyValue, TxnRequest, TxnResponse};
+use crate::pb::{KeyValue, RequestOp, TxnRequest, TxnResponse, request_op};
 use crate::range::{RangeTimes, read_serializable};
 use crate::semantics::{self, ChosenBranch, RangeScan};
 use kvorum_pacing::Backoff;
@@ -48,7 +48,13 @@ pub async fn run(
     let (unique, until, mut backoff) = (rand::random(), Instant::now() + RETRY_TIME, Backoff::URGENT);
     let mut claims = None;
     loop {
-        let start = call.now().await?;
+        // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
+        let reuses_timestamp = claims.is_none() && only_overwrites(request);
+        let start = if reuses_timestamp {
+            call.client.connection().shared.new_id(until).await.or_status()?.seen_ts
+        } else {
+            call.now().await?
+        };
         let (evaluated, commit) =
             evaluate(call, request.clone(), TxnSnapshot::new(call, operations, start)).await?;
         if commit.writes.is_empty() {
@@ -65,6 +71,7 @@ pub async fn run(
             }
             Ok(_) => return Err(Status::internal("a commit has the reply of another request")),
             Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < until => error,
+            Err(error) if error.kind == ErrorKind::TooOld && reuses_timestamp => error,
             Err(error) if error.kind == ErrorKind::Invalid => return Err(explain(call, error, leases).await),
             Err(error) => return Err(to_status(error)),
         };
@@ -80,6 +87,15 @@ pub async fn run(
         timeout_at(until, held.acquire()).await.unwrap_or(Err(conflict)).or_status()?;
         claims = Some(held);
     }
+}
+
+/// Whether a transaction has at least one put, and reads no key and no lease.
+fn only_overwrites(txn: &TxnRequest) -> bool {
+    let overwrites = |operation: &RequestOp| match &operation.request {
+        Some(request_op::Request::RequestPut(put)) => super::is_plain(put) && !put.prev_kv,
+        _ => false,
+    };
+    txn.compare.is_empty() && !txn.success.is_empty() && txn.success.iter().all(overwrites)
 }
 
 /// Like [`run`], for a transaction that only has serializable reads.
