@@ -18,7 +18,7 @@ use super::snapshot::TxnSnapshot;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
 use crate::keys::{KeyPrefix, is_single};
-use crate::pb::{KeyValue, RequestOp, TxnRequest, TxnResponse, request_op};
+use crate::pb::{KeyValue, PutRequest, RequestOp, TxnRequest, TxnResponse, request_op};
 use crate::range::{RangeTimes, read_serializable};
 use crate::semantics::{self, ChosenBranch, RangeScan};
 use kvorum_pacing::Backoff;
@@ -89,10 +89,14 @@ pub async fn run(
     }
 }
 
+pub fn is_plain(put: &PutRequest) -> bool {
+    put.lease == 0 && !put.ignore_value && !put.ignore_lease
+}
+
 /// Whether a transaction has at least one put, and reads no key and no lease.
 fn only_overwrites(txn: &TxnRequest) -> bool {
     let overwrites = |operation: &RequestOp| match &operation.request {
-        Some(request_op::Request::RequestPut(put)) => super::is_plain(put) && !put.prev_kv,
+        Some(request_op::Request::RequestPut(put)) => is_plain(put) && !put.prev_kv,
         _ => false,
     };
     txn.compare.is_empty() && !txn.success.is_empty() && txn.success.iter().all(overwrites)

@@ -29,6 +29,7 @@ use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::{self, Compare, RequestOp, TxnRequest, TxnResponse};
 use crate::semantics::{self, ChosenBranch, KeyValues, OmittedKeys, TxnCost};
+use attempts::is_plain;
 use kvorum_client::{Batch, CasResult, Expect, PutResult};
 use kvorum_rpc::validate;
 use kvorum_types::{KeyRange, Timestamp, limits};
@@ -131,10 +132,6 @@ fn check(prefix: &KeyPrefix, request: &TxnRequest) -> Result<[Vec<KeyRange>; 2],
             .or_status()?;
     }
     Ok([reads, writes])
-}
-
-fn is_plain(put: &pb::PutRequest) -> bool {
-    put.lease == 0 && !put.ignore_value && !put.ignore_lease
 }
 
 /// Returns the conditions and writes of a transaction as a batch, if a batch can express them.
