@@ -124,6 +124,9 @@ async fn temporal() {
         let request = HostileRequest::from_parts(call, vec![vec![0; call.max_request_bytes()].into()]);
         match target.connect(Port::Temporal, ATTACKER, None).await.send(&request).await.map(drop) {
             Err(Failure::Refused { code: Code::Unimplemented, .. }) => {}
+            // Temporal refuses the older kinds of versioning in the same way.
+            Err(Failure::Refused { code: Code::PermissionDenied, message })
+                if message.starts_with("Worker versioning by version sets or rules is disabled") => {}
             other => target.report(&call.name, &format!("the call has no case, but returns {other:?}")),
         }
     }
