@@ -44,7 +44,7 @@ const MAX_PARTITIONS_TIME: Duration = Duration::from_millis(2_500);
 /// A query can have thousands of conditions, and the entry of a schedule needs a search for its next times.
 static EVALUATIONS: ComputeTurns = ComputeTurns::new();
 /// Limits the lists and counts that a node reads at a time. Each holds a page of rows and a page of entries.
-static SCANS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
+pub(super) static SCANS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 
 /// Calls `visit` for each row, until it returns false. Returns whether it has always returned true. If `is_slow` is
 /// true, even a single row may take long.

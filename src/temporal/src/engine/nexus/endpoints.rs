@@ -4,7 +4,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::calls::{EndpointCall, EndpointChange};
+use crate::engine::listing::SCANS;
 use crate::engine::state::{WorkflowEngine, encode};
+use kvorum_memory::CallMemory;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
 use kvorum_workflow::api::nexus::Endpoint;
 use kvorum_workflow::api::operator::ListNexusEndpointsResponse;
@@ -47,6 +49,7 @@ impl WorkflowEngine {
         from_id: &str,
         max_entries: usize,
     ) -> ApiResult<ListNexusEndpointsResponse> {
+        let _turn = SCANS.acquire(&CallMemory::current()).await;
         let mut range = Some(KeyRange::new(id_key(from_id), KeyRange::prefix(id_key("")).end));
         let (at, mut page) = (self.store.now().await?, ListNexusEndpointsResponse::default());
         let mut size_bytes = 0;
