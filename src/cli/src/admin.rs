@@ -71,14 +71,12 @@ pub async fn try_each_for<T>(
     read: impl AsyncFn(&str) -> Result<T>,
 ) -> Result<T> {
     let began = Instant::now();
-    let may_retry = |error: &Error| {
-        matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) && began.elapsed() < patience
-    };
+    let may_retry = |error: &Error| kvorum_routing::retry::is_transient(error) && began.elapsed() < patience;
     let result = Backoff::BACKGROUND.retry(|| try_each(context, &read), may_retry).await;
     result.map_err(|error| match error.kind {
-        ErrorKind::Moved => Error::unavailable(
-            "the system shard has no known leader. Nothing was changed: see `kvorum status`, and retry",
-        ),
+        ErrorKind::Moved => {
+            Error::unavailable("the system shard has no known leader: see `kvorum status`, and retry")
+        }
         _ => error,
     })
 }
