@@ -225,10 +225,13 @@ async fn bootstrap(context: &CliContext, args: &Args, nodes: &mut [NodeProcess])
 
 fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<(), CliError> {
     let certificates = path.parent().and_then(certificates_in);
-    let mut table = output::table(&["NODE", "PID", "GRPC", "CONSOLE", "LOG"]);
+    let has_console = cfg!(feature = "console");
+    let scheme = if certificates.is_some() { "https" } else { "http" };
+    let mut table =
+        output::table(&["NODE", "PID", "GRPC", if has_console { "CONSOLE" } else { "HTTP" }, "LOG"]);
     for node in &cluster.nodes {
-        let console = format!("{}://{}/", if certificates.is_some() { "https" } else { "http" }, node.http);
-        table.add_row(cells![node.id, node.pid, node.grpc, console, node.log.display()]);
+        let http = if has_console { format!("{scheme}://{}/", node.http) } else { node.http.clone() };
+        table.add_row(cells![node.id, node.pid, node.grpc, http, node.log.display()]);
     }
     let endpoints = cluster.nodes.iter().map(|node| &node.grpc).join(",");
     let mut variables = vec![format!("KVORUM_ENDPOINTS={endpoints}")];
