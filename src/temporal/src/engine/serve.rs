@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
 use serde::Serialize;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::state::WorkflowEngine;
 use super::workers::key_of;
-use crate::calls::{DispatchedTask, ShardCall, WorkflowCall};
+use crate::calls::{DispatchedTask, EndpointCall, ShardCall, WorkflowCall};
 use crate::router::wait_ms;
 use kvorum_durable::{WaitLimit, stopped};
 use kvorum_rpc::v1;
@@ -105,13 +106,21 @@ impl WorkflowEngine {
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
             ShardCall::ListNamespaces(after, max_entries) => {
-                encode(self.list_namespaces(&after, max_entries).await)
+                read(&limit, Box::pin(self.list_namespaces(&after, max_entries))).await
             }
             ShardCall::List(partition, scan) => read(&limit, Box::pin(self.list(partition, &scan))).await,
             ShardCall::CountRuns(partition, scan, at) => {
                 read(&limit, Box::pin(self.count_runs(partition, &scan, at))).await
             }
-            ShardCall::Endpoints(call) => Box::pin(self.serve_endpoints(call)).await,
+            ShardCall::Endpoints(EndpointCall::List { from_id, max_entries }) => {
+                read(&limit, Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto))).await
+            }
+            ShardCall::Endpoints(EndpointCall::Find { id, name }) => {
+                encode(Ok(Box::pin(self.find_endpoint(&id, &name)).await?.map(Proto)))
+            }
+            ShardCall::Endpoints(EndpointCall::Change(id, change)) => {
+                encode(Ok(Box::pin(self.change_endpoint(&id, *change)).await?.map(Proto)))
+            }
             ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
             ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
         }

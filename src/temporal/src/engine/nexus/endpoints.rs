@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::calls::{EndpointCall, EndpointChange};
+use crate::calls::EndpointChange;
 use crate::engine::listing::SCANS;
-use crate::engine::state::{WorkflowEngine, encode};
+use crate::engine::state::WorkflowEngine;
 use kvorum_memory::CallMemory;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
 use kvorum_workflow::api::nexus::Endpoint;
 use kvorum_workflow::api::operator::ListNexusEndpointsResponse;
 use kvorum_workflow::nexus::endpoint::{created, id_key, name_key, name_of, updated};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, Proto};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 /// Creating an endpoint and deleting a namespace read all endpoints.
 const MAX_ENDPOINTS: usize = 500;
@@ -25,17 +25,8 @@ fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
 }
 
 impl WorkflowEngine {
-    pub(crate) async fn serve_endpoints(&self, call: EndpointCall) -> ApiResult<Bytes> {
-        let endpoint = match call {
-            EndpointCall::Find { id, name } => {
-                self.read_endpoint(&[id_key(&id), name_key(&name)], ReadAt::Latest).await?.1
-            }
-            EndpointCall::Change(id, change) => self.change_endpoint(&id, *change).await?,
-            EndpointCall::List { from_id, max_entries } => {
-                return Ok(encode(&Proto(self.list_endpoints(&from_id, max_entries).await?)));
-            }
-        };
-        Ok(encode(&endpoint.map(Proto)))
+    pub(crate) async fn find_endpoint(&self, id: &str, name: &str) -> ApiResult<Option<Endpoint>> {
+        Ok(self.read_endpoint(&[id_key(id), name_key(name)], ReadAt::Latest).await?.1)
     }
 
     /// Returns the endpoint under the first of the keys that exists.
@@ -44,7 +35,7 @@ impl WorkflowEngine {
         Ok((at, row.map(|row| decode(&row.value)).transpose()?))
     }
 
-    async fn list_endpoints(
+    pub(crate) async fn list_endpoints(
         &self,
         from_id: &str,
         max_entries: usize,
@@ -83,7 +74,11 @@ impl WorkflowEngine {
     }
 
     /// Returns the endpoint after the change.
-    async fn change_endpoint(&self, id: &str, change: EndpointChange) -> ApiResult<Option<Endpoint>> {
+    pub(crate) async fn change_endpoint(
+        &self,
+        id: &str,
+        change: EndpointChange,
+    ) -> ApiResult<Option<Endpoint>> {
         let _guard = self.endpoint_changes.lock().await;
         let (at, old) = self.read_endpoint(&[id_key(id)], ReadAt::Latest).await?;
         let (verb, new) = match (change, old.clone()) {
