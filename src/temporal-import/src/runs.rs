@@ -8,13 +8,14 @@ use tokio::time::Instant;
 
 use crate::inspection::{HistoryInspection, check_description, shows_use};
 use crate::report::{MoveError, MoveResult};
-use crate::source::{SourcePages, SourceRun, TemporalSource, is_open};
+use crate::source::{SourcePages, SourceRun, TemporalSource};
 use crate::target::TargetNamespace;
 use kvorum_pacing::Backoff;
 use kvorum_temporal::WorkflowCall;
 use kvorum_types::Result;
 use kvorum_workflow::api::enums::HistoryEventFilterType::AllEvent;
 use kvorum_workflow::api::history::history_event::Attributes as Event;
+use kvorum_workflow::api::is_open;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::machine::{ImportProgress, RunImport, Workflow};
 use kvorum_workflow::namespace::Namespace;
@@ -59,7 +60,8 @@ impl KnownWorkflow {
     pub fn add(&mut self, info: &WorkflowExecutionInfo) {
         let run = self.runs.entry(info.execution.clone().unwrap_or_default().run_id).or_default();
         // Lists lag behind, and can show a closed run as open.
-        (run.started_ms, run.is_closed) = (unix_ms(&info.start_time), run.is_closed || !is_open(info));
+        run.is_closed |= !is_open(info.status());
+        run.started_ms = unix_ms(&info.start_time);
     }
 
     pub fn count_runs(&self, is_closed: bool) -> usize {
@@ -77,7 +79,8 @@ impl KnownWorkflow {
 
     fn note_latest(&mut self, run: Option<&SourceRun>) {
         (self.children, self.queues) = Default::default();
-        let Some(SourceRun { info, description, .. }) = run.filter(|run| is_open(&run.info)) else { return };
+        let open = run.filter(|run| is_open(run.info.status()));
+        let Some(SourceRun { info, description, .. }) = open else { return };
         self.children.extend(description.pending_children.iter().map(|child| child.workflow_id.clone()));
         let options = description.pending_activities.iter().filter_map(|it| it.activity_options.as_ref());
         self.queues.extend(options.filter_map(|it| Some(it.task_queue.as_ref()?.name.clone())));
@@ -121,7 +124,7 @@ impl RunCopier {
         if !self.is_trial {
             return self.copy_runs(id, latest, known, progress).await;
         }
-        if let Some(run) = latest.filter(|run| is_open(&run.info)) {
+        if let Some(run) = latest.filter(|run| is_open(run.info.status())) {
             self.copy_run(&run, known, &ImportProgress::default()).await?;
         }
         Ok(())
@@ -223,7 +226,7 @@ impl RunCopier {
         known: &mut KnownWorkflow,
         before: &ImportProgress,
     ) -> MoveResult<ImportProgress> {
-        let is_open = is_open(&run.info);
+        let is_open = is_open(run.info.status());
         if is_open {
             check_description(run)?;
         }

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::report::{MoveError, MoveResult};
 use crate::runs::{KnownWorkflow, RunCopier};
-use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource, is_open};
+use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
 use kvorum_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
 use kvorum_temporal::ScheduleCall;
 use kvorum_workflow::api::enums::HistoryEventFilterType::CloseEvent;
 use kvorum_workflow::api::schedule::ScheduleInfo;
-use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::api::{is_open, service as rpc};
 use kvorum_workflow::attributes::{SCHEDULED_BY_ID, format_second};
 use kvorum_workflow::{ApiResult, ignore_not_found};
 
@@ -89,7 +89,7 @@ pub async fn visit_schedule(
 async fn add_outcomes(copier: &RunCopier, info: &ScheduleInfo, record: &mut ScheduleRecord) -> ApiResult<()> {
     for started in info.recent_actions.iter().filter_map(|action| action.start_workflow_result.as_ref()) {
         if let Some(run) = copier.source.describe(&started.workflow_id, "").await?
-            && !is_open(&run.info)
+            && !is_open(run.info.status())
             && let Some(progress) =
                 copier.source.event(&run, CloseEvent).await?.and_then(ScheduledRunProgress::from_event)
         {

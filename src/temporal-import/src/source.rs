@@ -214,11 +214,6 @@ pub struct SourceRun {
     pub description: rpc::DescribeWorkflowExecutionResponse,
 }
 
-pub fn is_open(info: &WorkflowExecutionInfo) -> bool {
-    use kvorum_workflow::api::enums::WorkflowExecutionStatus::{Paused, Running};
-    matches!(info.status(), Running | Paused)
-}
-
 fn code_of(status: &Status) -> ApiCode {
     match status.code() {
         Code::NotFound => ApiCode::NotFound,

@@ -30,10 +30,6 @@ pub(crate) fn all_statuses() -> impl Iterator<Item = WorkflowExecutionStatus> {
     (0..).map_while(|number| WorkflowExecutionStatus::try_from(number).ok())
 }
 
-pub(crate) fn is_open(status: WorkflowExecutionStatus) -> bool {
-    matches!(status, WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
-}
-
 /// An entry of a list that queries can filter.
 pub trait Searchable {
     /// Returns the values of an attribute. The result is empty if the attribute is not set.

@@ -32,6 +32,11 @@ pub fn execution(workflow_id: &str, run_id: &str) -> Option<common::WorkflowExec
     Some(common::WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() })
 }
 
+/// Whether a run with this status has started and has not closed.
+pub fn is_open(status: enums::WorkflowExecutionStatus) -> bool {
+    matches!(status, enums::WorkflowExecutionStatus::Running | enums::WorkflowExecutionStatus::Paused)
+}
+
 pub fn json_payload(value: impl Into<serde_json::Value>) -> common::Payload {
     let metadata = [("encoding".to_owned(), b"json/plain".to_vec())].into();
     common::Payload { metadata, data: value.into().to_string().into_bytes(), ..Default::default() }

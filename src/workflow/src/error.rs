@@ -33,9 +33,13 @@ pub struct ApiError {
 
 pub type ApiResult<T> = Result<T, ApiError>;
 
-/// Evaluates to an `InvalidArgument` error unless the condition holds. Formats the message only in that case.
+/// Evaluates to an error unless the condition holds. Formats the message only in that case. The error is
+/// `InvalidArgument`, unless a constructor precedes the message: `require!(is_idle, precondition, "it is busy")`.
 #[macro_export]
 macro_rules! require {
+    ($condition:expr, $constructor:ident, $($message:tt)+) => {
+        if $condition { Ok(()) } else { Err($crate::ApiError::$constructor(format!($($message)+))) }
+    };
     ($condition:expr, $($message:tt)+) => {
         if $condition { Ok(()) } else { Err($crate::ApiError::invalid(format!($($message)+))) }
     };

@@ -59,45 +59,30 @@ pub enum BatchOperationEffect {
     Signal(service::SignalWorkflowExecutionRequest),
     Delete,
     /// The driver must find the id of the event in the run's history, and add it to the request.
-    Reset(service::ResetWorkflowExecutionRequest, BatchOperationResetPoint),
+    Reset(service::ResetWorkflowExecutionRequest, Target),
     ControlActivities(ActivityControl),
     UpdateOptions(service::UpdateWorkflowExecutionOptionsRequest),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BatchOperationResetPoint {
-    FirstTask,
-    LastTask,
-    Event(i64),
-    /// The point is in the run's description: see [`BatchOperationRecord::build_reset_point`].
-    Build,
+/// Returns the id of the event to reset to. `earlier` is the result for the preceding events of the history.
+/// The event of a build is in the run's description instead: see [`BatchOperationRecord::build_reset_point`].
+pub fn find_reset_event(target: &Target, earlier: Option<i64>, events: &[HistoryEvent]) -> Option<i64> {
+    let completed = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
+    let mut ids = earlier.into_iter().chain(completed.map(|event| event.event_id));
+    match target {
+        Target::FirstWorkflowTask(()) => ids.next(),
+        Target::LastWorkflowTask(()) => ids.next_back(),
+        Target::WorkflowTaskId(id) => Some(*id),
+        Target::BuildId(_) => None,
+    }
 }
 
-impl BatchOperationResetPoint {
-    /// Returns the id of the event to reset to. `earlier` is the result for the preceding events of the history.
-    pub fn find(self, earlier: Option<i64>, events: &[HistoryEvent]) -> Option<i64> {
-        let completed = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
-        let mut ids = earlier.into_iter().chain(completed.map(|event| event.event_id));
-        match self {
-            Self::FirstTask => ids.next(),
-            Self::LastTask => ids.next_back(),
-            Self::Event(id) => Some(id),
-            Self::Build => None,
-        }
-    }
-
-    fn of(reset: &BatchOperationReset) -> ApiResult<Self> {
-        match (reset.options.as_ref().and_then(|options| options.target.as_ref()), reset.reset_type()) {
-            (Some(Target::FirstWorkflowTask(())), _) | (None, ResetType::FirstWorkflowTask) => {
-                Ok(Self::FirstTask)
-            }
-            (Some(Target::LastWorkflowTask(())), _) | (None, ResetType::LastWorkflowTask) => {
-                Ok(Self::LastTask)
-            }
-            (Some(Target::WorkflowTaskId(id)), _) => Ok(Self::Event(*id)),
-            (Some(Target::BuildId(_)), _) => Ok(Self::Build),
-            (None, ResetType::Unspecified) => Err(ApiError::invalid("batch reset missing target")),
-        }
+fn reset_target(reset: &BatchOperationReset) -> ApiResult<Target> {
+    match (reset.options.as_ref().and_then(|options| options.target.clone()), reset.reset_type()) {
+        (Some(target), _) => Ok(target),
+        (None, ResetType::FirstWorkflowTask) => Ok(Target::FirstWorkflowTask(())),
+        (None, ResetType::LastWorkflowTask) => Ok(Target::LastWorkflowTask(())),
+        (None, ResetType::Unspecified) => Err(ApiError::invalid("batch reset missing target")),
     }
 }
 
@@ -278,7 +263,7 @@ impl BatchOperationRecord {
                     request_id,
                     ..reset_settings(reset)
                 };
-                BatchOperationEffect::Reset(request, BatchOperationResetPoint::of(reset)?)
+                BatchOperationEffect::Reset(request, reset_target(reset)?)
             }
             Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
                 BatchOperationEffect::UpdateOptions(service::UpdateWorkflowExecutionOptionsRequest {
@@ -354,31 +339,24 @@ impl BatchOperationRecord {
 
     /// Returns the type of the operation, and the identity of the client that started it.
     fn kind(&self) -> (BatchOperationType, &str) {
-        match &self.request.operation {
-            Some(Operation::TerminationOperation(it)) => {
-                (BatchOperationType::TerminateWorkflow, &it.identity)
-            }
-            Some(Operation::CancellationOperation(it)) => (BatchOperationType::CancelWorkflow, &it.identity),
-            Some(Operation::SignalOperation(it)) => (BatchOperationType::SignalWorkflow, &it.identity),
-            Some(Operation::DeletionOperation(it)) => (BatchOperationType::DeleteWorkflow, &it.identity),
-            Some(Operation::ResetOperation(it)) => (BatchOperationType::ResetWorkflow, &it.identity),
-            Some(Operation::UnpauseActivitiesOperation(it)) => {
-                (BatchOperationType::UnpauseActivity, &it.identity)
-            }
-            Some(Operation::ResetActivitiesOperation(it)) => {
-                (BatchOperationType::ResetActivity, &it.identity)
-            }
-            Some(Operation::UpdateActivityOptionsOperation(it)) => {
+        let Some(operation) = &self.request.operation else { return (BatchOperationType::Unspecified, "") };
+        match operation {
+            Operation::TerminationOperation(it) => (BatchOperationType::TerminateWorkflow, &it.identity),
+            Operation::CancellationOperation(it) => (BatchOperationType::CancelWorkflow, &it.identity),
+            Operation::SignalOperation(it) => (BatchOperationType::SignalWorkflow, &it.identity),
+            Operation::DeletionOperation(it) => (BatchOperationType::DeleteWorkflow, &it.identity),
+            Operation::ResetOperation(it) => (BatchOperationType::ResetWorkflow, &it.identity),
+            Operation::UnpauseActivitiesOperation(it) => (BatchOperationType::UnpauseActivity, &it.identity),
+            Operation::ResetActivitiesOperation(it) => (BatchOperationType::ResetActivity, &it.identity),
+            Operation::UpdateActivityOptionsOperation(it) => {
                 (BatchOperationType::UpdateActivityOptions, &it.identity)
             }
-            Some(Operation::CancelActivitiesOperation(it)) => {
-                (BatchOperationType::CancelActivity, &it.identity)
-            }
-            Some(Operation::TerminateActivitiesOperation(it)) => {
+            Operation::CancelActivitiesOperation(it) => (BatchOperationType::CancelActivity, &it.identity),
+            Operation::TerminateActivitiesOperation(it) => {
                 (BatchOperationType::TerminateActivity, &it.identity)
             }
-            Some(Operation::DeleteActivitiesOperation(_)) => (BatchOperationType::DeleteActivity, ""),
-            Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
+            Operation::DeleteActivitiesOperation(_) => (BatchOperationType::DeleteActivity, ""),
+            Operation::UpdateWorkflowOptionsOperation(it) => {
                 (BatchOperationType::UpdateWorkflowExecutionOptions, &it.identity)
             }
             _ => (BatchOperationType::Unspecified, ""),

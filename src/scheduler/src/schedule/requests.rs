@@ -82,9 +82,8 @@ impl ScheduleRecord {
         if self.is_repeated(&request.request_id)? {
             return Ok(());
         }
-        if !request.conflict_token.is_empty() && request.conflict_token != self.conflict_token() {
-            return Err(ApiError::precondition("mismatched conflict token"));
-        }
+        let is_current = request.conflict_token.is_empty() || request.conflict_token == self.conflict_token();
+        require!(is_current, precondition, "mismatched conflict token")?;
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
         let has_new_times = definition.spec != self.definition.spec || !self.is_active();
@@ -109,11 +108,8 @@ impl ScheduleRecord {
             return Ok(());
         }
         checks::size("Notes", patch.pause.len().max(patch.unpause.len()), MAX_NOTE_BYTES)?;
-        if self.backfills.len() + patch.backfill_request.len() > MAX_BACKFILLS {
-            return Err(ApiError::precondition(format!(
-                "a schedule can have at most {MAX_BACKFILLS} unfinished backfills"
-            )));
-        }
+        let has_room = self.backfills.len() + patch.backfill_request.len() <= MAX_BACKFILLS;
+        require!(has_room, precondition, "a schedule can have at most {MAX_BACKFILLS} unfinished backfills")?;
         if let Some(trigger) = patch.trigger_immediately {
             let time_ms =
                 if trigger.scheduled_time.is_some() { unix_ms(&trigger.scheduled_time) } else { now_ms };

@@ -10,7 +10,6 @@ use super::state::{CachedWorkflow, ChangeNotice, WORKFLOW_ROWS, WorkflowEngine, 
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
 use kvorum_durable::{CachedProcess, Freshness, ProcessChange, ReadyTask, TaskFlow, TaskOffer, TaskTurn};
-use kvorum_types::TxnWrite;
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
 use kvorum_workflow::token::{TokenTask, WorkerToken};
@@ -149,8 +148,7 @@ impl WorkflowEngine {
         for write in
             writes.iter().filter(|write| WORKFLOW_ROWS.is_head(write.key()) || parts.contains(write.key()))
         {
-            let value = if let TxnWrite::Put { value, .. } = write { Some(&value[..]) } else { None };
-            cached.memory.set_row(write.key(), value);
+            cached.memory.set_row(write.key(), write.value().map(|value| &value[..]));
         }
         let tasks = Some(change.tasks.iter().copied().map(task_number).collect());
         effects.change = (!writes.is_empty()).then_some(change);

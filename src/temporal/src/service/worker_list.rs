@@ -1,5 +1,6 @@
 //! The heartbeats of workers, and the calls that list them.
 
+use bytes::Bytes;
 use prost::Message;
 use serde::de::DeserializeOwned;
 
@@ -56,7 +57,11 @@ pub async fn record(call: &TemporalCall, request: rpc::RecordWorkerHeartbeatRequ
     record_all(call, &namespace, request.worker_heartbeat).await
 }
 
-async fn scan(call: &TemporalCall, request: rpc::ListWorkersRequest) -> ApiResult<(ListPage, i64)> {
+#[expect(deprecated, reason = "the CLI still reads `workers_info`")]
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListWorkersRequest,
+) -> ApiResult<rpc::ListWorkersResponse> {
     let namespace = call.namespace(&request.namespace).await?;
     check_page_token(&request.next_page_token)?;
     let scan = WorkerScan {
@@ -65,15 +70,7 @@ async fn scan(call: &TemporalCall, request: rpc::ListWorkersRequest) -> ApiResul
         after: request.next_page_token.into(),
         max_entries: page_entries(request.page_size),
     };
-    send(call, &namespace, HeartbeatCall::List(scan)).await
-}
-
-#[expect(deprecated, reason = "the CLI still reads `workers_info`")]
-pub async fn list(
-    call: &TemporalCall,
-    request: rpc::ListWorkersRequest,
-) -> ApiResult<rpc::ListWorkersResponse> {
-    let (page, _) = scan(call, request).await?;
+    let (page, _): (ListPage, i64) = send(call, &namespace, HeartbeatCall::List(scan)).await?;
     let mut response = rpc::ListWorkersResponse { next_page_token: page.next_token(), ..Default::default() };
     for entry in page.entries() {
         let heartbeat =
@@ -107,15 +104,11 @@ pub async fn count(
     call: &TemporalCall,
     request: rpc::CountWorkersRequest,
 ) -> ApiResult<rpc::CountWorkersResponse> {
-    let rpc::CountWorkersRequest { namespace, query, include_system_workers } = request;
-    let request = rpc::ListWorkersRequest {
-        namespace,
-        query,
-        include_system_workers,
-        page_size: 1,
-        ..Default::default()
-    };
-    Ok(rpc::CountWorkersResponse { count: scan(call, request).await?.1 })
+    let namespace = call.namespace(&request.namespace).await?;
+    let includes_system = request.include_system_workers;
+    let scan = WorkerScan { query: request.query, includes_system, after: Bytes::new(), max_entries: 1 };
+    let (_, count): (ListPage, i64) = send(call, &namespace, HeartbeatCall::List(scan)).await?;
+    Ok(rpc::CountWorkersResponse { count })
 }
 
 pub async fn describe(

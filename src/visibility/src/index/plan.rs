@@ -10,11 +10,12 @@ use super::terms::{
     ALL_RUNS, ID_FIELDS, NAME_FIELDS, attribute_prefix, has_own_term, is_indexed, max_age_ms, sortable,
     status_group, value_terms,
 };
-use crate::entries::{EXECUTION_STATUS, all_statuses, is_open, status_name};
+use crate::entries::{EXECUTION_STATUS, all_statuses, status_name};
 use crate::filter::{AttributeTest, ListFilter};
 use crate::query::ListQuery;
 use crate::syntax::QueryOperator;
 use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use kvorum_workflow::api::is_open;
 use kvorum_workflow::attributes::AttributeValue;
 
 /// Each lookup needs a read in each partition.

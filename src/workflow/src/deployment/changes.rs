@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Deployment, Deployments, Drainage, VersionState};
-use super::version::{UNVERSIONED, WorkerVersion};
+use super::version::{WorkerVersion, dotted_or_unversioned};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use kvorum_types::codec;
 
@@ -247,23 +247,21 @@ impl Deployment {
     }
 
     fn use_token(&mut self, token: &[u8], identity: &str) -> ApiResult<()> {
-        if !token.is_empty() && token != self.conflict_token() {
-            return Err(ApiError::precondition("conflict token mismatch"));
-        }
+        let is_current = token.is_empty() || token == self.conflict_token();
+        require!(is_current, precondition, "conflict token mismatch")?;
         self.conflict_token += 1;
         identity.clone_into(&mut self.modifier);
         Ok(())
     }
 
     fn check_manager(&self, identity: &str) -> ApiResult<()> {
-        if self.manager.is_empty() || self.manager == identity {
-            return Ok(());
-        }
-        Err(ApiError::precondition(format!(
+        require!(
+            self.manager.is_empty() || self.manager == identity,
+            precondition,
             "ManagerIdentity '{}' is set and does not match user identity '{identity}'; to proceed, set your own identity \
              as the ManagerIdentity, remove the ManagerIdentity, or wait for the other client to do so",
             self.manager
-        )))
+        )
     }
 
     fn route(&mut self, request: &DeploymentRequest, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
@@ -281,12 +279,9 @@ impl Deployment {
             return Ok(());
         }
         self.use_token(&change.conflict_token, identity)?;
-        if ramping == Some(current) {
-            let name = self.named(current).map_or(UNVERSIONED.to_owned(), |it| it.dotted());
-            return Err(ApiError::precondition(format!(
-                "requested ramping version {name} is already current"
-            )));
-        }
+        let name = dotted_or_unversioned(&self.named(current));
+        let is_distinct = ramping != Some(current);
+        require!(is_distinct, precondition, "requested ramping version {name} is already current")?;
         self.check_manager(identity)?;
         if !build_id.is_empty() {
             self.activate(build_id, change, now_ms)?;
@@ -314,11 +309,8 @@ impl Deployment {
 
     fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
         let (name, is_current) = (&self.name, change.ramp_percent.is_none());
-        if !change.allows_no_pollers && !self.versions.contains_key(build_id) {
-            return Err(ApiError::not_found(format!(
-                "build ID '{build_id}' not found in Worker Deployment '{name}'"
-            )));
-        }
+        let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
+        require!(is_usable, not_found, "build ID '{build_id}' not found in Worker Deployment '{name}'")?;
         if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
             let role = if is_current { "current" } else { "ramping" };
             return Err(ApiError::precondition(format!(

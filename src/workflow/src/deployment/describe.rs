@@ -5,7 +5,7 @@
 use prost::Message;
 
 use super::state::{Deployment, Deployments, QueueRouting, VersionState};
-use super::version::{UNVERSIONED, WorkerVersion};
+use super::version::{WorkerVersion, dotted_or_unversioned};
 use crate::api::common::Payload;
 use crate::api::deployment::worker_deployment_info::WorkerDeploymentVersionSummary;
 use crate::api::deployment::worker_deployment_version_info::VersionTaskQueueInfo;
@@ -24,15 +24,12 @@ use kvorum_types::Error;
 
 impl QueueRouting {
     pub fn describe(&self) -> TaskQueueVersioningInfo {
-        let dotted = |version: &Option<WorkerVersion>| {
-            version.as_ref().map_or(UNVERSIONED.to_owned(), WorkerVersion::dotted)
-        };
         let has_ramp = self.ramping.is_some() || self.ramp_percent > 0.0;
         TaskQueueVersioningInfo {
             current_deployment_version: self.current.as_ref().map(WorkerVersion::message),
-            current_version: dotted(&self.current),
+            current_version: dotted_or_unversioned(&self.current),
             ramping_deployment_version: self.ramping.as_ref().map(WorkerVersion::message),
-            ramping_version: if has_ramp { dotted(&self.ramping) } else { String::new() },
+            ramping_version: if has_ramp { dotted_or_unversioned(&self.ramping) } else { String::new() },
             ramping_version_percentage: self.ramp_percent,
             update_time: timestamp(self.changed_ms),
         }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::state::Deployments;
-use super::version::{UNVERSIONED, WorkerVersion, override_version};
+use super::version::{WorkerVersion, dotted_or_unversioned, override_version};
 use crate::api::deployment::InheritedAutoUpgradeInfo;
 use crate::api::enums::{
     ContinueAsNewVersioningBehavior as Upgrade, TaskQueueType, VersioningBehavior as Behavior,
@@ -156,7 +156,7 @@ impl RunVersions {
             deployment_version: self.reported.as_ref().map(WorkerVersion::message),
             versioning_override: self.overridden.as_deref().map(with_older_fields),
             version_transition: is_moving.then(|| DeploymentVersionTransition {
-                version: self.route.as_ref().map_or(UNVERSIONED.to_owned(), WorkerVersion::dotted),
+                version: dotted_or_unversioned(&self.route),
                 deployment_version: self.route.as_ref().map(WorkerVersion::message),
             }),
             revision_number: self.revision_number,

@@ -66,6 +66,10 @@ impl From<&WorkerDeploymentVersion> for WorkerVersion {
     }
 }
 
+pub fn dotted_or_unversioned(version: &Option<WorkerVersion>) -> String {
+    version.as_ref().map_or(UNVERSIONED.to_owned(), WorkerVersion::dotted)
+}
+
 fn check_name(what: &str, name: &str) -> ApiResult<()> {
     require!(
         (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.starts_with("__") && !name.contains('\0'),

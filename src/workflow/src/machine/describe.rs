@@ -124,10 +124,18 @@ impl Workflow {
             parent_close_policy: child.close_policy,
         });
         let activities = self.activities.iter().map(|(id, activity)| self.activity_info(*id, activity));
+        let mut description = self.run().describe(&self.name, self.details.get(&()));
+        let requests = &mut description.workflow_extended_info.get_or_insert_default().request_id_infos;
+        for (request_id, &(kind, event_id)) in self.request_events.iter() {
+            let info = RequestIdInfo { event_type: kind as i32, event_id, buffered: event_id == 0 };
+            requests.entry(request_id.clone()).or_insert(info);
+        }
         DescribeWorkflowExecutionResponse {
             pending_activities: activities.collect(),
             pending_children: children.collect(),
-            ..self.with_nexus(self.run().describe(&self.name, self.details.get(&())))
+            pending_nexus_operations: self.operations.iter().map(|(id, it)| it.info(*id)).collect(),
+            callbacks: self.callbacks.values().map(|callback| callback.info.0.clone()).collect(),
+            ..description
         }
     }
 

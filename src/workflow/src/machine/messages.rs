@@ -98,11 +98,8 @@ impl WorkflowTransition<'_> {
     fn check_sender(&self, from: &ParentRun, child_only: bool) -> ApiResult<()> {
         let is_parent =
             self.run().parent.as_ref().is_some_and(|parent| parent.workflow_id == from.workflow_id);
-        if from.workflow_id == self.workflow.name.id || (child_only && !is_parent) {
-            Err(ApiError::not_found("workflow execution not found"))
-        } else {
-            Ok(())
-        }
+        let is_allowed = from.workflow_id != self.workflow.name.id && (is_parent || !child_only);
+        require!(is_allowed, not_found, "workflow execution not found")
     }
 
     fn cancel_event(&self, from: &ParentRun, reason: &str) -> HistoryEvent {

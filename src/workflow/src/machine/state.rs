@@ -16,7 +16,7 @@ use crate::api::history::{
 use crate::api::sdk::UserMetadata;
 use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::workflow::ResetPoints;
-use crate::api::{execution, update};
+use crate::api::{execution, is_open, update};
 use crate::deployment::{InheritedVersions, RunVersions, TaskRoute};
 use crate::keys::{ExecutionKind, ObjectName};
 use crate::limits::WorkflowLimits;
@@ -361,7 +361,7 @@ impl WorkflowRun {
 
     /// Whether the run has started and has not closed. It may be paused.
     pub fn is_running(&self) -> bool {
-        self.status() == WorkflowExecutionStatus::Running || self.is_paused()
+        is_open(self.status())
     }
 
     pub fn is_paused(&self) -> bool {

@@ -106,11 +106,8 @@ impl WorkflowTransition<'_> {
         if !run.is_running() {
             return Err(ApiError::completed());
         }
-        if first_run_id.is_empty() || first_run_id == run.first_id {
-            Ok(())
-        } else {
-            Err(ApiError::not_found("workflow execution not found"))
-        }
+        let is_same_chain = first_run_id.is_empty() || first_run_id == run.first_id;
+        require!(is_same_chain, not_found, "workflow execution not found")
     }
 
     pub(super) fn event(&self, attributes: impl Into<Event>) -> HistoryEvent {
@@ -218,9 +215,11 @@ impl WorkflowTransition<'_> {
 
     /// Returns the tasks that may have become ready, or may no longer be ready.
     pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
-        let activities = self.workflow.activities.changed_keys().copied().map(WorkflowTaskId::Activity);
-        let activities = activities.chain(self.workflow.rerouted_tasks());
-        let operations = self.workflow.operations.changed_keys().copied().map(WorkflowTaskId::Nexus);
+        let Workflow { activities, routes, operations, .. } = &*self.workflow;
+        let only_rerouted = routes.changed_keys().filter(|id| !activities.has_changed(id));
+        let activities =
+            activities.changed_keys().chain(only_rerouted).copied().map(WorkflowTaskId::Activity);
+        let operations = operations.changed_keys().copied().map(WorkflowTaskId::Nexus);
         [WorkflowTaskId::Workflow].into_iter().chain(activities).chain(operations).collect()
     }
 

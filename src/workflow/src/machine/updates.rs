@@ -48,9 +48,7 @@ impl WorkflowTransition<'_> {
             _ if updates.contains_key(id) => return self.attach_to_update(id, request.request.as_ref()),
             checked => checked?,
         }
-        if self.run().is_paused() {
-            return Err(ApiError::precondition("Workflow is paused. Cannot update the workflow."));
-        }
+        require!(!self.run().is_paused(), precondition, "Workflow is paused. Cannot update the workflow.")?;
         if self.run().failed_tasks >= 2 {
             let error = ApiError::precondition(
                 "Unable to perform workflow execution update due to Workflow Task in failed state.",

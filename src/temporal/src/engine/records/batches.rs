@@ -7,10 +7,10 @@ use tokio::sync::Semaphore;
 use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall, WorkflowCall};
 use crate::engine::state::{WorkflowEngine, encode};
 use kvorum_scheduler::batch::{
-    BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
+    BatchOperationEffect, BatchOperationRecord, batch_not_found, find_reset_event,
 };
 use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
-use kvorum_workflow::api::common::WorkflowExecution;
+use kvorum_workflow::api::common::{WorkflowExecution, reset_options::Target};
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::namespace::Namespace;
@@ -116,7 +116,7 @@ impl WorkflowEngine {
             BatchOperationEffect::UpdateOptions(request) => WorkflowCall::UpdateOptions(Proto(request)),
             BatchOperationEffect::ControlActivities(control) => WorkflowCall::ControlActivities(control),
             BatchOperationEffect::Delete => WorkflowCall::Delete(run.run_id),
-            BatchOperationEffect::Reset(mut request, BatchOperationResetPoint::Build) => {
+            BatchOperationEffect::Reset(mut request, Target::BuildId(_)) => {
                 let description: Proto<rpc::DescribeWorkflowExecutionResponse> =
                     self.router.workflow(&name, WorkflowCall::Describe(run.run_id)).await?;
                 let info = description.0.workflow_execution_info.unwrap_or_default();
@@ -137,7 +137,7 @@ impl WorkflowEngine {
         &self,
         name: &ObjectName,
         run: WorkflowExecution,
-        point: BatchOperationResetPoint,
+        point: Target,
     ) -> ApiResult<i64> {
         let mut request =
             rpc::GetWorkflowExecutionHistoryRequest { execution: Some(run), ..Default::default() };
@@ -145,10 +145,8 @@ impl WorkflowEngine {
         loop {
             let Proto(rpc::GetWorkflowExecutionHistoryResponse { history, next_page_token, .. }) =
                 self.router.workflow(name, WorkflowCall::History(Proto(request.clone()), 0)).await?;
-            event_id = point.find(event_id, &history.unwrap_or_default().events);
-            if next_page_token.is_empty()
-                || (event_id.is_some() && point != BatchOperationResetPoint::LastTask)
-            {
+            event_id = find_reset_event(&point, event_id, &history.unwrap_or_default().events);
+            if next_page_token.is_empty() || (event_id.is_some() && point != Target::LastWorkflowTask(())) {
                 return event_id
                     .ok_or_else(|| ApiError::precondition("the run has not completed a workflow task"));
             }

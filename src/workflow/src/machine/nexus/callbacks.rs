@@ -7,7 +7,7 @@ use crate::api::enums::CallbackState;
 use crate::api::history::workflow_execution_options_updated_event_attributes::WorkflowUpdateOptionsUpdate;
 use crate::api::history::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes as OptionsUpdated};
 use crate::api::update;
-use crate::error::{ApiError, ApiResult};
+use crate::error::ApiResult;
 use crate::limits::{MAX_CALLBACKS, MAX_CALLBACKS_BYTES};
 use crate::machine::retry::cut_causes;
 use crate::machine::state::{MessageBody, MessageKey, UpdateProgress};
@@ -42,16 +42,15 @@ impl WorkflowTransition<'_> {
     pub(crate) fn check_callback_limit(&self, added: &[Callback]) -> ApiResult<()> {
         let attached = self.workflow.callbacks.values().filter_map(|it| it.info.callback.as_ref());
         let count = self.workflow.callbacks.len();
-        if added.is_empty()
+        let has_room = added.is_empty()
             || (count + added.len() <= MAX_CALLBACKS
-                && attached.chain(added).map(Message::encoded_len).sum::<usize>() <= MAX_CALLBACKS_BYTES)
-        {
-            return Ok(());
-        }
-        Err(ApiError::precondition(format!(
+                && attached.chain(added).map(Message::encoded_len).sum::<usize>() <= MAX_CALLBACKS_BYTES);
+        require!(
+            has_room,
+            precondition,
             "cannot attach more than {MAX_CALLBACKS} callbacks or {MAX_CALLBACKS_BYTES} bytes of callbacks to a \
              workflow ({count} callbacks already attached)"
-        )))
+        )
     }
 
     /// Attaches a request's callbacks to a known update, unless the response can contain the outcome already.

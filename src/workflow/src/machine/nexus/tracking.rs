@@ -5,9 +5,8 @@ use crate::api::enums::{CallbackState, EventType};
 use crate::api::history::{
     HistoryEvent, NexusOperationScheduledEventAttributes, history_event::Attributes as Event,
 };
-use crate::api::service::DescribeWorkflowExecutionResponse;
+use crate::api::workflow::CallbackInfo;
 use crate::api::workflow::callback_info::{self, Trigger, trigger::Variant};
-use crate::api::workflow::{CallbackInfo, RequestIdInfo};
 use crate::api::{Timestamp, update};
 use crate::machine::state::{MessageBody, Workflow};
 use crate::nexus::endpoint::SYSTEM_ENDPOINT;
@@ -203,20 +202,5 @@ impl Workflow {
         if let Some(request_id) = request_id.filter(|id| !id.is_empty()) {
             self.request_events.insert(request_id.clone(), (event.event_type as u64, event.event_id));
         }
-    }
-
-    /// Adds the operations, the callbacks and the ids of requests to a description.
-    pub(crate) fn with_nexus(
-        &self,
-        mut it: DescribeWorkflowExecutionResponse,
-    ) -> DescribeWorkflowExecutionResponse {
-        it.pending_nexus_operations = self.operations.iter().map(|(id, it)| it.info(*id)).collect();
-        it.callbacks = self.callbacks.values().map(|callback| callback.info.0.clone()).collect();
-        let infos = &mut it.workflow_extended_info.get_or_insert_default().request_id_infos;
-        for (request_id, &(kind, event_id)) in self.request_events.iter() {
-            let info = RequestIdInfo { event_type: kind as i32, event_id, buffered: event_id == 0 };
-            infos.entry(request_id.clone()).or_insert(info);
-        }
-        it
     }
 }

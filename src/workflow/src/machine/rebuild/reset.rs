@@ -64,13 +64,12 @@ impl ResetSource {
             self.size_bytes += event.encoded_len();
             if is_kept { &mut self.kept } else { &mut self.later }.push(event);
         }
-        if self.size_bytes > MAX_RESET_BYTES {
-            return Err(ApiError::precondition(format!(
-                "the reset would copy more than {MAX_RESET_BYTES} bytes of events. Nothing was done: choose an earlier \
-                 event, or exclude signals and updates"
-            )));
-        }
-        Ok(())
+        require!(
+            self.size_bytes <= MAX_RESET_BYTES,
+            precondition,
+            "the reset would copy more than {MAX_RESET_BYTES} bytes of events. Nothing was done: choose an earlier \
+             event, or exclude signals and updates"
+        )
     }
 
     /// Returns the id of the run whose events must be added next.

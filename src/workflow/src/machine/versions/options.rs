@@ -61,15 +61,12 @@ impl WorkflowTransition<'_> {
         it: &Option<VersioningOverride>,
         queue: &str,
     ) -> ApiResult<()> {
-        let deployments = &self.workflow.settings.deployments;
-        match it.as_ref().and_then(override_version) {
-            Some(version) if !deployments.has_queue(&version, queue, TaskQueueType::Workflow) => {
-                Err(ApiError::precondition(format!(
-                    "Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'"
-                )))
-            }
-            _ => Ok(()),
-        }
+        let Some(version) = it.as_ref().and_then(override_version) else { return Ok(()) };
+        require!(
+            self.workflow.settings.deployments.has_queue(&version, queue, TaskQueueType::Workflow),
+            precondition,
+            "Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'"
+        )
     }
 
     /// Returns the resulting options. Schedules no workflow task.

@@ -46,12 +46,6 @@ impl Workflow {
         if let Some(TaskRoute::To(version)) = self.routes.get(&id) { Some(version) } else { None }
     }
 
-    /// Returns the activities of which only the route has changed.
-    pub(crate) fn rerouted_tasks(&self) -> impl Iterator<Item = WorkflowTaskId> {
-        let ids = self.routes.changed_keys().filter(|id| !self.activities.has_changed(id));
-        ids.copied().map(WorkflowTaskId::Activity)
-    }
-
     /// An activity follows its run if the run's version polls its queue.
     fn activity_route(&self, queue: &str) -> Option<TaskRoute> {
         let (all, run) = (&self.settings.deployments, self.run());
