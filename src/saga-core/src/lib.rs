@@ -54,9 +54,9 @@ pub use event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, Transitio
 pub use kvorum_definitions::saga::*;
 pub use reserved_ids::{check_not_reserved, child_id};
 pub use rows::*;
-pub use schedule::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun};
+pub use schedule::{Schedule, ScheduleSpec, ScheduledRun};
 pub use state::{
     AfterCompensation, OutboxEntry, ParentSaga, PauseCause, SagaMessage, SagaOutcome, SagaPhase, SagaState,
     Signal, StepState, task_definition,
 };
-pub use task::{TaskEvent, TaskState, TaskStatus, backoff_ms, next_status};
+pub use task::{TaskEvent, TaskState, backoff_ms, next_status};

@@ -24,7 +24,7 @@
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskKind, TaskRef, TaskToken};
+use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken};
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP, SAGA_HISTORY,
@@ -86,26 +86,12 @@ pub fn payload_step(suffix: &[u8]) -> Result<Option<usize>> {
 
 fn task_suffix(task: TaskRef) -> [u8; 5] {
     let [a, b, c, d] = (task.step as u32).to_be_bytes();
-    let kind = match task.kind {
-        TaskKind::Action => 0,
-        TaskKind::Compensation => 1,
-        TaskKind::Check => 2,
-    };
-    [a, b, c, d, kind]
+    [a, b, c, d, task.kind as u8]
 }
 
 /// Returns the key of the lease that allows a worker to commit the transaction of a task.
 pub fn lease_key(id: &str, task: TaskRef) -> Bytes {
     saga_row(id, SAGA_LEASE, &task_suffix(task))
-}
-
-/// Decodes the fencing token in a lease row.
-///
-/// # Errors
-///
-/// `Corrupt` if the value is malformed.
-pub fn lease_fence(value: &[u8]) -> Result<u64> {
-    codec::decode(value, "the lease of a saga task")
 }
 
 /// Returns the key of the committed-start row. A transaction that starts a saga writes this row to notify the
@@ -222,17 +208,14 @@ fn by_attribute_keys(id: &str, state: &SagaState) -> impl Iterator<Item = Bytes>
     })
 }
 
-/// Extracts the start time and the saga id from the key of a row that lists a saga by status.
-pub fn decode_status_key(key: &[u8]) -> Option<(u64, &str)> {
-    // The name follows the keyspace, the partition, the kind of row and the status.
-    let name_bytes = key.get(4..)?.iter().position(|byte| *byte == 0)?;
-    decode_attribute_key(key, 4 + name_bytes + 1)
-}
-
-/// Extracts the start time and the saga id from the key of a row that lists a saga by attribute. `prefix_bytes` is
-/// the length of the key up to and including the zero byte after the attribute's value.
-pub fn decode_attribute_key(key: &[u8], prefix_bytes: usize) -> Option<(u64, &str)> {
-    let (created_ms, id) = key.get(prefix_bytes..)?.split_first_chunk()?;
+/// Extracts the start time and the saga id from the key of a row that lists a saga by status or by attribute.
+pub fn decode_listing_key(key: &[u8]) -> Option<(u64, &str)> {
+    // The time follows the definition's name, or the attribute and its value. Each of these ends with a zero byte.
+    let (rest, texts) = match key {
+        [_, _, SAGA_BY_STATUS, _status, rest @ ..] => (rest, 1),
+        _ => (key.get(3..)?, 2),
+    };
+    let (created_ms, id) = rest.splitn(texts + 1, |byte| *byte == 0).nth(texts)?.split_first_chunk()?;
     Some((u64::from_be_bytes(*created_ms), str::from_utf8(id).ok()?))
 }
 

@@ -14,9 +14,8 @@ use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde::{Deserialize, Serialize};
 
-use super::{check_name, check_payload};
+use super::{OverlapPolicy, check_name, check_payload};
 use kvorum_calendar::{ClockChanges, parse_cron};
-pub use kvorum_definitions::saga::OverlapPolicy;
 use kvorum_types::{Error, Result};
 
 /// The configuration of a schedule.

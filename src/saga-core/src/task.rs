@@ -13,8 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, RetryPolicy, Timeouts};
-pub use kvorum_definitions::saga::TaskStatus;
+use super::{Failure, RetryPolicy, TaskStatus, Timeouts};
 
 kvorum_types::named_enum! {
     /// An event in the life of a task.

@@ -1,12 +1,12 @@
 //! The copy of a saga that an engine keeps in memory, and the transitions that change it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::definition_cache::share_bytes;
 use crate::injected_bugs;
-use crate::wire::Payloads;
 use kvorum_durable::{ProcessRows, ProcessTimer, ReadyTask, StoredRows};
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaChange, SagaEvent, SagaState, StepState, TaskKind, TaskRef,
@@ -77,6 +77,14 @@ impl Transition {
         }
         Ok(())
     }
+}
+
+/// A saga's input and the outputs of its steps.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Payloads {
+    pub input: Bytes,
+    /// The output of each step, by the step's position in the definition.
+    pub outputs: BTreeMap<usize, Bytes>,
 }
 
 pub struct CachedSaga {

@@ -3,8 +3,8 @@
 //! | Module | Responsible for |
 //! | --- | --- |
 //! | `catalogue`, `definition_cache` | definitions in the system shard, and this node's cache of them |
-//! | `wire` | conversions to protobuf |
 //! | `cached` | the copy of a saga in memory, its timer and its ready tasks |
+//! | `wire` | conversions to protobuf |
 //! | `reader` | reading sagas, on any replica |
 //! | `engine`, `engines` | the engine of one shard, and all engines of this node |
 //! | `transition`, `start` | applying one event to a saga; starting a saga |

@@ -7,12 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 
-use crate::cached::{self, CachedSaga, SAGA_ROWS, task_with_number};
+use crate::cached::{self, CachedSaga, Payloads, SAGA_ROWS, task_with_number};
 use crate::definition_cache::share_bytes;
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
-use crate::wire::Payloads;
 use kvorum_durable::{
     CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate,
     ReadyTask, StoredRows, TaskOffer, WorkMemory,
@@ -20,7 +19,7 @@ use kvorum_durable::{
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
     SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key, expires_ms, id_from_key,
-    open_key, transition_reads,
+    open_key, task_definition, transition_reads,
 };
 use kvorum_types::codec::keyspace::{
     SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row, saga_row_range,
@@ -138,7 +137,17 @@ impl ProcessEngine for SagaEngine {
 
     async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<v1::SagaTask>) -> Result<()> {
         let Some(task) = task_with_number(number) else { return Ok(()) };
-        self.dispatch_queued(&id_from_key(key)?, task, offer).await
+        let id = id_from_key(key)?;
+        let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
+        // The id may belong to a newer saga by now.
+        let event_for = |saga: &CachedSaga| {
+            (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
+        };
+        let (error, mut process) = self.transition(&id, Freshness::Cached, &event_for, None).await?;
+        if error.is_none() {
+            self.notify(&id, &mut process, vec![(task, offer)]);
+        }
+        Ok(())
     }
 
     async fn take_back(&self, task: v1::SagaTask) -> Result<()> {

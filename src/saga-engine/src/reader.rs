@@ -7,18 +7,16 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::{Duration, Instant};
 
+use crate::cached::Payloads;
 use crate::definition_cache::DefinitionCache;
-use crate::wire::{
-    Payloads, open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto,
-};
+use crate::wire::{open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto};
 use kvorum_client::Client;
 use kvorum_durable::EngineClock;
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
     Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,
-    closed_key, decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
-    payload_step,
+    closed_key, decode_history, decode_listing_key, history_key, id_from_key, open_key, payload_step,
 };
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
@@ -154,10 +152,7 @@ impl SagaReader<'_> {
             at => Timestamp(at),
         };
         self.clock.note(self.rows.at_most_now(at).await?);
-        let shard = self.rows.shard_range(start_key)?;
-        let whole = shard.intersect(&keyspace::saga_range()).ok_or_else(|| {
-            Error::invalid("the page position is invalid; start without one, and continue with `next`")
-        })?;
+        let (unread, next_shard) = self.rest_of_shard(start_key)?;
         let page = v1::SagaPage { at_ts: at.0, ..v1::SagaPage::default() };
         let budget = ListBudget {
             sagas: (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS),
@@ -166,29 +161,31 @@ impl SagaReader<'_> {
             examined_bytes: MAX_EXAMINED_BYTES,
         };
         let mut draft = SagaPageDraft { filter, page, budget };
-        let first = whole.start.get(1).copied().unwrap_or_default();
-        let first = start_key.get(1).copied().unwrap_or_default().max(first);
+        let first = start_key.get(1).copied().unwrap_or_default();
         let page_end = self.page_end();
         for partition in first..=u8::MAX {
             for prefix in draft.filter.prefixes(partition) {
-                let prefix_bytes = prefix.len();
-                let range = KeyRange::prefix(prefix);
-                let Some(mut range) = range.intersect(&whole) else { continue };
-                if range.end.as_ref().is_some_and(|end| end <= start_key) {
-                    continue;
-                }
-                range.start = range.start.max(start_key.clone());
+                let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else { continue };
                 if partition > first && Instant::now() >= page_end {
                     return Ok(v1::SagaPage { next: range.start, ..draft.page });
                 }
-                if let Some(next) = self.list_range(range, prefix_bytes, &mut draft).await? {
+                if let Some(next) = self.list_range(range, &mut draft).await? {
                     return Ok(v1::SagaPage { next, ..draft.page });
                 }
             }
         }
-        // The next page starts in the next shard, unless this is the last shard with sagas.
-        let next = whole.end.filter(|end| keyspace::saga_range().contains(end)).unwrap_or_default();
-        Ok(v1::SagaPage { next, ..draft.page })
+        Ok(v1::SagaPage { next: next_shard, ..draft.page })
+    }
+
+    /// Returns the range from `start_key` to the end of its shard, and the first key of the next shard with sagas. This
+    /// key is empty after the last such shard.
+    fn rest_of_shard(&self, start_key: &Bytes) -> Result<(KeyRange, Bytes)> {
+        let rest = KeyRange::new(start_key.clone(), self.rows.shard_range(start_key)?.end);
+        let rest = rest.intersect(&keyspace::saga_range()).ok_or_else(|| {
+            Error::invalid("the page position is invalid; start without one, and continue with `next`")
+        })?;
+        let next_shard = rest.end.clone().filter(|end| keyspace::saga_range().contains(end));
+        Ok((rest, next_shard.unwrap_or_default()))
     }
 
     /// Returns the time at which a page that begins now should end. Each partition needs its own reads, so a slow node
@@ -204,17 +201,11 @@ impl SagaReader<'_> {
     ///
     /// `Invalid` if the position is invalid. Errors from reads are passed on.
     pub async fn schedules(&self, start_key: &Bytes) -> Result<v1::SagaSchedules> {
-        let shard = self.rows.shard_range(start_key)?;
-        let whole = shard.intersect(&keyspace::saga_range());
+        let (unread, next_shard) = self.rest_of_shard(start_key)?;
         let (mut reply, page_end) = (v1::SagaSchedules::default(), self.page_end());
         for partition in start_key.get(1).copied().unwrap_or_default()..=u8::MAX {
             let prefix = keyspace::saga_prefix(partition, keyspace::SAGA_SCHEDULE);
-            let range = KeyRange::prefix(prefix);
-            let Some(mut range) = whole.as_ref().and_then(|whole| whole.intersect(&range)) else { continue };
-            range.start = range.start.max(start_key.clone());
-            if range.is_empty() {
-                continue;
-            }
+            let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else { continue };
             let page = self
                 .rows
                 .page(range.clone(), Direction::Forward, ReadAt::Latest, SCHEDULE_ROWS, self.deadline)
@@ -230,31 +221,21 @@ impl SagaReader<'_> {
                 return Ok(reply);
             }
         }
-        let end = whole.and_then(|whole| whole.end);
-        reply.next = end.filter(|end| keyspace::saga_range().contains(end)).unwrap_or_default();
+        reply.next = next_shard;
         Ok(reply)
     }
 
     /// Adds the matching sagas from a range of index rows to a page. Returns the key at which the next page
     /// starts, or `None` if the whole range has been read and the budget is not spent.
-    async fn list_range(
-        &self,
-        mut range: KeyRange,
-        prefix_bytes: usize,
-        draft: &mut SagaPageDraft,
-    ) -> Result<Option<Bytes>> {
+    async fn list_range(&self, mut range: KeyRange, draft: &mut SagaPageDraft) -> Result<Option<Bytes>> {
         let at = ReadAt::Snapshot(Timestamp(draft.page.at_ts));
         loop {
             let rows = LIST_ROWS.min(draft.budget.sagas).min(draft.budget.examined);
             let found = self.rows.page(range.clone(), Direction::Forward, at, rows, self.deadline).await?;
             let mut listed = Vec::new();
             for (key, _) in &found.rows {
-                let decoded = match key[..] {
-                    [_, _, keyspace::SAGA_BY_STATUS, ..] => decode_status_key(key),
-                    _ => decode_attribute_key(key, prefix_bytes),
-                };
-                let (created_ms, id) =
-                    decoded.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
+                let (created_ms, id) = decode_listing_key(key)
+                    .ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
                 listed.extend(draft.filter.matches_key(created_ms, id).then_some((key, id)));
             }
             if let Some(next) = self.add_matching(&listed, at, draft).await? {

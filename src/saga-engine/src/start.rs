@@ -2,11 +2,10 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cached::{CachedSaga, Transition};
+use crate::cached::{CachedSaga, Payloads, Transition};
 use crate::definition_cache::share_bytes;
 use crate::engine::SagaEngine;
 use crate::reader::check_attribute;
-use crate::wire::Payloads;
 use kvorum_durable::{Freshness, ProcessChange, WorkKind};
 use kvorum_rpc::v1;
 use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};

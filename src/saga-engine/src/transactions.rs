@@ -28,8 +28,8 @@ use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,
-    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
-    lease_key, open_key, start, start_writes,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_key,
+    open_key, start, start_writes,
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
@@ -142,7 +142,8 @@ pub async fn check_lease(
     }
     let (_, found) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
     let mut found = found.into_iter();
-    let fence = found.next().flatten().map(|record| lease_fence(&record.value)).transpose()?;
+    let lease = found.next().flatten();
+    let fence = lease.map(|row| codec::decode::<u64>(&row.value, "the lease of a saga task")).transpose()?;
     if fence == Some(token.fence) {
         let Some(record) = found.next().flatten() else { return Ok(()) };
         let state = SagaState::decode(&record.value)?;

@@ -21,7 +21,6 @@ use kvorum_durable::{CachedProcess, Freshness, LockedProcess, ProcessChange, Tas
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
     Definition, SagaEvent, SagaPhase, TaskKind, TaskRef, TransitionError, apply, expires_ms, open_key,
-    task_definition,
 };
 use kvorum_types::{Error, ReadAt, Result};
 
@@ -117,25 +116,6 @@ impl SagaEngine {
         handovers
     }
 
-    /// Dispatches a task from its queue. Does nothing if the task doesn't have to run any more.
-    pub(crate) async fn dispatch_queued(
-        &self,
-        id: &str,
-        task: TaskRef,
-        offer: TaskOffer<v1::SagaTask>,
-    ) -> Result<()> {
-        let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
-        // The id may belong to a newer saga by now.
-        let event_for = |saga: &CachedSaga| {
-            (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
-        };
-        let (error, mut process) = self.transition(id, Freshness::Cached, &event_for, None).await?;
-        if error.is_none() {
-            self.notify(id, &mut process, vec![(task, offer)]);
-        }
-        Ok(())
-    }
-
     /// Called after a transition: sends dispatched tasks to their workers, and announces the end of the saga.
     pub(crate) fn notify(
         &self,
@@ -149,9 +129,7 @@ impl SagaEngine {
         saga.replaced = None;
         let dispatched_at = (self.driver.clock.now_ms(), process.as_of);
         for (at, offer) in handovers {
-            if let Some(task) =
-                task_to_proto(id, &saga.definition, &saga.state, &saga.payloads, at, dispatched_at)
-            {
+            if let Some(task) = task_to_proto(saga, at, dispatched_at) {
                 self.driver.send_task(task, offer);
             }
         }

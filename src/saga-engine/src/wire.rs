@@ -1,9 +1,6 @@
 //! Conversions of sagas to protobuf messages.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
-
+use crate::cached::{CachedSaga, Payloads};
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
@@ -12,20 +9,9 @@ use kvorum_saga_core::{
 };
 use kvorum_types::Timestamp;
 
-/// A saga's input and the outputs of its steps.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Payloads {
-    pub input: Bytes,
-    /// The output of each step, by the step's position in the definition.
-    pub outputs: BTreeMap<usize, Bytes>,
-}
-
 /// Builds the message that dispatches a task to its worker. Returns `None` if the task doesn't exist.
 pub(super) fn task_to_proto(
-    id: &str,
-    definition: &Definition,
-    state: &SagaState,
-    payloads: &Payloads,
+    CachedSaga { id, definition, state, payloads, .. }: &CachedSaga,
     at: TaskRef,
     (now_ms, dispatched): (u64, Timestamp),
 ) -> Option<v1::SagaTask> {
