@@ -25,7 +25,8 @@ impl QueryPlan {
         )];
         lines.extend(self.explain_ranges());
         lines.push(format!("conditions served by the ranges: {}", conjunction(self.served.iter())));
-        lines.push(format!("conditions checked on each index row: {}", conjunction(self.residual())));
+        let residual = self.residual.iter().map(|(_, condition)| condition);
+        lines.push(format!("conditions checked on each index row: {}", conjunction(residual)));
         lines.push(match self.direction {
             Direction::Forward => "order: as in the index".into(),
             Direction::Reverse => "order: reversed".into(),

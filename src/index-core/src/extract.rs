@@ -151,7 +151,7 @@ impl UserRow<'_> {
         match (self.fields.find(&field.source), field.datum_type) {
             (Err((found, expected)), _) => Err(self.error(field, found, expected.into())),
             (Ok(Some(datum)), Some(wanted)) if !datum.fits(wanted) => {
-                Err(self.error(field, datum.describe(), wanted.described().into()))
+                Err(self.error(field, datum.describe(), format!("a {}", wanted.name())))
             }
             (Ok(datum), _) => Ok(datum),
         }

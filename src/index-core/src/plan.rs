@@ -1,5 +1,7 @@
 //! Query planning: which key ranges to read in which direction, and how to turn the index rows into results.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use itertools::Itertools;
 
@@ -9,7 +11,7 @@ use super::query::{OrderBy, check_page_limit};
 use super::ranges::{self, ColumnCondition, Columns, describe_fields};
 use super::text::SearchPlan;
 use super::{Aggregate, Datum, Field, FilterCondition, IndexDefinition, IndexKind, Predicate, Query};
-use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, prefix_end};
 
 /// A plan for serving a query from an index. [`plan`] creates it, and an [`IndexReader`](super::IndexReader)
 /// executes it.
@@ -19,7 +21,7 @@ pub struct QueryPlan {
     /// The prefix of the keys to read: see [`layout::header`].
     pub(super) header: Bytes,
     /// The ranges that have not been read yet, in the order in which to read them.
-    pub(super) ranges: Vec<KeyRange>,
+    pub(super) ranges: VecDeque<KeyRange>,
     pub(super) direction: Direction,
     /// The filter conditions that all rows in `ranges` meet.
     pub(super) served: Vec<FilterCondition>,
@@ -72,7 +74,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
     let mut plan = QueryPlan {
         definition: definition.clone(),
         header,
-        ranges: ranged.ranges,
+        ranges: ranged.ranges.into(),
         direction,
         served: ranged.served,
         residual: ranged.residual,
@@ -84,7 +86,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         with_rows: query.with_rows,
     };
     if direction == Direction::Reverse {
-        plan.ranges.reverse();
+        plan.ranges.make_contiguous().reverse();
     }
     if let Some(token) = &query.page_token {
         plan.resume(PageToken::decode(token, definition, plan.digest)?);
@@ -93,11 +95,6 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
 }
 
 impl QueryPlan {
-    /// Returns the ranges of internal keys that have not been read yet, in the order in which to read them.
-    pub fn ranges(&self) -> &[KeyRange] {
-        &self.ranges
-    }
-
     /// Returns the direction in which to read each range.
     pub fn direction(&self) -> Direction {
         self.direction
@@ -109,13 +106,7 @@ impl QueryPlan {
         self.snapshot
     }
 
-    /// Returns the conditions that must be checked on each index row, because the ranges don't guarantee
-    /// them.
-    pub fn residual(&self) -> impl Iterator<Item = &FilterCondition> {
-        self.residual.iter().map(|(_, condition)| condition)
-    }
-
-    /// Whether an index row with these fields meets the [residual](Self::residual) conditions.
+    /// Whether an index row with these fields meets the `residual` conditions.
     pub(super) fn matches(&self, key: &[Datum], covering: &[Datum]) -> bool {
         self.residual.iter().all(|(at, condition)| {
             key.iter().chain(covering).nth(*at).is_some_and(|datum| condition.predicate.matches(datum))
@@ -127,12 +118,25 @@ impl QueryPlan {
         if let Some(search) = &mut self.search {
             search.resume_at = token.bound.clone();
         }
+        self.skip_to(token.bound);
+        self.snapshot = Some((token.read_ts, token.watermark));
+    }
+
+    /// Continues at the key `bound`, or in a reverse scan directly before this key.
+    pub(super) fn skip_to(&mut self, bound: Bytes) {
         let left = match self.direction {
-            Direction::Forward => KeyRange::new(token.bound, None),
-            Direction::Reverse => KeyRange::new("", Some(token.bound)),
+            Direction::Forward => KeyRange::new(bound, None),
+            Direction::Reverse => KeyRange::new("", Some(bound)),
         };
         self.ranges = self.ranges.iter().filter_map(|range| range.intersect(&left)).collect();
-        self.snapshot = Some((token.read_ts, token.watermark));
+    }
+
+    /// Returns the bound at which a scan continues after all index rows with this prefix.
+    pub(super) fn bound_after(&self, prefix: Bytes) -> Bytes {
+        match self.direction {
+            Direction::Forward => prefix_end(&prefix).unwrap_or_default(),
+            Direction::Reverse => prefix,
+        }
     }
 }
 

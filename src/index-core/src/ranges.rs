@@ -115,9 +115,9 @@ fn check_types(index: &str, field: &Field, predicate: &Predicate) -> Result<()> 
         && let Some(other) = values.iter().find(|value| !value.fits(known))
     {
         return Err(Error::invalid(format!(
-            "{} is {} in index {index} and can't be compared with {other}",
+            "{} is a {} in index {index} and can't be compared with {other}",
             field.name,
-            known.described()
+            known.name()
         )));
     }
     if values.contains(&Datum::Null) && predicate.is_bound() {

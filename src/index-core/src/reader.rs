@@ -9,8 +9,6 @@
 //! push(row)          ──> Done               the page is full
 //! ```
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
@@ -104,8 +102,6 @@ impl GroupItem {
 #[derive(Debug)]
 pub struct IndexReader {
     plan: QueryPlan,
-    /// The ranges that have not been read yet, in the order in which to read them.
-    ranges: VecDeque<KeyRange>,
     group: Option<OpenGroup>,
     /// The key prefix of the page's first group.
     first_group: Option<Bytes>,
@@ -134,16 +130,8 @@ impl IndexReader {
     /// Starts a page. Also returns the first action: a scan to start, or [`ScanAction::Done`] if there is
     /// nothing to read.
     pub fn start(plan: QueryPlan) -> (Self, ScanAction) {
-        let ranges = plan.ranges.iter().cloned().collect();
-        let reader = Self {
-            plan,
-            ranges,
-            group: None,
-            first_group: None,
-            items: Vec::new(),
-            item_count: 0,
-            resume_at: None,
-        };
+        let reader =
+            Self { plan, group: None, first_group: None, items: Vec::new(), item_count: 0, resume_at: None };
         let next = reader.next_scan();
         (reader, next)
     }
@@ -154,7 +142,7 @@ impl IndexReader {
         if self.is_full() {
             return ScanAction::Done;
         }
-        self.ranges.front().map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
+        self.plan.ranges.front().map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
     }
 
     /// Processes a row of the current scan.
@@ -168,7 +156,7 @@ impl IndexReader {
         if self.is_full() {
             return Ok(ScanAction::Done);
         }
-        if !self.ranges.front().is_some_and(|range| range.contains(key)) {
+        if !self.plan.ranges.front().is_some_and(|range| range.contains(key)) {
             return Err(Error::invalid(format!(
                 "the index row \"{}\" lies outside the range that is being scanned, or does not follow the \
                  previous row",
@@ -232,8 +220,8 @@ impl IndexReader {
         if self.is_full() {
             return ScanAction::Done;
         }
-        self.ranges.pop_front();
-        if self.ranges.is_empty() {
+        self.plan.ranges.pop_front();
+        if self.plan.ranges.is_empty() {
             self.close_group();
         }
         self.next_scan()
@@ -243,7 +231,7 @@ impl IndexReader {
     /// continues after the last row. If the current group is incomplete, the next page reads it again from
     /// the start.
     pub fn stop(&mut self) {
-        let (Some(range), None) = (self.ranges.front(), &self.resume_at) else { return };
+        let (Some(range), None) = (self.plan.ranges.front(), &self.resume_at) else { return };
         let bound = match (self.group.take().map(|group| group.prefix), self.plan.direction) {
             (Some(prefix), Direction::Forward) => prefix,
             (Some(prefix), Direction::Reverse) => prefix_end(&prefix).unwrap_or_default(),
@@ -327,8 +315,8 @@ impl IndexReader {
         }
         // The other entries with these fields can't change the result. Either the group is left out, or the query asks
         // only for the smallest or only for the largest measure, by which these entries are sorted.
-        self.skip_prefix(&key.slice(..row.ends[on]));
-        if self.ranges.is_empty() {
+        self.plan.skip_to(self.plan.bound_after(key.slice(..row.ends[on])));
+        if self.plan.ranges.is_empty() {
             self.close_group();
         }
         Ok(self.next_scan())
@@ -350,10 +338,7 @@ impl IndexReader {
             min: group.min.filter(|_| asked(Aggregate::Min)).map(|datum| datum.to_json()),
             max: group.max.filter(|_| asked(Aggregate::Max)).map(|datum| datum.to_json()),
         };
-        let bound = match self.plan.direction {
-            Direction::Forward => prefix_end(&group.prefix).unwrap_or_default(),
-            Direction::Reverse => group.prefix,
-        };
+        let bound = self.plan.bound_after(group.prefix);
         self.add(ResultItem::Group(item), bound);
     }
 
@@ -363,26 +348,18 @@ impl IndexReader {
         self.item_count += 1;
         // If nothing is left to read, this is the last page. It doesn't count as full, because a full page
         // has a token for the next page.
-        self.resume_at = (self.item_count >= self.plan.limit && !self.ranges.is_empty()).then_some(resume_at);
+        self.resume_at =
+            (self.item_count >= self.plan.limit && !self.plan.ranges.is_empty()).then_some(resume_at);
     }
 
     /// Skips `key` and all keys before it, in the direction of the scan.
     fn skip_key(&mut self, key: &Bytes) {
-        if let Some(range) = self.ranges.front_mut() {
+        if let Some(range) = self.plan.ranges.front_mut() {
             match self.plan.direction {
                 Direction::Forward => range.start = key_after(key),
                 Direction::Reverse => range.end = Some(key.clone()),
             }
         }
-    }
-
-    /// Skips all keys with this prefix and all keys before them, in the direction of the scan.
-    fn skip_prefix(&mut self, prefix: &Bytes) {
-        let left = match self.plan.direction {
-            Direction::Forward => prefix_end(prefix).map(|start| KeyRange::new(start, None)),
-            Direction::Reverse => Some(KeyRange::new("", Some(prefix.clone()))),
-        };
-        self.ranges = self.ranges.iter().filter_map(|range| range.intersect(left.as_ref()?)).collect();
     }
 }
 

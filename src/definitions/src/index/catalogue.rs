@@ -26,7 +26,7 @@ pub struct SpecVersion {
 }
 
 /// The catalogue entry of an index, which is stored under the index's name.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CatalogueEntry {
     /// The index's id. It is never reused for another index.
     pub id: u64,
@@ -59,19 +59,9 @@ impl CatalogueEntry {
     ///
     /// `Invalid` if the definition is invalid.
     pub fn create(spec: ParsedIndexSpec, now: Timestamp) -> Result<Self> {
-        let definition = IndexDefinition::new(now.0, 1, spec)?;
-        Ok(Self {
-            id: now.0,
-            created: now,
-            active: None,
-            building: Some(SpecVersion { number: 1, spec: definition.spec().clone() }),
-            swap_when_built: true,
-            is_built: false,
-            restart_reason: String::new(),
-            deleting_versions: Vec::new(),
-            dropped: false,
-            last_version: 1,
-        })
+        let mut entry = Self { id: now.0, created: now, ..Self::default() };
+        entry.build(spec, true)?;
+        Ok(entry)
     }
 
     /// Searches the versions with numbers above `after` for the definition `spec`. Returns the number of the

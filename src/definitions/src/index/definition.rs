@@ -310,9 +310,9 @@ fn check_measure(spec: &mut ParsedIndexSpec) -> Result<()> {
                 Ok(())
             }
             Some(other) => Err(Error::invalid(format!(
-                "the measure {} of index {name} is {}, but must be a number",
+                "the measure {} of index {name} is a {}, but must be a number",
                 measure.name,
-                other.described()
+                other.name()
             ))),
         },
         _ => Ok(()),

@@ -54,17 +54,6 @@ kvorum_types::named_enum! {
     }
 }
 
-impl DatumType {
-    /// Returns the type for error messages, such as `a string`.
-    pub const fn described(self) -> &'static str {
-        match self {
-            Self::String => "a string",
-            Self::Number => "a number",
-            Self::Bool => "a bool",
-        }
-    }
-}
-
 /// A field of an index. Its text form is `[NAME=]SOURCE[:TYPE][ asc| desc]`, for example
 /// `country=$.country:string` or `$.score:number desc`. The default name is the last name in the path. If the
 /// value comes from the row's key, the default name is `key` or, for example, `key_part_1`.

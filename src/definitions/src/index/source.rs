@@ -37,20 +37,12 @@ pub enum FieldSource {
 /// A JSON path (RFC 9535) to the single value of a field. The path can contain names, indexes, slices and
 /// wildcards, but no filters or lists of selectors. `..` is allowed only once, so that the path is evaluated
 /// in linear time.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FieldPath {
     text: String,
     compiled: JsonPath,
     names: Option<Vec<String>>,
 }
-
-impl PartialEq for FieldPath {
-    fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
-    }
-}
-
-impl Eq for FieldPath {}
 
 impl FieldPath {
     /// Parses a path.

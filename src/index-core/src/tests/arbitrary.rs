@@ -131,7 +131,7 @@ proptest! {
     fn arbitrary_index_rows(definition in definition(), row in row_key(), at in bytes(), value in bytes(), cut: prop::sample::Index) {
         let query = Query { limit: 10, ..Query::default() };
         let planned = plan(&definition, &query).expect("a plan");
-        let header = planned.ranges()[0].start.clone();
+        let header = planned.ranges[0].start.clone();
         let valid = from_scan(&definition, [(&row[..], &b"{\"a\":1,\"b\":\"x\",\"m\":2}"[..])]).unwrap_or_default();
         let mut keys = vec![Bytes::from([&header[..], &at].concat()), Bytes::from(at)];
         keys.extend(valid.keys().cloned());

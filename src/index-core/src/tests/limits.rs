@@ -227,7 +227,7 @@ fn plans_validate_queries() {
     let token = Query { page_token: Some(vec![1; MAX_KEY_BYTES + 100].into()), ..query(Vec::new()) };
     assert_invalid(plan(&index, &token), &["4196"]);
     // No row matches an empty list of values.
-    assert!(plan(&index, &query(vec![Predicate::In(Vec::new())])).expect("a plan").ranges().is_empty());
+    assert!(plan(&index, &query(vec![Predicate::In(Vec::new())])).expect("a plan").ranges.is_empty());
 }
 
 /// If a condition with a list of values would lead to too many ranges, the condition is checked on each index
@@ -242,7 +242,7 @@ fn the_ranges_of_a_query_are_limited() {
     let ranges = |a: usize, b: usize| {
         let query = Query { filter: vec![in_list("a", a), in_list("b", b)], limit: 1, ..Query::default() };
         let plan = plan(&index, &query).expect("a plan");
-        (plan.ranges().len(), plan.residual().count())
+        (plan.ranges.len(), plan.residual.len())
     };
     assert_eq!(ranges(8, 8), (MAX_QUERY_RANGES, 0));
     assert_eq!(ranges(8, 9), (8, 1));

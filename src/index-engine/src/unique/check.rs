@@ -74,15 +74,8 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
 
 /// Returns `None` for a deletion, and for an addition that the shard will refuse.
 async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Option<Bytes>> {
-    Ok(match write {
-        TxnWrite::Put { value, .. }
-        | TxnWrite::LeasedPut { value, .. }
-        | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
-        TxnWrite::Delete { .. } => None,
-        TxnWrite::Add { key, delta } => {
-            counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text)
-        }
-    })
+    let TxnWrite::Add { key, delta } = write else { return Ok(write.value().cloned()) };
+    Ok(counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text))
 }
 
 fn unreadable_error(index: &str, error: &RowError) -> Error {
