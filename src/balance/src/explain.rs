@@ -9,10 +9,8 @@
 
 use std::fmt;
 
-use super::node_stats::{Ejection, EjectionCause, NodeStats, ReadFailure};
-use super::selection::{
-    Balancer, Candidate, CandidatePool, Criterion, Selection, SelectionReason, SelectionRule,
-};
+use super::node_stats::{Ejection, EjectionCause, NodeStats};
+use super::selection::{Balancer, Candidate, CandidatePool, Selection, SelectionRule};
 
 impl Balancer {
     /// Explains a selection, with one line for the chosen replica and one line for each candidate. Call this right
@@ -64,17 +62,6 @@ fn ms(us: u64) -> String {
     format!("{}.{} ms", us / 1000, us / 100 % 10)
 }
 
-impl fmt::Display for ReadFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Unreachable => "the node was unreachable",
-            Self::Overloaded => "the node was overloaded",
-            Self::NoReply => "the node did not reply",
-            Self::Stale => "the node could not serve reads",
-        })
-    }
-}
-
 impl fmt::Display for EjectionCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -89,34 +76,9 @@ impl fmt::Display for EjectionCause {
     }
 }
 
-impl fmt::Display for Criterion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Failures => "failed recently",
-            Self::ReportedSlow => "is reported as slow by the cluster",
-            Self::Unanswered => "has not replied for too long",
-            Self::Latency => "has a much higher latency",
-            Self::Queue => "has many more reads in flight",
-        })
-    }
-}
-
-impl fmt::Display for CandidatePool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Leader => "the leader",
-            Self::SameZone => "the healthy replicas in this zone",
-            Self::Healthy => "the healthy replicas",
-            Self::Untried => "the untried replicas, none of which is healthy",
-            Self::HealthyTried => "the healthy replicas, all of which were tried",
-            Self::All => "all replicas, none of which is healthy and untried",
-        })
-    }
-}
-
 impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, probe, reason: SelectionReason { pool, rule } } = *self;
+        let Self { node, probe, pool, rule } = *self;
         match rule {
             SelectionRule::OnlyCandidate if pool == CandidatePool::Leader => {
                 write!(f, "node {node}: the leader of the shard")?

@@ -525,7 +525,7 @@ impl ReadSimulation {
 
     fn probe_ended(&mut self, now_us: u64, read: &SimRead, result: Result<u32, ReadFailure>) {
         let outcome = match result {
-            Ok(load) => ReadOutcome::Answered { latency_us: now_us - read.sent_us, load },
+            Ok(load) => ReadOutcome::Answered { latency_us: Some(now_us - read.sent_us), load },
             Err(kind) => ReadOutcome::Failed(kind),
         };
         self.balancers[read.client].probe_ended(node(read.server), now_us, outcome);
@@ -536,7 +536,11 @@ impl ReadSimulation {
         let second = (now_us / SECOND) as usize;
         match result {
             Ok(load) => {
-                balancer.answered(node(read.server), now_us, now_us - read.sent_us, load);
+                balancer.read_ended(
+                    node(read.server),
+                    now_us,
+                    ReadOutcome::Answered { latency_us: Some(now_us - read.sent_us), load },
+                );
                 // The reply contains the list of slow nodes from the time when the server sent the reply.
                 let server = &self.config.servers[read.server];
                 let slow = self.lists[read.server].at(now_us.saturating_sub(server.rtt_us / 2));
@@ -554,7 +558,7 @@ impl ReadSimulation {
                 }
             }
             Err(kind) => {
-                balancer.failed(node(read.server), now_us, kind);
+                balancer.read_ended(node(read.server), now_us, ReadOutcome::Failed(kind));
                 self.report.failed[second] += 1;
                 read.tried.push(node(read.server));
                 let all = read.tried.len() >= self.config.servers.len();

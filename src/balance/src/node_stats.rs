@@ -91,28 +91,35 @@ const REPORT_HALF_LIFE_US: f64 = 250e3;
 /// After this time, a probe without a result is ignored, and another probe can be sent.
 const PROBE_TIMEOUT_US: u64 = 10_000_000;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 pub enum ReadFailure {
     /// The read never reached the node.
+    #[display("the node was unreachable")]
     Unreachable,
     /// The node rejected the read because it was overloaded.
+    #[display("the node was overloaded")]
     Overloaded,
     /// There was no reply. The read may have reached the node.
+    #[display("the node did not reply")]
     NoReply,
     /// The node could not serve reads, because its data was too old or it knew no leader.
+    #[display("the node could not serve reads")]
     Stale,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutcome {
     Answered {
-        latency_us: u64,
-        /// The number of reads in flight that the node reported.
+        /// `None` for reads that take longer at every node, such as a page with many rows. Such a probe counts as fast.
+        latency_us: Option<u64>,
+        /// The number of reads in flight that the node reported, or 0 if it reported none.
         load: u32,
     },
     Failed(ReadFailure),
-    /// The read was not sent, or its result says nothing about the node.
-    Cancelled,
+    /// The read was not sent, the client stopped waiting, or the result says nothing about the node. Not a failure.
+    Cancelled {
+        waited_us: u64,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -232,21 +239,26 @@ impl NodeStats {
         self.in_flight = self.in_flight.saturating_add(1);
     }
 
-    pub(super) fn answered(&mut self, now_us: u64, latency_us: u64, load: u32) {
-        self.answered_without_latency(now_us);
-        self.record_reply(now_us, latency_us, load);
-        self.record_probe(now_us, now_us.saturating_sub(latency_us), Some((latency_us, load)));
+    pub(super) fn read_ended(&mut self, now_us: u64, outcome: ReadOutcome) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        match outcome {
+            ReadOutcome::Answered { latency_us, load } => self.answered(now_us, latency_us, load),
+            ReadOutcome::Failed(kind) => self.failed(now_us, kind),
+            ReadOutcome::Cancelled { waited_us } => self.cancelled(now_us, waited_us),
+        }
     }
 
-    pub(super) fn answered_without_latency(&mut self, now_us: u64) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+    fn answered(&mut self, now_us: u64, latency_us: Option<u64>, load: u32) {
         self.unanswered_since_us = now_us;
         self.failures = 0;
         self.failure_ratio -= self.failure_ratio * FAILURE_RATIO_WEIGHT;
+        if let Some(latency_us) = latency_us {
+            self.record_reply(now_us, latency_us, load);
+            self.record_probe(now_us, now_us.saturating_sub(latency_us), Some((latency_us, load)));
+        }
     }
 
-    pub(super) fn cancelled(&mut self, now_us: u64, waited_us: u64) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+    fn cancelled(&mut self, now_us: u64, waited_us: u64) {
         // The latency of a cancelled read is unknown, but it is at least `waited_us`. Record this value only
         // if it is above the mean. Otherwise, it could wrongly lower the mean.
         if self.reply_count > 0 && waited_us as f64 > self.mean_latency_us {
@@ -254,8 +266,7 @@ impl NodeStats {
         }
     }
 
-    pub(super) fn failed(&mut self, now_us: u64, kind: ReadFailure) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+    fn failed(&mut self, now_us: u64, kind: ReadFailure) {
         self.unanswered_since_us = now_us;
         self.record_failure(now_us);
         self.failure_ratio += (1.0 - self.failure_ratio) * FAILURE_RATIO_WEIGHT;
@@ -276,6 +287,7 @@ impl NodeStats {
         let Some(sent_us) = self.probe_sent_us.take() else { return };
         match outcome {
             ReadOutcome::Answered { latency_us, load } => {
+                let latency_us = latency_us.unwrap_or(0);
                 self.failures = 0;
                 self.record_reply(now_us, latency_us, load);
                 self.record_probe(now_us, sent_us, Some((latency_us, load)));
@@ -284,7 +296,7 @@ impl NodeStats {
                 self.record_failure(now_us);
                 self.record_probe(now_us, sent_us, None);
             }
-            ReadOutcome::Cancelled => {}
+            ReadOutcome::Cancelled { .. } => {}
         }
     }
 

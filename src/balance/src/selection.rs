@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::ReadPolicy;
-use super::node_stats::{DecayingCount, NodeStats, PeerStats, ReadFailure, ReadOutcome, outlier_bound};
+use super::node_stats::{DecayingCount, NodeStats, PeerStats, ReadOutcome, outlier_bound};
 use kvorum_types::NodeId;
 
 /// The constants of [`queue_bound`]. A queue is clearly longer than another queue of length `q` if it exceeds
@@ -48,31 +48,32 @@ pub struct Selection {
     /// Don't wait for the probe's reply before returning the result of the read. Report the outcome of the
     /// probe with [`Balancer::probe_ended`]. The probe should have a deadline of about a second.
     pub probe: Option<NodeId>,
-    pub reason: SelectionReason,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SelectionReason {
     pub pool: CandidatePool,
     pub rule: SelectionRule,
 }
 
 /// The group of candidates from which a node is chosen: the first group in this list that contains any
 /// candidates.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 pub enum CandidatePool {
     /// The leader, for [`ReadPolicy::Leader`].
+    #[display("the leader")]
     Leader,
     /// The healthy, untried replicas in the client's own zone, for [`ReadPolicy::Nearest`]. Replicas that the
     /// cluster reports as slow are included only if all healthy, untried replicas of the shard are slow.
+    #[display("the healthy replicas in this zone")]
     SameZone,
     /// The healthy, untried replicas.
+    #[display("the healthy replicas")]
     Healthy,
     /// The replicas that were not tried yet. Used if none of them is healthy.
+    #[display("the untried replicas, none of which is healthy")]
     Untried,
     /// The healthy replicas. Used if all replicas were tried.
+    #[display("the healthy replicas, all of which were tried")]
     HealthyTried,
     /// All replicas. Used if all of them were tried and none is healthy.
+    #[display("all replicas, none of which is healthy and untried")]
     All,
 }
 
@@ -95,16 +96,21 @@ pub enum SelectionRule {
 
 /// The criteria for comparing two nodes, usually applied in this order. The first criterion that shows a
 /// clear difference decides.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 pub enum Criterion {
+    #[display("failed recently")]
     Failures,
     /// The cluster reports the node as slow. This criterion comes before the client's own measurements, which
     /// can be misleading: a node that stalls half of the time is fast during the other half.
+    #[display("is reported as slow by the cluster")]
     ReportedSlow,
     /// The node has reads in flight, but has not replied for too long.
+    #[display("has not replied for too long")]
     Unanswered,
+    #[display("has a much higher latency")]
     Latency,
     /// The number of reads in flight.
+    #[display("has many more reads in flight")]
     Queue,
 }
 
@@ -148,41 +154,15 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Records that a read was sent to `node`. When the read has ended, call [`answered`](Self::answered),
-    /// [`answered_without_latency`](Self::answered_without_latency), [`failed`](Self::failed) or
-    /// [`cancelled`](Self::cancelled). Don't call this for probes.
+    /// Records that a read was sent to `node`. When the read has ended, call [`read_ended`](Self::read_ended).
+    /// Don't call this for probes.
     pub fn sent(&mut self, node: NodeId, now_us: u64) {
         self.nodes.entry(node).or_default().sent(now_us);
     }
 
-    /// Records a reply that arrived `latency_us` after the read was sent. `load` is the number of reads in
-    /// flight that the node has reported, or 0 if it has reported none.
-    pub fn answered(&mut self, node: NodeId, now_us: u64, latency_us: u64, load: u32) {
+    pub fn read_ended(&mut self, node: NodeId, now_us: u64, outcome: ReadOutcome) {
         if let Some(node) = self.nodes.get_mut(&node) {
-            node.answered(now_us, latency_us, load);
-        }
-    }
-
-    /// Records a reply, but not its latency. Use this for reads that take longer at every node, such as a
-    /// page with many rows.
-    pub fn answered_without_latency(&mut self, node: NodeId, now_us: u64) {
-        if let Some(node) = self.nodes.get_mut(&node) {
-            node.answered_without_latency(now_us);
-        }
-    }
-
-    pub fn failed(&mut self, node: NodeId, now_us: u64, kind: ReadFailure) {
-        if let Some(node) = self.nodes.get_mut(&node) {
-            node.failed(now_us, kind);
-        }
-    }
-
-    /// Records that the client stopped waiting for a read, because the call was cancelled or another copy of
-    /// the read was answered first. This doesn't count as a failure. `waited_us` is the time since the read
-    /// was sent. It is recorded as a latency if it is above the node's mean latency.
-    pub fn cancelled(&mut self, node: NodeId, now_us: u64, waited_us: u64) {
-        if let Some(node) = self.nodes.get_mut(&node) {
-            node.cancelled(now_us, waited_us);
+            node.read_ended(now_us, outcome);
         }
     }
 
@@ -223,8 +203,8 @@ impl Balancer {
         if policy == ReadPolicy::Leader
             && let Some(leader) = leader.filter(|leader| !tried.contains(&leader.node))
         {
-            let reason = SelectionReason { pool: CandidatePool::Leader, rule: SelectionRule::OnlyCandidate };
-            return Some(Selection { node: leader.node, probe: None, reason });
+            let rule = SelectionRule::OnlyCandidate;
+            return Some(Selection { node: leader.node, probe: None, pool: CandidatePool::Leader, rule });
         }
         self.eject_outliers(candidates, now_us);
         let (pool, nodes) = self.pool(policy, candidates, tried, now_us)?;
@@ -235,7 +215,7 @@ impl Balancer {
             let mut others = candidates.iter().map(|candidate| candidate.node).filter(|other| *other != node);
             others.find(|other| self.nodes.get_mut(other).is_some_and(|it| it.take_probe(now_us, random)))
         };
-        Some(Selection { node, probe, reason: SelectionReason { pool, rule } })
+        Some(Selection { node, probe, pool, rule })
     }
 
     fn count_read(&mut self, now_us: u64) {

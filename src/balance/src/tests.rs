@@ -2,7 +2,7 @@
 
 mod slow_reports;
 
-use super::selection::{CandidatePool, Criterion, SelectionReason, SelectionRule};
+use super::selection::{CandidatePool, Criterion, SelectionRule};
 use super::*;
 use kvorum_types::NodeId;
 
@@ -30,7 +30,7 @@ fn choose(balancer: &mut Balancer, now_us: u64, random: u64) -> Selection {
 /// Records a read at `node` that was answered at the time `now_us`.
 fn answer(balancer: &mut Balancer, node: NodeId, now_us: u64, latency_us: u64) {
     balancer.sent(node, now_us.saturating_sub(latency_us));
-    balancer.answered(node, now_us, latency_us, 0);
+    balancer.read_ended(node, now_us, ReadOutcome::Answered { latency_us: Some(latency_us), load: 0 });
 }
 
 fn answer_all(balancer: &mut Balancer, nodes: &[NodeId], now_us: u64, latency_us: u64) {
@@ -41,7 +41,7 @@ fn answer_all(balancer: &mut Balancer, nodes: &[NodeId], now_us: u64, latency_us
 
 fn fail(balancer: &mut Balancer, node: NodeId, now_us: u64, kind: ReadFailure) {
     balancer.sent(node, now_us);
-    balancer.failed(node, now_us, kind);
+    balancer.read_ended(node, now_us, ReadOutcome::Failed(kind));
 }
 
 /// Returns the load balancer of a client that has made 100 reads per second at every node for two seconds.
@@ -62,7 +62,7 @@ fn read_on(balancer: &mut Balancer, from_us: u64, turns: u64, slow: &[NodeId]) -
     for turn in 1..=turns {
         let now_us = from_us + turn * 10 * MS;
         if let Some(node) = choose(balancer, now_us, turn).probe {
-            balancer.probe_ended(node, now_us, ReadOutcome::Cancelled);
+            balancer.probe_ended(node, now_us, ReadOutcome::Cancelled { waited_us: 0 });
         }
         for node in [A, B, C] {
             answer(balancer, node, now_us, if slow.contains(&node) { 40 * MS } else { MS });
@@ -99,7 +99,7 @@ fn the_leader_policy_uses_other_replicas_only_if_necessary() {
     let mut ask = |candidates: &[Candidate], tried: &[NodeId], random| {
         balancer
             .choose(ReadPolicy::Leader, candidates, tried, 0, random)
-            .map(|selection| (selection.node, selection.reason.pool))
+            .map(|selection| (selection.node, selection.pool))
     };
     assert_eq!(ask(&three(), &[B, C], 0), Some((A, CandidatePool::Leader)));
     assert_eq!(ask(&three(), &[A], random(0, 0)), Some((B, CandidatePool::Healthy)));
@@ -117,9 +117,8 @@ fn unknown_nodes_are_chosen_equally() {
         for step in 0..2 {
             let selection = choose(&mut balancer, 0, random(first, step));
             let other = NodeId((first + step + 1) % 3 + 1);
-            let reason =
-                SelectionReason { pool: CandidatePool::Healthy, rule: SelectionRule::Random { other } };
-            assert_eq!(selection, Selection { node: NodeId(first + 1), probe: None, reason });
+            let (pool, rule) = (CandidatePool::Healthy, SelectionRule::Random { other });
+            assert_eq!(selection, Selection { node: NodeId(first + 1), probe: None, pool, rule });
         }
     }
 }
@@ -129,7 +128,7 @@ fn the_nearest_policy_leaves_the_zone_only_if_necessary() {
     let mut balancer = Balancer::default();
     let ask = |balancer: &mut Balancer, tried: &[NodeId], random| {
         let selection = balancer.choose(ReadPolicy::Nearest, &three(), tried, 9, random).unwrap();
-        (selection.node, selection.reason.pool)
+        (selection.node, selection.pool)
     };
     assert_eq!(ask(&mut balancer, &[], random(1, 0)), (B, CandidatePool::SameZone));
     assert_eq!(ask(&mut balancer, &[], random(2, 0)), (A, CandidatePool::SameZone));
@@ -146,16 +145,16 @@ fn failed_nodes_are_avoided_for_a_second_and_then_for_two() {
     let mut balancer = Balancer::default();
     choose(&mut balancer, 0, 0);
     fail(&mut balancer, A, 0, ReadFailure::Unreachable);
-    let reason = |pool, rule| SelectionReason { pool, rule };
-    let better = reason(CandidatePool::Healthy, SelectionRule::Better { than: A, by: Criterion::Failures });
-    let drawn = reason(CandidatePool::Healthy, SelectionRule::Random { other: B });
+    let pool = CandidatePool::Healthy;
+    let better = SelectionRule::Better { than: A, by: Criterion::Failures };
+    let drawn = SelectionRule::Random { other: B };
     assert_eq!(
         choose(&mut balancer, SECOND - 1, random(0, 0)),
-        Selection { node: B, probe: None, reason: better }
+        Selection { node: B, probe: None, pool, rule: better }
     );
     assert_eq!(
         choose(&mut balancer, SECOND, random(0, 0)),
-        Selection { node: A, probe: None, reason: drawn }
+        Selection { node: A, probe: None, pool, rule: drawn }
     );
     fail(&mut balancer, A, SECOND, ReadFailure::Unreachable);
     assert_eq!(choose(&mut balancer, 3 * SECOND - 1, random(0, 0)).node, B);
@@ -177,9 +176,9 @@ fn three_failures_in_a_row_eject_a_node_until_probes_succeed() {
         }
         // A failed probe resets the number of good probes to zero. A cancelled probe has no effect.
         let failed = ReadOutcome::Failed(ReadFailure::NoReply);
-        let good = ReadOutcome::Answered { latency_us: 300 * MS, load: 0 };
+        let good = ReadOutcome::Answered { latency_us: Some(300 * MS), load: 0 };
         let mut outcomes = vec![good; need - 1];
-        outcomes.extend([ReadOutcome::Cancelled, failed]);
+        outcomes.extend([ReadOutcome::Cancelled { waited_us: 0 }, failed]);
         outcomes.extend(vec![good; need]);
         for outcome in outcomes {
             assert_eq!(ejected(&balancer), [A]);
@@ -218,12 +217,12 @@ fn if_all_nodes_are_ejected_reads_serve_as_probes() {
     }
     assert_eq!(ejected(&balancer), [A, B, C]);
     let selection = choose(&mut balancer, now_us, random(1, 0));
-    assert_eq!((selection.node, selection.reason.pool), (B, CandidatePool::Untried));
+    assert_eq!((selection.node, selection.pool), (B, CandidatePool::Untried));
     answer(&mut balancer, B, now_us + 30 * MS, MS);
     let selection = choose(&mut balancer, now_us + 30 * MS, 0);
     assert_eq!(
-        (selection.node, selection.reason),
-        (B, SelectionReason { pool: CandidatePool::Healthy, rule: SelectionRule::OnlyCandidate })
+        (selection.node, selection.pool, selection.rule),
+        (B, CandidatePool::Healthy, SelectionRule::OnlyCandidate)
     );
 }
 
@@ -236,10 +235,10 @@ fn a_node_with_an_overdue_reply_is_avoided() {
     assert_eq!(choose(&mut balancer, 2 * SECOND + 6 * MS, random(0, 0)).node, A);
     let selection = choose(&mut balancer, 2 * SECOND + 6 * MS + 1, random(0, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (B, SelectionRule::Better { than: A, by: Criterion::Unanswered })
     );
-    balancer.answered(A, 2 * SECOND + 7 * MS, 7 * MS, 0);
+    balancer.read_ended(A, 2 * SECOND + 7 * MS, ReadOutcome::Answered { latency_us: Some(7 * MS), load: 0 });
     assert_eq!(choose(&mut balancer, 2 * SECOND + 7 * MS, random(0, 0)).node, A);
 }
 
@@ -285,7 +284,7 @@ fn clients_with_few_reads_avoid_slow_nodes_without_ejecting_them() {
     assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, now_us, random(1, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (C, SelectionRule::Better { than: B, by: Criterion::Latency })
     );
     // The recorded latency of `B` is halved every two seconds: from 40 ms to 5 ms after six seconds, which is
@@ -308,7 +307,7 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
             assert_eq!(probe, B);
             now_us = at_us + 2 * MS;
             answer_all(&mut balancer, &[A, C], now_us, MS);
-            balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: 2 * MS, load: 0 });
+            balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: Some(2 * MS), load: 0 });
             probes += 1;
         }
         // A node is also readmitted after three seconds without a bad probe.
@@ -330,7 +329,7 @@ fn a_bad_probe_cancels_eight_good_ones() {
     let runs = [1, 1, 1, 1, 1, 1, 1, 1, 1, 40, 1].map(|latency_ms| {
         let (_, at_us) = next_probe(&mut balancer, now_us).expect("a probe");
         now_us = at_us + latency_ms * MS;
-        balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: latency_ms * MS, load: 0 });
+        balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: Some(latency_ms * MS), load: 0 });
         choose(&mut balancer, now_us, 0);
         balancer.nodes[&B].ejected.expect("ejected").good_probes
     });
@@ -348,7 +347,7 @@ fn probes_are_rare_and_time_out() {
         selection
             .probe
             .into_iter()
-            .for_each(|node| balancer.probe_ended(node, now_us, ReadOutcome::Cancelled));
+            .for_each(|node| balancer.probe_ended(node, now_us, ReadOutcome::Cancelled { waited_us: 0 }));
         selection.probe.is_some()
     });
     let probes = probes.count();
@@ -385,7 +384,7 @@ fn a_readmitted_idle_node_does_not_turn_busy_ones_into_outliers() {
     (back..back + 90).for_each(|step| turn(&mut balancer, step * 10 * MS, 30, 1));
     assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, (back + 90) * 10 * MS, random(0, 0));
-    assert_eq!((selection.node, selection.reason.rule), (A, SelectionRule::Random { other: B }));
+    assert_eq!((selection.node, selection.rule), (A, SelectionRule::Random { other: B }));
 }
 
 #[test]
@@ -398,12 +397,12 @@ fn much_longer_queues_are_avoided() {
     balancer.sent(A, 0);
     let selection = choose(&mut balancer, 0, random(0, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (B, SelectionRule::Better { than: A, by: Criterion::Queue })
     );
     // The load that a node reports also affects the choice, but loses weight with time.
     balancer.sent(C, 0);
-    balancer.answered(C, 0, MS, 60);
+    balancer.read_ended(C, 0, ReadOutcome::Answered { latency_us: Some(MS), load: 60 });
     assert_eq!(choose(&mut balancer, 0, random(2, 0)).node, A);
     assert_eq!(choose(&mut balancer, 0, random(2, 1)).node, B);
     assert_eq!(choose(&mut balancer, 6 * SECOND, random(2, 1)).node, C);
@@ -415,7 +414,7 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
     let now_us = 2 * SECOND;
     choose(&mut balancer, now_us, 0);
     (0..50).for_each(|_| balancer.sent(A, now_us));
-    (0..50).for_each(|_| balancer.cancelled(A, now_us, 0));
+    (0..50).for_each(|_| balancer.read_ended(A, now_us, ReadOutcome::Cancelled { waited_us: 0 }));
     let info = |balancer: &mut Balancer, now_us| {
         choose(balancer, now_us, 0);
         balancer.nodes[&A].clone()
@@ -425,12 +424,12 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
         (at_once.in_flight, at_once.unanswered_us(now_us), at_once.latency_us(now_us).map(|us| us as u64)),
         (0, 0, Some(MS))
     );
-    balancer.cancelled(A, now_us, 0);
+    balancer.read_ended(A, now_us, ReadOutcome::Cancelled { waited_us: 0 });
     assert_eq!(info(&mut balancer, now_us).in_flight, 0);
     // The mean latency covers only about the last second, so a wait of half a second increases it
     // considerably.
     balancer.sent(A, now_us);
-    balancer.cancelled(A, now_us + SECOND / 2, SECOND / 2);
+    balancer.read_ended(A, now_us + SECOND / 2, ReadOutcome::Cancelled { waited_us: SECOND / 2 });
     let now_us = now_us + SECOND / 2;
     assert!(info(&mut balancer, now_us).latency_us(now_us) > Some((100 * MS) as f64));
 }
@@ -461,9 +460,9 @@ fn nodes_that_left_the_map_are_forgotten() {
     balancer.sent(B, 2 * SECOND);
     balancer.retain(&[A, C]);
     assert_eq!(balancer.nodes.keys().copied().collect::<Vec<_>>(), [A, C]);
-    balancer.answered(B, 2 * SECOND, MS, 9);
-    balancer.failed(B, 2 * SECOND, ReadFailure::NoReply);
-    balancer.probe_ended(B, 2 * SECOND, ReadOutcome::Cancelled);
+    balancer.read_ended(B, 2 * SECOND, ReadOutcome::Answered { latency_us: Some(MS), load: 9 });
+    balancer.read_ended(B, 2 * SECOND, ReadOutcome::Failed(ReadFailure::NoReply));
+    balancer.probe_ended(B, 2 * SECOND, ReadOutcome::Cancelled { waited_us: 0 });
     assert_eq!(balancer.nodes.len(), 2);
 }
 

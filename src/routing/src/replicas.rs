@@ -91,19 +91,12 @@ impl<'a> InFlightRead<'a> {
     fn ended(mut self, result: &LinkResult) {
         self.reported = true;
         let (replicas, now_us) = (self.replicas, self.replicas.now_us());
-        let latency_us = now_us.saturating_sub(self.sent_us);
+        let outcome = outcome_of(result, now_us.saturating_sub(self.sent_us));
         let mut balancer = replicas.balancer.lock();
-        match outcome_of(result, latency_us) {
-            ReadOutcome::Answered { load, .. } => {
-                match result {
-                    Ok(Reply::Get(_)) => balancer.answered(self.node, now_us, latency_us, load),
-                    _ => balancer.answered_without_latency(self.node, now_us),
-                }
-                let slow: Vec<NodeId> = load_report(result).1.iter().copied().map(NodeId).collect();
-                balancer.slow_nodes_reported(&slow, now_us);
-            }
-            ReadOutcome::Failed(kind) => balancer.failed(self.node, now_us, kind),
-            ReadOutcome::Cancelled => balancer.cancelled(self.node, now_us, latency_us),
+        balancer.read_ended(self.node, now_us, outcome);
+        if matches!(outcome, ReadOutcome::Answered { .. }) {
+            let slow: Vec<NodeId> = load_report(result).1.iter().copied().map(NodeId).collect();
+            balancer.slow_nodes_reported(&slow, now_us);
         }
     }
 }
@@ -112,24 +105,24 @@ impl Drop for InFlightRead<'_> {
     fn drop(&mut self) {
         if !self.reported {
             let now_us = self.replicas.now_us();
-            self.replicas.balancer.lock().cancelled(self.node, now_us, now_us.saturating_sub(self.sent_us));
+            let outcome = ReadOutcome::Cancelled { waited_us: now_us.saturating_sub(self.sent_us) };
+            self.replicas.balancer.lock().read_ended(self.node, now_us, outcome);
         }
     }
 }
 
 /// Returns what the result of a call says about the health of the node.
-fn outcome_of(result: &LinkResult, latency_us: u64) -> ReadOutcome {
+fn outcome_of(result: &LinkResult, took_us: u64) -> ReadOutcome {
     match result {
         Ok(Reply::Error(error)) => match ErrorKind::from_name(&error.kind) {
             Some(ErrorKind::Unavailable) if error.overloaded => ReadOutcome::Failed(ReadFailure::Overloaded),
             Some(ErrorKind::Unavailable) => ReadOutcome::Failed(ReadFailure::Stale),
             // An invalid or misrouted request says nothing about the node.
-            _ => ReadOutcome::Cancelled,
+            _ => ReadOutcome::Cancelled { waited_us: took_us },
         },
-        Ok(Reply::Get(_)) => ReadOutcome::Answered { latency_us, load: load_report(result).0 },
-        // Only the latencies of single-key gets can be compared. Other reads take longer at every replica, so a
-        // successful reply counts as fast.
-        Ok(_) => ReadOutcome::Answered { latency_us: 0, load: load_report(result).0 },
+        Ok(Reply::Get(_)) => ReadOutcome::Answered { latency_us: Some(took_us), load: load_report(result).0 },
+        // Only the latencies of single-key gets can be compared.
+        Ok(_) => ReadOutcome::Answered { latency_us: None, load: load_report(result).0 },
         Err(LinkError::NotSent(_)) => ReadOutcome::Failed(ReadFailure::Unreachable),
         Err(LinkError::Unknown(_)) => ReadOutcome::Failed(ReadFailure::NoReply),
     }
@@ -248,7 +241,7 @@ impl ConnectionState {
         build: &dyn Fn(Option<v1::Header>) -> Option<Request>,
     ) {
         let Some(request) = build(Some(self.header(None, PROBE_TIMEOUT))) else {
-            return self.replicas.probe_ended(target.node, ReadOutcome::Cancelled);
+            return self.replicas.probe_ended(target.node, ReadOutcome::Cancelled { waited_us: 0 });
         };
         let (shared, target) = (Arc::clone(self), target.clone());
         tokio::spawn(async move {

@@ -189,8 +189,7 @@ impl ConnectionState {
             };
             tracing::debug!(node = target.node.0, addr = &*target.addr, ?failure, "an attempt failed");
             write_limit = next_write_limit(write_limit, now.elapsed());
-            let is_overload =
-                matches!(&failure, AttemptFailure::ErrorReply { error, .. } if error.overloaded);
+            let is_overload = failure.error.overloaded;
             // An overloaded leader is still the leader. Searching for another one would only add load.
             if !is_overload || read.is_some() {
                 self.record_failure(target, &failure, &mut tried);
@@ -250,22 +249,15 @@ impl ConnectionState {
     /// Returns the node's reply, or an [`AttemptFailure`] if there is no reply or if the reply is an error.
     /// If the error contains a hint about the shard or its leader, updates the cached map.
     fn classify(&self, target: &RequestTarget, result: LinkResult) -> Result<Reply, AttemptFailure> {
-        match result {
-            Ok(Reply::Error(error)) => {
-                let error = convert::error_from_proto(error);
-                let shard = target.shard.as_ref().map(|(id, _)| *id);
-                let names_leader =
-                    error.moved.as_ref().is_some_and(|moved| self.map.apply_hint(shard, moved));
-                Err(AttemptFailure::ErrorReply { error, names_leader })
-            }
-            Ok(reply) => Ok(reply),
-            Err(LinkError::NotSent(reason)) => {
-                Err(AttemptFailure::NotSent(format!("{}: {reason}", target.addr)))
-            }
-            Err(LinkError::Unknown(reason)) => {
-                Err(AttemptFailure::NoReply(format!("{}: {reason}", target.addr)))
-            }
-        }
+        let error = match result {
+            Ok(Reply::Error(error)) => convert::error_from_proto(error),
+            Ok(reply) => return Ok(reply),
+            Err(LinkError::NotSent(reason)) => Error::unavailable(format!("{}: {reason}", target.addr)),
+            Err(LinkError::Unknown(reason)) => Error::undetermined(format!("{}: {reason}", target.addr)),
+        };
+        let shard = target.shard.as_ref().map(|(id, _)| *id);
+        let names_leader = error.moved.as_ref().is_some_and(|moved| self.map.apply_hint(shard, moved));
+        Err(AttemptFailure { error, names_leader })
     }
 
     /// Updates the map and the list of tried nodes after a failure.
@@ -275,36 +267,20 @@ impl ConnectionState {
         failure: &AttemptFailure,
         tried: &mut Vec<NodeId>,
     ) {
-        let (node_failed, names_leader) = match failure {
-            AttemptFailure::NotSent(_) | AttemptFailure::NoReply(_) => (true, false),
-            AttemptFailure::ErrorReply { error, names_leader } => (
-                matches!(error.kind, ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Undetermined),
-                *names_leader,
-            ),
-        };
-        if names_leader {
+        let node_failed =
+            matches!(failure.error.kind, ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Undetermined);
+        if failure.names_leader {
             // Allow all nodes again, because the new leader may be a node that was tried before its election.
             tried.clear();
         }
         if node_failed {
             tried.push(target.node);
         }
-        if node_failed && !names_leader {
+        if node_failed && !failure.names_leader {
             if let Some((shard, _)) = &target.shard {
                 self.map.forget_leader(*shard, target.node);
             }
             self.refresh_map();
-        }
-    }
-
-    /// Refreshes the map in the background, unless a refresh is already running.
-    pub fn refresh_map(self: &Arc<Self>) {
-        if self.map.begin_refresh() {
-            let shared = Arc::clone(self);
-            tokio::spawn(async move {
-                shared.map.refresh().await;
-                shared.replicas.retain(&shared.map.router().nodes());
-            });
         }
     }
 

@@ -29,16 +29,11 @@ const MAX_HOPS: u32 = 3;
 const MAX_RENEWALS: u32 = 3;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AttemptFailure {
-    /// The request never reached a node.
-    NotSent(String),
-    /// The request may have reached a node, but there was no reply.
-    NoReply(String),
-    ErrorReply {
-        error: Error,
-        /// Whether the error contains a hint that names the leader.
-        names_leader: bool,
-    },
+pub struct AttemptFailure {
+    /// The node's error. Without a reply, `Unavailable` if the request never reached a node, and otherwise `Undetermined`.
+    pub error: Error,
+    /// Whether the error contains a hint that names the leader.
+    pub names_leader: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -99,14 +94,7 @@ impl<'a> Attempts<'a> {
 
     /// Decides what to do after a failure. `jitter` is a random number from 0 to 1.
     pub fn on_failure(&mut self, failure: AttemptFailure, jitter: f64) -> RetryDecision {
-        let (error, names_leader) = match failure {
-            AttemptFailure::NotSent(why) => (Error::unavailable(why), false),
-            AttemptFailure::NoReply(why) => {
-                self.no_reply.get_or_insert_with(|| why.clone());
-                (Error::unavailable(why), false)
-            }
-            AttemptFailure::ErrorReply { error, names_leader } => (error, names_leader),
-        };
+        let AttemptFailure { error, names_leader } = failure;
         let decision = match self.decide(&error, names_leader, jitter) {
             // Add jitter to the node's recommendation too, so that rejected clients don't all return together.
             RetryDecision::After(pause) => {
@@ -215,20 +203,18 @@ mod tests {
     const ID: RequestId = RequestId { seen_ts: kvorum_types::Timestamp(1), unique: 1 };
 
     fn error_reply(kind: ErrorKind) -> AttemptFailure {
-        AttemptFailure::ErrorReply { error: Error::new(kind, "test"), names_leader: false }
+        AttemptFailure { error: Error::new(kind, "test"), names_leader: false }
     }
 
     fn no_reply() -> AttemptFailure {
-        AttemptFailure::NoReply("the stream broke".into())
+        AttemptFailure { error: Error::undetermined("the stream broke"), names_leader: false }
     }
 
     #[test]
     fn only_a_few_hints_in_a_row_are_followed_immediately() {
         let mut attempts = Attempts::new(SendMode::Write);
-        let moved = || AttemptFailure::ErrorReply {
-            error: Error::moved("elsewhere", Moved::default()),
-            names_leader: true,
-        };
+        let moved =
+            || AttemptFailure { error: Error::moved("elsewhere", Moved::default()), names_leader: true };
         for _ in 0..MAX_HOPS {
             assert_eq!(attempts.on_failure(moved(), 0.0), RetryDecision::Now);
         }
@@ -241,14 +227,14 @@ mod tests {
     fn backoff_doubles_up_to_the_maximum() {
         let mut attempts = Attempts::new(SendMode::LeaderRead);
         let waits: Vec<_> = (0..8)
-            .map(|_| match attempts.on_failure(AttemptFailure::NotSent("down".into()), 1.0) {
+            .map(|_| match attempts.on_failure(error_reply(ErrorKind::Unavailable), 1.0) {
                 RetryDecision::After(wait) => wait.as_millis(),
                 other => panic!("{other:?}"),
             })
             .collect();
         assert_eq!(waits, [8, 16, 32, 64, 128, 250, 250, 250]);
         assert_eq!(
-            attempts.on_failure(AttemptFailure::NotSent("down".into()), 0.0),
+            attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.0),
             RetryDecision::After(Duration::from_millis(125))
         );
     }
@@ -257,7 +243,6 @@ mod tests {
     fn writes_are_undetermined_only_after_an_attempt_without_a_reply() {
         let mut attempts = Attempts::new(SendMode::Write);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
-        attempts.on_failure(AttemptFailure::NotSent("refused".into()), 0.5);
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
         assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
@@ -332,7 +317,7 @@ mod tests {
     fn aborted_commits_are_retried_only_if_an_earlier_attempt_may_take_effect() {
         let conflict = |is_final| {
             let conflict = Conflict { reason: ConflictReason::Locked, key: None, ts: None, is_final };
-            AttemptFailure::ErrorReply { error: Error::conflict("locked", conflict), names_leader: false }
+            AttemptFailure { error: Error::conflict("locked", conflict), names_leader: false }
         };
         for is_final in [false, true] {
             let decision = Attempts::new(SendMode::Commit(ID)).on_failure(conflict(is_final), 0.5);
@@ -357,7 +342,7 @@ mod tests {
         let error = Error::conflict("duplicate", conflict);
         let mut attempts = Attempts::new(SendMode::Write);
         attempts.on_failure(no_reply(), 0.5);
-        let decision = attempts.on_failure(AttemptFailure::ErrorReply { error, names_leader: false }, 0.5);
+        let decision = attempts.on_failure(AttemptFailure { error, names_leader: false }, 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.is_duplicate()));
     }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
 use crate::router::{Destination, RequestTarget, ShardRouter};
-use crate::{Dialer, Link};
+use crate::{ConnectionState, Dialer, Link};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
@@ -161,19 +161,22 @@ impl MapCache {
         *router = Arc::new(new);
         Ok(())
     }
+}
 
-    /// Returns whether the caller should refresh the map. If so, the caller must call
-    /// [`refresh`](Self::refresh). Returns false while another refresh is running.
-    pub fn begin_refresh(&self) -> bool {
-        !self.refreshing.swap(true, Ordering::AcqRel)
-    }
-
-    /// Refreshes the map, after [`begin_refresh`](Self::begin_refresh) returned true.
-    pub async fn refresh(&self) {
-        if let Err(error) = self.fetch(Instant::now() + REFRESH_TIMEOUT).await {
-            tracing::debug!(%error, "the shard map could not be refreshed");
+impl ConnectionState {
+    /// Refreshes the map in the background, unless a refresh is already running.
+    pub fn refresh_map(self: &Arc<Self>) {
+        if self.map.refreshing.swap(true, Ordering::AcqRel) {
+            return;
         }
-        sleep(REFRESH_PAUSE).await;
-        self.refreshing.store(false, Ordering::Release);
+        let shared = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Err(error) = shared.map.fetch(Instant::now() + REFRESH_TIMEOUT).await {
+                tracing::debug!(%error, "the shard map could not be refreshed");
+            }
+            sleep(REFRESH_PAUSE).await;
+            shared.map.refreshing.store(false, Ordering::Release);
+            shared.replicas.retain(&shared.map.router().nodes());
+        });
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use derive_more::{Display, From};
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
@@ -20,19 +21,10 @@ macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+        #[derive(derive_more::Debug, Display)]
+        #[debug("{}({_0:032x})", stringify!($name))]
+        #[display("{_0:032x}")]
         pub struct $name(pub u128);
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{:032x}", self.0)
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}({self})", stringify!($name))
-            }
-        }
     };
 }
 
@@ -52,16 +44,10 @@ macro_rules! number_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(
-            Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default, Serialize, Deserialize,
+            Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default, From, Serialize, Deserialize,
         )]
         #[serde(transparent)]
         pub struct $name(pub u64);
-
-        impl From<u64> for $name {
-            fn from(id: u64) -> Self {
-                Self(id)
-            }
-        }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -93,7 +79,11 @@ impl ShardId {
 
 /// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
 /// in docs/architecture/rules.md).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Debug, Display, Serialize, Deserialize,
+)]
+#[debug("{seen_ts}-{unique:032x}")]
+#[display("{seen_ts}-{unique:032x}")]
 pub struct RequestId {
     /// The newest oracle timestamp that the client had received when it created the id. It never comes from
     /// the client's own clock. All effects of the request have later commit timestamps. If a key has not
@@ -102,18 +92,6 @@ pub struct RequestId {
     /// A number that distinguishes requests with the same `seen_ts`. It contains random bits, so that clients
     /// don't choose the same number.
     pub unique: u128,
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:032x}", self.seen_ts, self.unique)
-    }
-}
-
-impl fmt::Debug for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
 }
 
 /// The id of a transaction. Its `seen_ts` is the start timestamp.

@@ -1,7 +1,5 @@
 //! The cluster version, which determines the formats that nodes may use.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// Determines which commands and formats the nodes of a cluster may use.
@@ -12,7 +10,9 @@ use serde::{Deserialize, Serialize};
 ///
 /// To introduce a format that older nodes can't read, add a constant, make it [`NEWEST`](Self::NEWEST), and
 /// write the format only if the cluster has at least this version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, derive_more::Display, Serialize, Deserialize,
+)]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
@@ -46,11 +46,5 @@ impl ClusterVersion {
 impl Default for ClusterVersion {
     fn default() -> Self {
         Self::OLDEST
-    }
-}
-
-impl fmt::Display for ClusterVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

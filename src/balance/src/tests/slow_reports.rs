@@ -21,15 +21,12 @@ fn is_reported_slow(balancer: &Balancer, node: NodeId, now_us: u64) -> bool {
 fn nodes_reported_as_slow_are_avoided_until_the_reports_stop() {
     let mut balancer = warmed_up();
     balancer.slow_nodes_reported(&[B], 3 * SECOND);
-    let reason = SelectionReason {
-        pool: CandidatePool::Healthy,
-        rule: SelectionRule::Better { than: B, by: Criterion::ReportedSlow },
-    };
+    let rule = SelectionRule::Better { than: B, by: Criterion::ReportedSlow };
     let selection = choose(&mut balancer, 3 * SECOND, random(1, 0));
-    assert_eq!((selection.node, selection.reason), (C, reason));
+    assert_eq!((selection.node, selection.pool, selection.rule), (C, CandidatePool::Healthy, rule));
     // The balancer compares two random nodes. If the first one is `A`, the second one is never `B`, because
     // `B` is reported as slow.
-    let beside_a = [0, 1, 2, 3].map(|step| choose(&mut balancer, 3 * SECOND, random(0, step)).reason.rule);
+    let beside_a = [0, 1, 2, 3].map(|step| choose(&mut balancer, 3 * SECOND, random(0, step)).rule);
     assert_eq!(beside_a, [SelectionRule::Random { other: C }; 4]);
     assert!(is_reported_slow(&balancer, B, 13 * SECOND - 1) && !is_reported_slow(&balancer, B, 13 * SECOND));
     // Each reply contains a report. After a second without replies, a single report is enough to change
@@ -90,7 +87,7 @@ fn slow_nodes_are_used_if_the_others_are_not_better() {
     (0..12).for_each(|_| busy.sent(A, 3 * SECOND));
     let selection = choose(&mut busy, 3 * SECOND, random(0, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (B, SelectionRule::Better { than: A, by: Criterion::Queue })
     );
     busy.slow_nodes_reported(&[B], 3 * SECOND);
@@ -99,13 +96,13 @@ fn slow_nodes_are_used_if_the_others_are_not_better() {
     assert!(!is_reported_slow(&busy, C, 3 * SECOND) && is_reported_slow(&busy, B, 3 * SECOND));
     let selection = choose(&mut busy, 3 * SECOND, random(1, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (C, SelectionRule::Better { than: B, by: Criterion::ReportedSlow })
     );
     fail(&mut balancer, A, 3 * SECOND, ReadFailure::Overloaded);
     let selection = choose(&mut balancer, 3 * SECOND, random(0, 0));
     assert_eq!(
-        (selection.node, selection.reason.rule),
+        (selection.node, selection.rule),
         (B, SelectionRule::Better { than: A, by: Criterion::Failures })
     );
     balancer.slow_nodes_reported(&[A, B, C], 4 * SECOND);
@@ -120,7 +117,7 @@ fn clients_leave_their_zone_if_its_nodes_are_slow() {
         let selection =
             balancer.choose(ReadPolicy::Nearest, &three(), &[], 3 * SECOND, random).expect("a node");
         balancer = warmed_up();
-        (selection.node, selection.reason.pool)
+        (selection.node, selection.pool)
     };
     assert_eq!(
         [0, 1].map(|first| ask(&[], random(first, 0))),

@@ -276,10 +276,8 @@ impl ChangeStream {
     ///
     /// As for [`recv`](Self::recv). After an error, further calls return `None`.
     pub fn try_recv(&mut self) -> Option<Result<Delivery>> {
-        if self.events.is_empty()
-            && let Ok(batch) = self.batches.try_recv()
-        {
-            match batch {
+        if self.events.is_empty() {
+            match self.batches.try_recv().ok()? {
                 Ok(batch) => self.events.extend(batch),
                 Err(error) => return Some(Err(error)),
             }

@@ -23,20 +23,15 @@ use kvorum_types::{ClusterId, Error, KeyRange, Record, Result};
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The reason why a batch was not committed, or why its outcome is unknown.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum BatchError {
     /// The stored checkpoint differs from the expected one, because an earlier transaction with an unknown
     /// outcome was committed. Contains the stored checkpoint.
     CheckpointMoved(ProjectionCheckpoint),
     /// The transaction exceeds a limit.
     TooLarge(Error),
+    #[from]
     Error(Error),
-}
-
-impl From<Error> for BatchError {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
 }
 
 /// Executes the transactions of a projection, and keeps track of its stored checkpoint.

@@ -113,11 +113,8 @@ pub(super) struct TxnBuffer {
     reads: BTreeSet<Bytes>,
     /// For each scan, the part of its range that was returned so far.
     ranges: Vec<KeyRange>,
-    /// The sagas that start when the transaction is committed.
-    starts: Vec<v1::SagaStart>,
-    /// The saga step that the transaction executes, if any.
-    step: Option<v1::SagaStepDone>,
-    workflows: Vec<v1::WorkflowOperation>,
+    /// The operations on sagas and workflows. [`end`](Self::end) adds the reads and writes.
+    commit: v1::CommitRequest,
     /// The total size of keys and values in bytes, without the ranges.
     bytes: usize,
 }
@@ -158,8 +155,7 @@ impl TxnBuffer {
     }
 
     fn has_effects(&self) -> bool {
-        !(self.writes.is_empty() && self.starts.is_empty() && self.workflows.is_empty())
-            || self.step.is_some()
+        !self.writes.is_empty() || self.commit != v1::CommitRequest::default()
     }
 
     pub(super) fn may_write(&self) -> bool {
@@ -194,20 +190,20 @@ impl TxnBuffer {
     pub(super) fn start_saga(&mut self, start: v1::SagaStart) -> Result<()> {
         self.check_writable(|| "start a saga".into())?;
         self.bytes += start.id.len() + start.input.len();
-        self.starts.push(start);
+        self.commit.saga_starts.push(start);
         self.check_limits()
     }
 
     pub(super) fn add_workflow_operation(&mut self, operation: v1::WorkflowOperation) -> Result<()> {
         self.check_writable(|| "change a workflow".into())?;
         self.bytes += validate::workflow_operation(&operation)?;
-        self.workflows.push(operation);
+        self.commit.workflow_operations.push(operation);
         self.check_limits()
     }
 
     pub(super) fn set_step(&mut self, step: v1::SagaStepDone) {
         self.bytes += step.output.len();
-        self.step = Some(step);
+        self.commit.saga_step = Some(step);
     }
 
     /// For each key, returns the transaction's own write, or `None` if the transaction has not written to the
@@ -276,8 +272,7 @@ impl TxnBuffer {
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
         let ended = std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
-        let Self { writes, reads, ranges, starts, step, workflows, .. } =
-            ended.has_effects().then_some(ended)?;
+        let Self { writes, reads, ranges, commit, .. } = ended.has_effects().then_some(ended)?;
         let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
         let alone = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
@@ -285,10 +280,7 @@ impl TxnBuffer {
             read_keys: reads.into_iter().filter(alone).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
-            saga_starts: starts,
-            saga_step: step,
-            workflow_operations: workflows,
-            ..Default::default()
+            ..commit
         })
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::Connection;
 use crate::request::{SendMode, expect_reply};
-use crate::router::{Destination, RequestTarget};
+use crate::router::Destination;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -14,11 +14,9 @@ impl Connection {
     /// Sends `body` to a feature on the leader of the shard that contains the internal key `key`, and returns its reply.
     /// The call is retried, so it must be idempotent.
     pub async fn call_feature(&self, feature: &str, key: Bytes, body: Bytes) -> Result<Bytes> {
-        let request = v1::FeatureRequest { header: None, feature: feature.into(), key, body };
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Feature(v1::FeatureRequest { header, ..request.clone() }))
-        };
-        let destination = Destination::Internal(&request.key);
-        expect_reply!(self.send_with(SendMode::Idempotent, destination, &build).await?, Reply::Feature)
+        let request = v1::FeatureRequest { header: None, feature: feature.into(), key: key.clone(), body };
+        let reply =
+            self.send(SendMode::Idempotent, Destination::Internal(&key), &Request::Feature(request)).await?;
+        expect_reply!(reply, Reply::Feature)
     }
 }

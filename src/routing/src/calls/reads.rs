@@ -1,7 +1,6 @@
 //! Read levels, and reads of several keys by shard.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -14,7 +13,7 @@ use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
-use kvorum_types::{Error, NodeId, ReadAt, Record, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, NodeId, ReadAt, Record, Result, Timestamp};
 
 impl Connection {
     /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
@@ -99,13 +98,11 @@ impl ConnectionState {
         reading: ReadRouting<'_>,
         until: Instant,
     ) -> Result<Option<v1::GetManyReply>> {
-        let split = AtomicBool::new(false);
         let (at_ts, max_staleness_ms) = level_to_proto(at);
         let build = |header, target: &RequestTarget| {
             if let Some((_, range)) = &target.shard
                 && !group.iter().all(|index| range.contains(&user_key(&keys[*index])))
             {
-                split.store(true, Ordering::Relaxed);
                 return Err(Error::moved("the keys are no longer in one shard", Default::default()));
             }
             let keys = group.iter().map(|index| keys[*index].clone()).collect();
@@ -126,7 +123,8 @@ impl ConnectionState {
                 reply.records.len()
             ))),
             Ok(_) => Err(unexpected_reply()),
-            Err(_) if split.load(Ordering::Relaxed) => Ok(None),
+            // This error comes from `build`, because `send` retries after a node's `Moved`.
+            Err(error) if error.kind == ErrorKind::Moved => Ok(None),
             Err(error) => Err(error),
         }
     }
