@@ -1,6 +1,6 @@
 //! The simulated timestamp oracle: the real state machine on two nodes with different clocks.
 
-use kvorum_core::oracle::{Block, CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
+use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_types::Timestamp;
 
 pub struct SimOracle {
@@ -59,8 +59,8 @@ impl SimOracle {
         *ahead = ahead.saturating_sub(ms);
     }
 
-    /// Allocates timestamps. Raises the ceiling first if necessary.
-    pub fn allocate(&mut self, count: usize) -> Block {
+    /// Allocates timestamps, and returns the first one. Raises the ceiling if necessary.
+    pub fn allocate(&mut self, count: usize) -> Timestamp {
         self.clock.advance_to(PhysicalMs::from_unix_ms(self.wall()), self.true_ms);
         let now = self.clock.now(self.true_ms);
         let count = count as u64;
@@ -69,8 +69,8 @@ impl SimOracle {
                 self.ceiling = self.ceiling.max(to);
                 self.oracle.raise_ceiling(to);
             }
-            if let Ok(block) = self.oracle.allocate(now, count) {
-                return block;
+            if let Ok(first) = self.oracle.allocate(now, count) {
+                return first;
             }
         }
     }

@@ -20,8 +20,8 @@ use crate::stored_rows::{NumberedRows, bounds};
 use crate::world;
 use kvorum_platform::reached;
 use kvorum_storage::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, GcState, RowIter,
-    SharedEngine, StagedName, Staging, View, ViewReach, WriteBatch, not_cached, out_of_order,
+    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, RowIter, SharedEngine, StagedName,
+    Staging, View, ViewReach, WriteBatch, not_cached, out_of_order,
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -110,10 +110,6 @@ impl SimulatedEngine {
 }
 
 impl Engine for SimulatedEngine {
-    fn view(&self) -> Box<dyn View + '_> {
-        self.view_of(ViewReach::Disk)
-    }
-
     fn view_of(&self, reach: ViewReach) -> Box<dyn View + '_> {
         let mut rows = self.rows.lock();
         let (batch, damaged_key) = (rows.last_batch, rows.damaged_key.clone());
@@ -179,22 +175,18 @@ impl Engine for SimulatedEngine {
         Ok(())
     }
 
-    fn discard_staged_except(&self, keep: &[StagedName]) -> Result<()> {
+    fn discard_all_staged(&self) -> Result<()> {
         change_files("discard staged rows", 0)?;
-        self.rows.lock().staged.retain(|name, _| keep.contains(name));
+        self.rows.lock().staged.clear();
         Ok(())
     }
 
-    fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>) {
-        self.gc.set(policy);
+    fn gc(&self) -> &GcState {
+        &self.gc
     }
 
     fn on_corruption(&self, handler: CorruptionHandler) {
         self.on_corruption.get_or_init(|| handler);
-    }
-
-    fn pause_gc(&self) -> GcPause {
-        self.gc.pause()
     }
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {

@@ -33,7 +33,7 @@ impl FileSystem for SimulatedFileSystem {
         if mode == OpenMode::Truncate {
             contents.lock().set_length(0);
         }
-        Ok(FileHandle::Simulated(Box::new(SimulatedFile(contents))))
+        Ok(Box::new(SimulatedFile(contents)))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use kvorum_rpc::convert::{self, ScanQuery, ValidatedRequest, WriteKind};
+use kvorum_rpc::convert::{self, ScanQuery, ValidatedRequest};
 use kvorum_rpc::v1::cluster_server::{Cluster, ClusterServer};
 use kvorum_rpc::v1::kv_server::{Kv, KvServer};
 use kvorum_rpc::v1::session_reply::Reply;
@@ -191,11 +191,11 @@ impl FakeState {
         let header = convert::header_of(&request)?;
         header.check_cluster(CLUSTER.parse()?)?;
         Ok(match convert::validate_request(request)? {
-            ValidatedRequest::Write { kind, operation } => {
+            ValidatedRequest::Write(operation) => {
                 for key in operation.keys() {
                     self.check_leader(node, key)?;
                 }
-                return self.write(kind, header.id, &operation);
+                return self.write(header.id, &operation);
             }
             ValidatedRequest::Get { key, at } => {
                 self.check_replica(node, &key)?;
@@ -217,9 +217,9 @@ impl FakeState {
                 Reply::GetMany(convert::get_many_reply(records, at, vec![read_info(node, at)]))
             }
             ValidatedRequest::ScanPage(scan) => self.page(node, scan)?,
-            ValidatedRequest::Commit { id_unique, start_ts, part, .. } => {
+            ValidatedRequest::Commit { id, part, .. } => {
                 self.check_leader(node, part.writes[0].key())?;
-                self.commit(RequestId { seen_ts: start_ts, unique: id_unique }, &part)?
+                self.commit(id, &part)?
             }
             ValidatedRequest::Timestamp => {
                 self.timestamps += 1;
@@ -242,18 +242,18 @@ impl FakeState {
         versions.iter().rev().find(|(ts, _)| *ts <= at).and_then(|(_, record)| record.clone())
     }
 
-    fn write(&mut self, kind: WriteKind, id: Option<RequestId>, operation: &Operation) -> Result<Reply> {
+    fn write(&mut self, id: Option<RequestId>, operation: &Operation) -> Result<Reply> {
         let id = id.ok_or_else(|| Error::invalid("a client's write has an id"))?;
         self.ids.push(id);
         if let Some(outcome) = self.outcomes.get(&id) {
-            return convert::write_reply(kind, outcome.clone());
+            return convert::write_reply(operation, outcome.clone());
         }
         let ts = self.next_ts();
         assert!(id.seen_ts < ts, "the id contains a timestamp from the future");
         let outcome = self.apply(ts, operation);
         self.effects += 1;
         self.outcomes.insert(id, outcome.clone());
-        convert::write_reply(kind, outcome)
+        convert::write_reply(operation, outcome)
     }
 
     fn set(&mut self, ts: Timestamp, key: &Bytes, value: Option<Bytes>) -> (u64, Timestamp) {

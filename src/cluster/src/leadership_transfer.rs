@@ -34,7 +34,7 @@ pub async fn transfer_all(host: &Host) {
 
 /// Different shards start with different voters, so that no single node takes over all of them.
 async fn transfer(group: Arc<Group>) -> bool {
-    let mut voters = group.status().voters;
+    let mut voters = group.members().voters;
     voters.retain(|voter| *voter != group.node());
     let first = group.id().0 as usize % voters.len().max(1);
     voters.rotate_left(first);

@@ -3,13 +3,13 @@
 //! A new replica of an existing shard starts empty. It serves requests only after it has received its data
 //! from the shard's leader.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_node::member::{Member, upgrade};
+use kvorum_node::member::Member;
 use kvorum_node::oracle_client::OracleClient;
 use kvorum_pacing::Backoff;
 use kvorum_raft::{Group, NewShard, Vote, task};
@@ -21,14 +21,14 @@ use kvorum_types::{Error, KeyRange, Result, ShardId};
 const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct ReplicaManager {
-    member: Weak<Member>,
+    member: Arc<Member>,
     oracle: Arc<OracleClient>,
     context: ReplicaContext,
 }
 
 impl ReplicaManager {
     pub fn new(member: &Arc<Member>, oracle: Arc<OracleClient>, context: ReplicaContext) -> Arc<Self> {
-        Arc::new(Self { member: Arc::downgrade(member), oracle, context })
+        Arc::new(Self { member: member.clone(), oracle, context })
     }
 
     /// Starts all replicas that are stored on this node.
@@ -37,8 +37,8 @@ impl ReplicaManager {
     ///
     /// `Corrupt` if a replica can't be read.
     pub async fn open_all(self: &Arc<Self>) -> Result<()> {
-        for group in upgrade(&self.member)?.host().open_groups().await? {
-            self.start(group)?;
+        for group in self.member.host().open_groups().await? {
+            self.start(group);
         }
         Ok(())
     }
@@ -47,41 +47,41 @@ impl ReplicaManager {
     /// another one absorbs. Runs until the node stops.
     pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
         loop {
-            let Ok(member) = upgrade(&self.member) else { return };
             let new = tokio::select! {
                 () = stopping.cancelled() => return,
-                new = member.host().next_new_shard() => new,
-                absorbed = member.host().next_absorbed() => {
-                    if let Err(error) = self.remove_absorbed(&member, absorbed).await {
+                new = self.member.host().next_new_shard() => new,
+                absorbed = self.member.host().next_absorbed() => {
+                    if let Err(error) = self.remove_absorbed(absorbed).await {
                         tracing::error!(shard = %absorbed, %error, "can't remove a replica after a merge; retrying");
                         tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
                     }
                     continue;
                 }
             };
-            if let Err(error) = self.start_new(&member, new).await {
+            if let Err(error) = self.start_new(new).await {
                 tracing::warn!(shard = %new.id, %error, "can't start a new shard; retrying");
                 tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
             }
         }
     }
 
-    async fn start_new(self: &Arc<Self>, member: &Arc<Member>, new: NewShard) -> Result<()> {
-        let _guard = member.replica_changes.lock().await;
+    async fn start_new(self: &Arc<Self>, new: NewShard) -> Result<()> {
+        let _guard = self.member.replica_changes.lock().await;
         // Protect the shard before `open_new_shard` removes it from the list of new shards. Otherwise,
         // garbage collection could delete files with rows that the shard still needs.
         self.context.gc_watermarks.protect_new(new.id);
-        self.start(member.host().open_new_shard(new).await?)
+        self.start(self.member.host().open_new_shard(new).await?);
+        Ok(())
     }
 
-    async fn remove_absorbed(&self, member: &Arc<Member>, shard: ShardId) -> Result<()> {
-        let _guard = member.replica_changes.lock().await;
-        member.replicas().remove(shard);
+    async fn remove_absorbed(&self, shard: ShardId) -> Result<()> {
+        let _guard = self.member.replica_changes.lock().await;
+        self.member.replicas().remove(shard);
         // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
         // states.
-        let groups = member.host().all_groups().into_iter().filter(|group| group.id() != shard);
+        let groups = self.member.host().all_groups().into_iter().filter(|group| group.id() != shard);
         let states: Vec<_> = groups.map(|group| (group.id(), group.state())).collect();
-        member.host().remove_absorbed(shard).await?;
+        self.member.host().remove_absorbed(shard).await?;
         for (other, state) in states {
             self.context.gc_watermarks.publish(other, state.retention());
         }
@@ -96,10 +96,9 @@ impl ReplicaManager {
     ///
     /// The errors of `Host::remove_leftover`.
     pub async fn remove_leftover(&self, shard: ShardId) -> Result<()> {
-        let member = upgrade(&self.member)?;
-        let _guard = member.replica_changes.lock().await;
-        member.replicas().remove(shard);
-        member.host().remove_leftover(shard).await?;
+        let _guard = self.member.replica_changes.lock().await;
+        self.member.replicas().remove(shard);
+        self.member.host().remove_leftover(shard).await?;
         self.context.gc_watermarks.forget(shard);
         tracing::info!(%shard, "removed a replica that had missed a merge");
         Ok(())
@@ -113,9 +112,8 @@ impl ReplicaManager {
     /// `Unavailable` if the node is stopping, or if it still has rows in the range; see
     /// [`Host::create_empty_replica`](kvorum_raft::Host::create_empty_replica). Errors of the store.
     pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
-        let member = upgrade(&self.member)?;
-        let _guard = member.replica_changes.lock().await;
-        if let Some(existing) = member.host().all_groups().iter().find(|group| group.id() == shard) {
+        let _guard = self.member.replica_changes.lock().await;
+        if let Some(existing) = self.member.host().all_groups().iter().find(|group| group.id() == shard) {
             if existing.replica().has_diverged() {
                 return Err(Error::unavailable(format!(
                     "this node still has a replica of shard {shard} with wrong data: wait until it has been removed"
@@ -124,10 +122,11 @@ impl ReplicaManager {
             return Ok(());
         }
         self.context.gc_watermarks.protect_new(shard);
-        let created = member.host().create_empty_replica(shard, range).await;
+        let created = self.member.host().create_empty_replica(shard, range).await;
         let group = created.inspect_err(|_| self.context.gc_watermarks.forget(shard))?;
         tracing::info!(%shard, "created an empty replica");
-        self.start(group)
+        self.start(group);
+        Ok(())
     }
 
     /// Removes this node's replica of a shard if the node is not a member of the shard's group.
@@ -141,22 +140,21 @@ impl ReplicaManager {
         shard: ShardId,
         is_removed: impl Fn() -> BoxFuture<'static, Result<Option<Vote>>> + Send + Sync,
     ) -> Result<()> {
-        let member = upgrade(&self.member)?;
-        let _guard = member.replica_changes.lock().await;
-        let find = || member.host().all_groups().into_iter().find(|group| group.id() == shard);
+        let _guard = self.member.replica_changes.lock().await;
+        let find = || self.member.host().all_groups().into_iter().find(|group| group.id() == shard);
         let Some(before) = find() else { return Ok(()) };
-        let removed = member.host().remove_replica(shard, is_removed).await.map(drop);
+        let removed = self.member.host().remove_replica(shard, is_removed).await.map(drop);
         let after = find();
         if after.as_ref().is_some_and(|after| Arc::ptr_eq(&before, after)) {
             return removed;
         }
         // The replica has stopped. It was either removed, or started again.
-        member.replicas().remove(shard);
+        self.member.replicas().remove(shard);
         if shard == ShardId::SYSTEM {
             self.oracle.set_local(None);
         }
         match after {
-            Some(group) => self.start(group)?,
+            Some(group) => self.start(group),
             None => {
                 self.context.gc_watermarks.forget(shard);
                 tracing::info!(%shard, "removed the replica");
@@ -166,7 +164,7 @@ impl ReplicaManager {
     }
 
     /// Starts to serve requests with a replica, as soon as it has its data.
-    fn start(self: &Arc<Self>, group: Arc<Group>) -> Result<()> {
+    fn start(self: &Arc<Self>, group: Arc<Group>) {
         if group.has_data() {
             return self.serve(group);
         }
@@ -175,33 +173,27 @@ impl ReplicaManager {
             loop {
                 tokio::time::sleep(DATA_CHECK_INTERVAL).await;
                 let Some(manager) = manager.upgrade() else { return };
-                let Some(member) = manager.member.upgrade() else { return };
-                let _guard = member.replica_changes.lock().await;
+                let _guard = manager.member.replica_changes.lock().await;
                 // Stop waiting if the replica was removed in the meantime.
-                if !member.host().all_groups().iter().any(|running| Arc::ptr_eq(running, &group)) {
+                if !manager.member.host().all_groups().iter().any(|running| Arc::ptr_eq(running, &group)) {
                     return;
                 }
                 if group.has_data() {
-                    // An error means that the node is stopping.
-                    let _ = manager.serve(group);
-                    return;
+                    return manager.serve(group);
                 }
             }
         });
-        Ok(())
     }
 
-    fn serve(&self, group: Arc<Group>) -> Result<()> {
-        let member = upgrade(&self.member)?;
+    fn serve(&self, group: Arc<Group>) {
         // Another task may already have started the replica. Don't start it again: a second `Replica` would
         // have its own read barrier, so its reads wouldn't wait for the writes of the first one.
-        if member.replicas().of(group.id()).is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
-            return Ok(());
+        if self.member.replicas().of(group.id()).is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
+            return;
         }
         if group.id() == ShardId::SYSTEM {
-            self.oracle.set_local(Some(OracleServer::start(group.clone(), member.clocks.clone())));
+            self.oracle.set_local(Some(OracleServer::start(group.clone(), self.member.clocks.clone())));
         }
-        member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
-        Ok(())
+        self.member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
     }
 }

@@ -77,7 +77,7 @@ impl RunningMember {
     ) -> Result<Arc<Self>> {
         let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
-        engine.set_gc_policy(gc_watermarks.clone());
+        engine.gc().set_policy(gc_watermarks.clone());
         let log_caches_bytes = MemoryPlan::new(config.memory_mib).log_caches_bytes as u64;
         let log_caches_bytes = kvorum_platform::tunable("log_caches_bytes", log_caches_bytes);
         let host = Host::start(HostConfig {
@@ -167,7 +167,7 @@ impl RunningMember {
         for group in self.member.host().groups() {
             let status = group.status();
             let is_first = group.state().descriptor.replicas.first() == Some(&self.member.record.id);
-            if status.voters.len() == 1 {
+            if group.members().voters.len() == 1 {
                 elect(&group).await;
             } else if is_first && status.term == 0 {
                 new.push(group);

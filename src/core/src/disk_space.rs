@@ -136,7 +136,7 @@ fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
 
 /// Returns the keys at which a transaction needs space.
 pub fn needs_of_writes(writes: &[TxnWrite]) -> Vec<(&Bytes, SpaceNeed)> {
-    writes.iter().filter_map(|write| need(write.key(), matches!(write, TxnWrite::Delete { .. }))).collect()
+    writes.iter().filter_map(|write| need(write.key(), write.is_delete())).collect()
 }
 
 /// Returns the keys at which a command outside of a transaction may need space.

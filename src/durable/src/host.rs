@@ -123,7 +123,7 @@ impl<E: ProcessEngine> EngineHost<E> {
                     E::note_time(&self.clock, now);
                     self.client.get_or_init(|| client);
                 }
-                let mut led = self.node.rows.replicas_in(&saga_range());
+                let mut led = self.node.rows.replicas().overlapping(&saga_range());
                 led.retain(|replica| self.engine_on(replica).is_ok());
                 let led: Vec<_> = led.iter().map(|replica| engine_key(replica)).collect();
                 self.running.retain(|key| led.contains(key));

@@ -1,7 +1,7 @@
 //! Reads a file line by line, and counts the lines. Skips a byte order mark, and lines that are too long.
 //! Such a line is never buffered as a whole.
 
-use std::io::{self, BufRead, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -20,9 +20,7 @@ pub struct LineReader {
     pub is_utf_16: bool,
     /// The bytes to read again, before `rest`.
     returned: Cursor<Vec<u8>>,
-    rest: Box<dyn BufRead + Send>,
-    /// A lower bound for the number of unread bytes in the buffer of `rest`.
-    buffered: usize,
+    rest: BufReader<Box<dyn Read + Send>>,
 }
 
 impl Read for LineReader {
@@ -38,33 +36,29 @@ impl BufRead for LineReader {
         if !self.returned.fill_buf()?.is_empty() {
             return self.returned.fill_buf();
         }
-        let buffer = self.rest.fill_buf()?;
-        self.buffered = buffer.len();
-        Ok(buffer)
+        self.rest.fill_buf()
     }
 
     fn consume(&mut self, count: usize) {
         // Consume the bytes where `fill_buf` has found them: in `returned` or, if that is empty, in `rest`.
         match self.returned.fill_buf() {
             Ok(returned) if !returned.is_empty() => self.returned.consume(count),
-            _ => {
-                self.buffered = self.buffered.saturating_sub(count);
-                self.rest.consume(count);
-            }
+            _ => self.rest.consume(count),
         }
     }
 }
 
 impl LineReader {
     /// Starts reading, and skips a UTF-8 byte order mark.
-    pub fn new(mut reader: Box<dyn BufRead + Send>) -> io::Result<Self> {
+    pub fn new(reader: Box<dyn Read + Send>) -> io::Result<Self> {
+        let mut rest = BufReader::with_capacity(256 * 1024, reader);
         let mut start = Vec::new();
-        reader.by_ref().take(BOM.len() as u64).read_to_end(&mut start)?;
+        rest.by_ref().take(BOM.len() as u64).read_to_end(&mut start)?;
         let is_utf_16 = UTF_16_BOMS.iter().any(|bom| start.starts_with(bom));
         if start == BOM {
             start.clear();
         }
-        Ok(Self { returned: Cursor::new(start), rest: reader, buffered: 0, line: 0, is_utf_16 })
+        Ok(Self { returned: Cursor::new(start), rest, line: 0, is_utf_16 })
     }
 
     /// Goes back to the end of the line with the number `line`. `bytes` must contain everything that was read
@@ -78,7 +72,7 @@ impl LineReader {
     /// Returns whether a line can be read without waiting for input.
     pub fn has_buffered_line(&mut self) -> bool {
         // `fill_buf` returns the remaining buffer without reading from the file, unless the buffer is empty.
-        self.buffered > 0 && self.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
+        !self.rest.buffer().is_empty() && self.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
     }
 
     /// Returns the next line with its line break, or the reason why the line was skipped.

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::Stream;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -177,42 +176,34 @@ impl WarningTimer {
     }
 }
 
-/// Returns a stream of accepted connections. Each open connection holds one of the `slots`. The stream never
-/// ends.
-pub fn incoming(
-    listener: TcpListener,
-    tls: Option<Acceptor>,
+/// Waits for the next connection that gets one of the `slots`. It holds the slot until it is dropped.
+pub async fn accept(
+    listener: &TcpListener,
+    tls: Option<&Acceptor>,
     version: HttpVersion,
-    slots: ConnectionSlots,
-) -> impl Stream<Item = IncomingConnection> {
-    async_stream::stream! {
-        loop {
-            let reason = match listener.accept().await {
-                Ok(accepted) => match slots.take() {
-                    Some(slot) => {
-                        yield connection(accepted, (tls.as_ref(), version), slot, PREFACE_TIMEOUT);
-                        continue;
-                    }
-                    // Dropping `stream` closes the connection, so that the client can immediately try another
-                    // node.
-                    None => format!(
-                        "the limit of connections is reached ({}; for gRPC, it depends on `ulimit -n` and --memory-mib)",
-                        slots.count
-                    ),
-                },
-                Err(error) if is_connection_error(&error) => continue,
-                Err(error) => {
-                    sleep(Backoff::REQUEST.steady_delay()).await;
-                    format!("the system can't accept connections: {error}")
-                }
-            };
-            if REJECTIONS.is_due() {
-                tracing::warn!(
-                    reason,
-                    "rejecting connections: close idle connections, or raise the limit of open files (ulimit \
-                     -n)"
-                );
+    slots: &ConnectionSlots,
+) -> IncomingConnection {
+    loop {
+        let reason = match listener.accept().await {
+            Ok(accepted) => match slots.take() {
+                Some(slot) => return connection(accepted, (tls, version), slot, PREFACE_TIMEOUT),
+                // Dropping `accepted` closes the connection, so that the client can immediately try another node.
+                None => format!(
+                    "the limit of connections is reached ({}; for gRPC, it depends on `ulimit -n` and --memory-mib)",
+                    slots.count
+                ),
+            },
+            Err(error) if is_connection_error(&error) => continue,
+            Err(error) => {
+                sleep(Backoff::REQUEST.steady_delay()).await;
+                format!("the system can't accept connections: {error}")
             }
+        };
+        if REJECTIONS.is_due() {
+            tracing::warn!(
+                reason,
+                "rejecting connections: close idle connections, or raise the limit of open files (ulimit -n)"
+            );
         }
     }
 }
@@ -378,7 +369,6 @@ impl AsyncWrite for IncomingConnection {
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -403,30 +393,31 @@ mod tests {
     async fn connections_over_the_limit_are_closed_until_others_end() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound");
-        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Http2, two_slots()));
+        let slots = two_slots();
+        let next = || accept(&listener, None, HttpVersion::Http2, &slots);
         let mut clients = Vec::new();
         let mut connections = Vec::new();
         for _ in 0..2 {
             clients.push(TcpStream::connect(addr).await.expect("connected"));
-            connections.push(accepted.next().await.expect("accepted"));
+            connections.push(next().await);
         }
         let mut third = TcpStream::connect(addr).await.expect("connected");
         let closed = async { third.read(&mut [0]).await };
         tokio::select! {
             read = closed => assert!(matches!(read, Ok(0) | Err(_)), "{read:?}"),
-            _ = accepted.next() => panic!("a third connection was accepted"),
+            _ = next() => panic!("a third connection was accepted"),
         }
         connections.pop();
         let _fourth = TcpStream::connect(addr).await.expect("connected");
-        accepted.next().await.expect("accepted after another connection was closed");
+        // It is accepted, because another connection was closed.
+        next().await;
     }
 
     #[tokio::test]
     async fn each_small_write_lets_the_ready_tasks_run_first() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
-        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Both, two_slots()));
-        let mut connection = accepted.next().await.expect("accepted").combine_writes();
+        let mut connection = accept(&listener, None, HttpVersion::Both, &two_slots()).await.combine_writes();
         for byte in 0..3 {
             let mut write = Box::pin(connection.write_u8(byte));
             assert!(futures::poll!(&mut write).is_pending());

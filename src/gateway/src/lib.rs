@@ -48,5 +48,6 @@ pub use responses::OpenResponses;
 pub use route::{CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RouteRule, no_grants};
 pub use service::{
     GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into, required,
+    status,
 };
 pub use work::{LIGHT_WORK_BYTES, run_work};

@@ -4,7 +4,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -90,15 +89,15 @@ pub fn serve(
         let (stopping, aborted) = (stopping.child_token(), CancellationToken::new());
         let _guards = (aborted.clone().drop_guard(), stopping.clone().drop_guard());
         let open = TaskTracker::new();
-        let incoming =
-            connections::incoming(listener, settings.tls.clone(), settings.version, settings.slots.clone());
-        let accept = incoming.for_each(|connection| {
+        let accept =
+            || connections::accept(&listener, settings.tls.as_ref(), settings.version, &settings.slots);
+        while let Some(connection) = stopping.run_until_cancelled(accept()).await {
             let service = layers::stack(handler.clone());
             let stopping = stopping.child_token();
             open.spawn(serve_connection(connection, settings.clone(), service, stopping, aborted.clone()));
-            std::future::ready(())
-        });
-        stopping.run_until_cancelled(accept).await;
+        }
+        // Refuse new connections while the calls in progress end.
+        drop(listener);
         open.close();
         open.wait().await;
     })

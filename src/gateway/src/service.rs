@@ -190,7 +190,8 @@ fn checked(call: Arc<AdmittedCall>, started: StartedCall) -> HandlerFuture {
     })
 }
 
-fn status(error: Error) -> Status {
+/// Converts an error for kvorum's own API.
+pub fn status(error: Error) -> Status {
     convert::error_to_status(&error)
 }
 

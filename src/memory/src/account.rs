@@ -28,38 +28,22 @@ const SHORTAGE_TIME: Duration = Duration::from_secs(2);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// What memory is reserved for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
-    /// The buffers of connections.
-    Connections,
-    /// Requests, from their arrival until they have been executed.
-    Requests,
-    /// The data that calls have read.
-    Results,
-    /// Encoded responses that have not been sent yet.
-    Responses,
-    /// The state and the queues of long-lived streams.
-    Streams,
-    /// Sagas and workflows that engines keep in memory.
-    Caches,
-}
-
-impl Purpose {
-    /// All purposes.
-    pub const ALL: [Self; 6] =
-        [Self::Connections, Self::Requests, Self::Results, Self::Responses, Self::Streams, Self::Caches];
-
-    /// Returns the label in the metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Connections => "connections",
-            Self::Requests => "requests",
-            Self::Results => "results",
-            Self::Responses => "responses",
-            Self::Streams => "streams",
-            Self::Caches => "caches",
-        }
+kvorum_types::named_enum! {
+    /// What memory is reserved for. The names are labels in the metrics.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum Purpose {
+        /// The buffers of connections.
+        Connections = "connections",
+        /// Requests, from their arrival until they have been executed.
+        Requests = "requests",
+        /// The data that calls have read.
+        Results = "results",
+        /// Encoded responses that have not been sent yet.
+        Responses = "responses",
+        /// The state and the queues of long-lived streams.
+        Streams = "streams",
+        /// Sagas and workflows that engines keep in memory.
+        Caches = "caches",
     }
 }
 

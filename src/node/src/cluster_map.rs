@@ -165,7 +165,7 @@ pub async fn answer(member: Arc<Member>, (): ()) -> Result<Protobuf<v1::GetMapRe
 }
 
 async fn from_another_node(member: &Member) -> Vec<v1::Placement> {
-    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).collect();
+    let nodes = member.host().peers().ids();
     let map = Candidates { nodes, limit: TimeLimit::Each(CALL_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", async |peer, timeout| {
             let map = calls::GET_MAP.send(member.host(), peer, &(), timeout).await;

@@ -16,7 +16,6 @@ use kvorum_core::disk_space::SpaceNeed;
 use kvorum_core::shard::{PageRequest, ScanPage};
 use kvorum_core::txn::TxnCommit;
 use kvorum_raft::task;
-use kvorum_replica::closed_timestamps::ClosedTimestamps;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::Timestamps;
@@ -36,13 +35,11 @@ pub struct InternalRows {
     replicas: Arc<LocalReplicas>,
     timestamps: Timestamps,
     pub router: TxnRouter,
-    closed_timestamps: Arc<ClosedTimestamps>,
 }
 
 impl InternalRows {
     pub fn new(member: &Member, router: TxnRouter) -> Self {
-        let (timestamps, closed_timestamps) = (member.timestamps.clone(), member.closed_timestamps.clone());
-        Self { replicas: member.replicas().clone(), timestamps, router, closed_timestamps }
+        Self { replicas: member.replicas().clone(), timestamps: member.timestamps.clone(), router }
     }
 
     /// Returns all replicas of this node.
@@ -50,14 +47,9 @@ impl InternalRows {
         &self.replicas
     }
 
-    /// Returns the replicas whose shards overlap a range.
-    pub fn replicas_in(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
-        self.replicas.overlapping(range)
-    }
-
     /// Whether this node leads a shard that overlaps a range.
     pub fn leads_any(&self, range: &KeyRange) -> bool {
-        self.replicas_in(range).iter().any(|replica| replica.check_leads().is_ok())
+        self.replicas.overlapping(range).iter().any(|replica| replica.check_leads().is_ok())
     }
 
     /// Checks that this node leads the shard that contains a key.
@@ -222,12 +214,7 @@ impl InternalRows {
     }
 
     pub fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
-        ReplicaReader {
-            replica,
-            router: &self.router,
-            node_wide: self.closed_timestamps.node_wide(),
-            deadline,
-        }
+        ReplicaReader { replica, router: &self.router, deadline }
     }
 
     /// See [`txn::set_guard`].

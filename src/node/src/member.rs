@@ -140,7 +140,7 @@ impl Member {
         let nodes: Vec<NodeId> = match self.host.group(ShardId::SYSTEM).map(|group| group.leadership()) {
             Some(leadership) if leadership.token().is_some() => vec![self.record.id],
             Some(leadership) => leadership.other_leader().into_iter().collect(),
-            None => self.host.peers().all().into_iter().map(|peer| peer.id).collect(),
+            None => self.host.peers().ids(),
         };
         let (call, limit) = (&call, TimeLimit::Each(SYSTEM_OPERATION_TIMEOUT));
         Candidates { nodes, limit, follow_hints: false }

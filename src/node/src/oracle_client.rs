@@ -102,7 +102,7 @@ impl OracleClient {
     /// Returns the other nodes except `skipped`, starting with another node each time. Otherwise, unreachable nodes
     /// could use up the time before the right one is tried.
     fn rotated_peers(&self, host: &Host, skipped: Option<NodeId>, rotation: &AtomicUsize) -> Vec<NodeId> {
-        let mut peers: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        let mut peers = host.peers().ids();
         peers.retain(|id| Some(*id) != skipped && *id != self.own);
         let first = rotation.fetch_add(1, Ordering::Relaxed) % peers.len().max(1);
         peers.rotate_left(first);

@@ -71,24 +71,7 @@ pub trait FileOperations: Send + Sync {
 }
 
 /// An open file.
-pub enum FileHandle {
-    Real(fs::File),
-    #[cfg(feature = "sim")]
-    Simulated(Box<dyn FileOperations>),
-}
-
-impl std::ops::Deref for FileHandle {
-    type Target = dyn FileOperations;
-
-    #[inline]
-    fn deref(&self) -> &Self::Target {
-        match self {
-            Self::Real(file) => file,
-            #[cfg(feature = "sim")]
-            Self::Simulated(file) => file.as_ref(),
-        }
-    }
-}
+pub type FileHandle = Box<dyn FileOperations>;
 
 struct RealFileSystem;
 
@@ -106,7 +89,7 @@ impl FileSystem for RealFileSystem {
             .create(matches!(mode, OpenMode::Create | OpenMode::Truncate))
             .truncate(mode == OpenMode::Truncate)
             .open(path)
-            .map(FileHandle::Real)
+            .map(|file| Box::new(file) as FileHandle)
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

@@ -464,24 +464,15 @@ impl Group {
         core.active_transfers.fetch_add(1, Ordering::SeqCst);
         // If the transfer fails, the core has stopped, and its last metrics may show this replica as leader
         // forever. The counter then stays above 0, so that no read trusts the lease.
-        self.transfer_and_wait(&core, to).await.map_err(|error| self.stopped(error))?;
-        core.active_transfers.fetch_sub(1, Ordering::SeqCst);
-        Ok(())
-    }
-
-    async fn transfer_and_wait(
-        &self,
-        core: &RaftCore,
-        to: NodeId,
-    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        core.raft.trigger().transfer_leader(to).await?;
+        core.raft.trigger().transfer_leader(to).await.map_err(|error| self.stopped(error))?;
         let released_at = loop {
             // This request is queued behind the transfer, so it never returns a state from before the
             // transfer.
             let (leads, vote) = core
                 .raft
                 .with_raft_state(|state| (state.server_state.is_leader(), *state.vote_ref()))
-                .await?;
+                .await
+                .map_err(|error| self.stopped(error))?;
             if !leads {
                 break vote;
             }
@@ -494,7 +485,8 @@ impl Group {
         let caught_up = metrics.wait_until(|metrics| {
             metrics.vote > released_at || (metrics.vote == released_at && !metrics.state.is_leader())
         });
-        caught_up.await?;
+        caught_up.await.map_err(|error| self.stopped(error))?;
+        core.active_transfers.fetch_sub(1, Ordering::SeqCst);
         Ok(())
     }
 

@@ -196,7 +196,7 @@ impl Host {
         let _one_at_a_time = self.create_lock.lock().await;
         let shard = descriptor.id;
         let is_first_replica = descriptor.replicas.first() == Some(&node_id);
-        let create = move |env: &Env| bootstrap::create_group(&*env.engine, &descriptor);
+        let create = move |env: &Env| bootstrap::create_groups(&*env.engine, &[descriptor]);
         let created = self.env.run_blocking("creating a shard", create).await?;
         let group = self.open(shard).await?;
         if created && is_first_replica {

@@ -16,10 +16,6 @@ impl LeaderToken {
     pub fn term(&self) -> u64 {
         self.0.term
     }
-
-    pub fn node(&self) -> NodeId {
-        self.0.node_id
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

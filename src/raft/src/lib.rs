@@ -46,7 +46,6 @@
 //! - `disk_room`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
 //! - `absorbed`: prevents absorbed replicas from writing, until they are stopped.
-//! - `new_shards`: remembers the shards that were split off, until their groups are started.
 //! - `row_deletion`: deletes the rows of a removed or replaced replica.
 //! - `row_write_lock`: blocks writes to rows during garbage collection.
 //! - `reserved_ranges`: the ranges in which snapshots are being installed.
@@ -95,12 +94,11 @@ pub use net::impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
 pub use net::peers::PeerBook;
 pub use proposal::{Proposal, ProposeError};
 pub use registry::CallHandler;
-pub use replica::bootstrap::{create_empty_replica, create_group, create_groups, list_groups, put_group};
+pub use replica::bootstrap::{create_empty_replica, create_groups, list_groups, put_group};
 pub use replica::key_subscribers::KeyChange;
-pub use replica::new_shards::NewShard;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
 pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, recover};
-pub use replica::state_machine::{ApplyProgress, ReplicaData, ReplicaStateMachine};
+pub use replica::state_machine::{ApplyProgress, NewShard, ReplicaData, ReplicaStateMachine};
 pub use replica::stopped_replica::StoppedReplica;
 pub use status::{GroupStatus, Role};
 pub use stored_version::{StoredVersion, check_version};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 
 use super::{Group, Leadership};
-use kvorum_types::{NodeId, ShardId};
+use kvorum_types::NodeId;
 
 kvorum_types::named_enum! {
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,21 +21,15 @@ kvorum_types::named_enum! {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupStatus {
-    pub shard: ShardId,
     pub role: Role,
     pub term: u64,
     pub leader: Option<NodeId>,
     /// The last log index on this node, or 0 if the log is empty.
     pub last_log_index: u64,
-    /// The last log index known to be committed, or 0.
-    pub committed_index: u64,
     /// The last log index applied on this node, or 0.
     pub applied_index: u64,
     /// The first log index retained on this node.
     pub first_log_index: u64,
-    pub log_bytes: u64,
-    /// The voters in the latest membership.
-    pub voters: Vec<NodeId>,
     /// Whether the replica hibernates, because no client uses the shard.
     pub is_hibernating: bool,
     /// Why the replica last stopped. Empty if it has not stopped since the node was started.
@@ -46,8 +40,7 @@ pub struct GroupStatus {
 
 impl Group {
     pub fn status(&self) -> GroupStatus {
-        let core = self.core();
-        let metrics = core.metrics();
+        let metrics = self.core().metrics();
         let is_stopped = matches!(self.leadership(), Leadership::Stopped { .. });
         let role = match metrics.state {
             _ if is_stopped || metrics.running_state.is_err() => Role::Stopped,
@@ -58,16 +51,12 @@ impl Group {
             ServerState::Shutdown => Role::Stopped,
         };
         GroupStatus {
-            shard: self.id(),
             role,
             term: metrics.current_term,
             leader: metrics.current_leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            committed_index: metrics.local_committed.map_or(0, |log_id| log_id.index),
             applied_index: metrics.last_applied.map_or(0, |log_id| log_id.index),
             first_log_index: metrics.purged.as_ref().map_or(0, |purged| purged.index + 1),
-            log_bytes: core.log.size_bytes(),
-            voters: metrics.membership_config.membership().voter_ids().collect(),
             is_hibernating: self.is_hibernating(),
             fault: self.fault.lock().clone(),
             restarts: self.restarts.load(Ordering::Relaxed),

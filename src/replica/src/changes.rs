@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::blocking_reads::{BlockingReads, PAGE_READS};
-use crate::reads::{ReadSource, ReadTimestamp};
+use crate::reads::ReadSource;
 use crate::replica::Replica;
 use kvorum_core::shard::{self, ChangesOutline, ChangesPage, ChangesRequest, ShardState};
 use kvorum_memory::{CallMemory, Purpose};
@@ -67,7 +67,7 @@ impl Replica {
         if up_to > self.closed_ts() {
             self.read_timestamp(up_to).await?;
         }
-        let ready = self.wait_readable_at(ReadTimestamp { at: up_to, confirm: false }, deadline).await?;
+        let ready = self.wait_readable_at(up_to, false, deadline).await?;
         let (request, range) =
             (request(range, (after, up_to), WaitContent::Changes { before_images }), range.clone());
         let read = move |state: &ShardState, view: &dyn View| {

@@ -56,7 +56,7 @@ impl PeerClocks {
         Self {
             host: Arc::downgrade(host),
             timestamps,
-            own: Mutex::new(PhysicalClock::new(wall_unix_ms(), 0)),
+            own: Mutex::new(PhysicalClock::new(now_unix_ms(), 0)),
             started: Instant::now(),
             samples: Mutex::default(),
             round_trips: Arc::default(),
@@ -135,7 +135,7 @@ impl PeerClocks {
     }
 
     fn own_sample(&self) -> ClockSample {
-        let wall_unix_ms = wall_unix_ms();
+        let wall_unix_ms = now_unix_ms();
         let reading = self.own.lock().read(wall_unix_ms, self.started.elapsed().as_millis() as u64);
         if let Some(jump_ms) = reading.ignored_jump_ms {
             tracing::warn!(jump_ms, "the wall clock has jumped ahead");
@@ -221,6 +221,6 @@ fn describe_offset(offset_ms: i64) -> String {
 }
 
 /// The wall-clock time in milliseconds since the Unix epoch, or zero if the clock is before 1970.
-fn wall_unix_ms() -> u64 {
+pub fn now_unix_ms() -> u64 {
     kvorum_platform::unix_time().as_millis() as u64
 }

@@ -38,17 +38,15 @@ pub fn ignores_removals() -> bool {
 
 /// Panics if an operation writes the selected key. The leader calls this when it has computed the rows of a command,
 /// to simulate a bug in its evaluation.
-#[cfg(debug_assertions)]
 pub fn after_evaluation(operation: &Operation) {
     static SUFFIX: OnceLock<Option<String>> = OnceLock::new();
-    if let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok()) {
+    if cfg!(debug_assertions)
+        && let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok())
+    {
         let is_selected = operation.written_keys().iter().any(|key| key.ends_with(suffix.as_bytes()));
         assert!(!is_selected, "a command has reached the failpoint KVORUM_PANIC_KEY");
     }
 }
-
-#[cfg(not(debug_assertions))]
-pub fn after_evaluation(_: &Operation) {}
 
 /// Returns the delay to inject before an action, to simulate a process that is paused between two messages.
 ///

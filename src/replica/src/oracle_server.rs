@@ -81,13 +81,13 @@ impl OracleServer {
             let now = self.now();
             let allocation = self.term_of(token)?.oracle.allocate(now, count);
             match allocation {
-                Ok(block) => {
+                Ok(first) => {
                     // The block depends on no entry that is still unapplied, so don't wait for a slow store.
                     self.group.read_point_in_background().await?;
                     if self.leader_token()? != token {
                         return Err(replaced());
                     }
-                    return Ok(block.first);
+                    return Ok(first);
                 }
                 Err(_) => self.raise(token).await?,
             }
@@ -166,7 +166,7 @@ impl OracleServer {
     /// Advances the clock to the time of the majority, or to the time that the previous leader had reached if that
     /// is later.
     fn set_clock(&self, ceiling: Timestamp) -> Result<()> {
-        let agreed = self.peer_clocks.time_for_new_leader(self.group.status().voters.len())?;
+        let agreed = self.peer_clocks.time_for_new_leader(self.group.members().voters.len())?;
         let reached = PhysicalMs(ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
         let days = agreed.0.saturating_sub(reached.0) / DAY_MS;
         if days > 0 && ceiling != Timestamp::ZERO {

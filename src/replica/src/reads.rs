@@ -35,17 +35,6 @@ pub struct ReadSource {
     pub asked_leader: bool,
 }
 
-/// The timestamp of a read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadTimestamp {
-    /// The timestamp. Must not be in the future.
-    pub at: Timestamp,
-    /// Whether the replica must get a read index from the leader, even if the timestamp is closed. This is
-    /// necessary if the read has found a lock that the leader may already have released (rule R6 in
-    /// docs/architecture/rules.md).
-    pub confirm: bool,
-}
-
 impl Replica {
     /// Applies a closed-timestamp update from the leader.
     pub fn apply_closed_timestamp_update(&self, update: ClosedTimestampUpdate) {
@@ -87,8 +76,9 @@ impl Replica {
     }
 
     /// Returns a closed timestamp that is at most `max_staleness_ms` old, and its age in milliseconds.
-    /// Prefers `node_wide`, because all replicas on this node can be read at that timestamp.
-    pub fn closed_within(&self, node_wide: Timestamp, max_staleness_ms: u64) -> Option<(Timestamp, u64)> {
+    /// Prefers the timestamp at which all replicas on this node can be read without finding locks.
+    pub fn closed_within(&self, max_staleness_ms: u64) -> Option<(Timestamp, u64)> {
+        let node_wide = self.context.closed_timestamps.node_wide();
         let closed = self.closed_ts();
         let fresh = |at: &Timestamp| *at > Timestamp::ZERO && *at <= closed;
         [node_wide, closed].into_iter().filter(fresh).find_map(|at| {
@@ -224,16 +214,22 @@ impl Replica {
         Ok(ready)
     }
 
-    /// Waits until this replica can be read at a timestamp. If the timestamp is closed, no other node is
-    /// contacted, unless [`ReadTimestamp::confirm`] is set.
-    pub async fn wait_readable_at(&self, read_ts: ReadTimestamp, deadline: Instant) -> Result<ReadSource> {
-        if !read_ts.confirm && read_ts.at <= self.closed_ts() {
+    /// Waits until this replica can be read at `at`, which must not be in the future. If the timestamp is closed, no
+    /// other node is contacted, unless `confirm` is set. That is necessary if the read has found a lock that the
+    /// leader may already have released (rule R6 in docs/architecture/rules.md).
+    pub async fn wait_readable_at(
+        &self,
+        at: Timestamp,
+        confirm: bool,
+        deadline: Instant,
+    ) -> Result<ReadSource> {
+        if !confirm && at <= self.closed_ts() {
             self.group.mark_used();
             let leads = matches!(self.group.leadership(), Leadership::Leading(_));
             let role = if leads { ReplicaRole::Leader } else { ReplicaRole::Follower };
             return Ok(ReadSource { role, asked_leader: false });
         }
-        self.ready(ReadRequirement::Snapshot(read_ts.at), deadline).await
+        self.ready(ReadRequirement::Snapshot(at), deadline).await
     }
 
     pub(crate) fn not_ready(&self, why: &str) -> Error {
@@ -276,22 +272,19 @@ impl Replica {
     /// the values reach [`limits::MAX_PAGE_BYTES`]. The caller must then request the remaining keys.
     ///
     /// The limit is small because callers read many shards concurrently, and can check the total size only
-    /// afterwards.
+    /// afterwards. The replica must be [readable](Self::wait_readable_at) at `at`.
     ///
     /// # Errors
     ///
-    /// The errors of [`get_latest`](Self::get_latest); `TooOld` for a timestamp below the safe point.
+    /// `Moved` if a key doesn't belong to the shard; `TooOld` for a timestamp below the safe point.
     pub async fn get_at(
         &self,
         keys: &[Bytes],
-        read_ts: ReadTimestamp,
-        resolved: &ResolvedTxns,
-        deadline: Instant,
-    ) -> Result<(ReadAttempt<Vec<Option<Record>>>, ReadSource)> {
-        let ready = self.wait_readable_at(read_ts, deadline).await?;
-        let at = read_ts.at;
+        at: Timestamp,
+        resolved: ResolvedTxns,
+    ) -> Result<ReadAttempt<Vec<Option<Record>>>> {
         let (replica, watermarks) = (self.group.replica(), self.context.gc_watermarks.clone());
-        let (key_count, keys, resolved) = (keys.len(), keys.to_vec(), resolved.clone());
+        let (key_count, keys) = (keys.len(), keys.to_vec());
         let read = move |views: &ReadViews<'_>| {
             // The closure must not own the hold: a stalled caller keeps the closure, and would block garbage collection.
             let _hold = watermarks.protect(replica.group(), at)?;
@@ -301,10 +294,10 @@ impl Replica {
             ReadAttempt::Read(records) => value_bytes(records.iter().flatten()),
             ReadAttempt::Locked(_) => 0,
         };
-        Ok((self.context.key_reads.run(ReadKeys::Counted(key_count), size_bytes, read).await?, ready))
+        self.context.key_reads.run(ReadKeys::Counted(key_count), size_bytes, read).await
     }
 
-    /// Reads one page of rows at `request.at`.
+    /// Reads one page of rows. The replica must be [readable](Self::wait_readable_at) at `request.at`.
     ///
     /// # Errors
     ///
@@ -312,13 +305,9 @@ impl Replica {
     pub async fn scan_page(
         &self,
         request: PageRequest,
-        confirm: bool,
-        resolved: &ResolvedTxns,
-        deadline: Instant,
-    ) -> Result<(ReadAttempt<ScanPage>, ReadSource)> {
-        let ready = self.wait_readable_at(ReadTimestamp { at: request.at, confirm }, deadline).await?;
+        resolved: ResolvedTxns,
+    ) -> Result<ReadAttempt<ScanPage>> {
         let replica = self.group.replica();
-        let resolved = resolved.clone();
         let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
         // A page can cause many disk reads, which would block other tasks on this thread.
         let seen = PAGE_READS.run(move || {
@@ -330,7 +319,7 @@ impl Replica {
             shard::check_readable(&replica.state(), request.at)?;
             shard::scan_page(&*view, state.counts, &request, &resolved)
         });
-        Ok((seen.await?, ready))
+        seen.await
     }
 
     /// Counts the user keys in the first part of a range. The replica must be [readable](Self::wait_readable_at) at `at`.
@@ -450,7 +439,7 @@ mod tests {
     async fn a_waiting_cold_get_does_not_block_garbage_collection() {
         let single = SingleReplica::start().await;
         let (replica, watermarks) = (&single.replica, &single.replica.context.gc_watermarks);
-        let read_ts = ReadTimestamp { at: single.put("a").await, confirm: false };
+        let at = single.put("a").await;
         let mut retention = replica.group.state().retention();
         retention.watermark.safe_point = single.put("a").await;
         // After these misses, the next get doesn't try the memory.
@@ -459,7 +448,7 @@ mod tests {
             miss.await.expect_err("misses");
         }
         let (keys, resolved) = ([keyspace::user_key(b"a")], ResolvedTxns::new());
-        let mut get = replica.get_at(&keys, read_ts, &resolved, Instant::now()).boxed();
+        let mut get = replica.get_at(&keys, at, resolved).boxed();
         assert!((&mut get).now_or_never().is_none());
         watermarks.publish(replica.group.id(), retention);
         let deletable = watermarks.deletable();

@@ -1,7 +1,5 @@
 //! A cache for data of the system keyspace that background tasks need regularly.
 
-use std::future::Future;
-
 use parking_lot::Mutex;
 
 use crate::local_replicas::LocalReplicas;
@@ -12,13 +10,8 @@ use kvorum_types::{Result, Timestamp};
 /// while nothing changes, and the shard can hibernate.
 ///
 /// On a node without a replica of the system shard, the value is read each time.
+#[derive(Default)]
 pub struct SystemCache<T>(Mutex<Option<(Timestamp, T)>>);
-
-impl<T> Default for SystemCache<T> {
-    fn default() -> Self {
-        Self(Mutex::new(None))
-    }
-}
 
 impl<T: Clone> SystemCache<T> {
     /// Returns the cached value, or reads it with `read`. The value may be out of date if this node's replica

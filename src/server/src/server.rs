@@ -32,9 +32,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Node {
     core: Arc<NodeLifecycle>,
     gateway: Arc<dyn GatewayNode>,
-    addr: SocketAddr,
-    etcd_addr: Option<SocketAddr>,
-    temporal_addr: Option<SocketAddr>,
+    /// The gRPC address of the listener.
+    pub grpc_addr: SocketAddr,
+    /// The address of the listener for the etcd API, if there is one.
+    pub etcd_addr: Option<SocketAddr>,
+    /// The address of the listener for the Temporal API, if there is one.
+    pub temporal_addr: Option<SocketAddr>,
     server: AbortOnDropHandle<()>,
 }
 
@@ -78,23 +81,8 @@ impl Node {
             task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping.clone()));
             task::spawn(core.security.clone().reload_certificates(core.stopping.clone()));
             let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
-            Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server })
+            Ok(Self { core, gateway, grpc_addr: addr, etcd_addr, temporal_addr, server })
         })
-    }
-
-    /// The gRPC address of the listener.
-    pub fn grpc_addr(&self) -> SocketAddr {
-        self.addr
-    }
-
-    /// The address of the listener for the etcd API, if there is one.
-    pub fn etcd_addr(&self) -> Option<SocketAddr> {
-        self.etcd_addr
-    }
-
-    /// The address of the listener for the Temporal API, if there is one.
-    pub fn temporal_addr(&self) -> Option<SocketAddr> {
-        self.temporal_addr
     }
 
     /// Sets where `kvorum doctor` gets the metrics and the log of this node. Only the first call has an effect.
@@ -281,7 +269,7 @@ mod tests {
         let config =
             NodeConfig { in_memory: true, listen: "127.0.0.1:0".into(), ..NodeConfig::new(directory.path()) };
         let node = Node::start(config).await.expect("started");
-        let mut stream = TcpStream::connect(node.grpc_addr()).await.expect("connected");
+        let mut stream = TcpStream::connect(node.grpc_addr).await.expect("connected");
         stream.write_all(PREFACE_AND_SETTINGS).await.expect("sent");
         next_frame(&mut stream, SETTINGS_ACK).await.expect("the handshake");
 

@@ -26,7 +26,7 @@ async fn node_and_channel() -> (Node, Channel, Vec<bytes::Bytes>) {
         let text = "x".repeat(limits::MAX_VALUE_BYTES - 100);
         client.put(key, format!("{{\"team\":\"blue\",\"text\":\"{text}\"}}")).await.expect("put");
     }
-    let channel = Channel::from_shared(format!("http://{}", node.grpc_addr())).expect("an address");
+    let channel = Channel::from_shared(format!("http://{}", node.grpc_addr)).expect("an address");
     let channel = channel.connect().await.expect("connected");
     (node, channel, keys)
 }

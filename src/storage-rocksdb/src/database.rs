@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBPinnableSlice,
+    BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBPinnableSlice,
     DBRawIteratorWithThreadMode, FlushOptions, Options, ReadOptions, ReadTier, SnapshotWithThreadMode,
     WriteOptions,
 };
@@ -35,45 +35,38 @@ pub(super) struct Database {
 
 impl Database {
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self> {
-        let (db_options, gc) = (options.database(), GcState::default());
-        refuse_unknown_families(&db_options, path)?;
-        std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
-        let block_cache = BlockCache::new(options.block_cache_bytes);
-        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&block_cache.cache, &gc))
-            .map_err(|error| open_error(path, &error))?;
-        Ok(Self::new(db, block_cache, gc, OnceLock::new()))
+        Self::open_with(path, options, |db_options, tables| {
+            std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
+            DB::open_cf_descriptors(&db_options, path, tables).map_err(|error| open_error(path, &error))
+        })
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
-        let (mut db_options, gc) = (options.database(), GcState::default());
-        db_options.create_if_missing(false);
-        refuse_unknown_families(&db_options, path)?;
-        let block_cache = BlockCache::new(options.block_cache_bytes);
-        let db = DB::open_cf_descriptors_read_only(
-            &db_options,
-            path,
-            options.tables(&block_cache.cache, &gc),
-            false,
-        )
-        .map_err(|error| engine_error("open", &error))?;
-        Ok(Self::new(
-            db,
-            block_cache,
-            gc,
-            Error::unavailable("the database was opened only for reading").into(),
-        ))
+        let database = Self::open_with(path, options, |mut db_options, tables| {
+            db_options.create_if_missing(false);
+            DB::open_cf_descriptors_read_only(&db_options, path, tables, false)
+                .map_err(|error| engine_error("open", &error))
+        })?;
+        Ok(Self { failed: Error::unavailable("the database was opened only for reading").into(), ..database })
     }
 
-    fn new(db: DB, block_cache: BlockCache, gc: GcState, failed: OnceLock<Error>) -> Self {
-        Self {
-            db,
+    fn open_with(
+        path: &Path,
+        options: &RocksOptions,
+        open: impl FnOnce(Options, Vec<ColumnFamilyDescriptor>) -> Result<DB>,
+    ) -> Result<Self> {
+        let (db_options, gc) = (options.database(), GcState::default());
+        refuse_unknown_families(&db_options, path)?;
+        let block_cache = BlockCache::new(options.block_cache_bytes);
+        Ok(Self {
+            db: open(db_options, options.tables(&block_cache.cache, &gc))?,
             gc,
             block_cache,
-            failed,
+            failed: OnceLock::new(),
             empty_ranges: EmptyRanges::default(),
             on_corruption: OnceLock::new(),
             flushing: Mutex::new(()),
-        }
+        })
     }
 
     pub fn table(&self, name: &str) -> Result<&ColumnFamily> {
@@ -125,12 +118,16 @@ impl Database {
             .map(|table| self.block_cache.choose_layout(&self.db, table, added_bytes))
     }
 
-    /// Returns the largest number of files that a table has in level 0. Ignores tables that don't report it.
+    /// Returns the value of a property for each table that reports it.
+    pub fn property_of_tables(&self, property: &'static str) -> impl Iterator<Item = u64> {
+        let names = Family::ALL.into_iter().flat_map(options::table_names);
+        names
+            .filter_map(move |name| self.db.property_int_value_cf(self.db.cf_handle(name)?, property).ok()?)
+    }
+
+    /// Returns the largest number of files that a table has in level 0.
     pub fn level_zero_files(&self) -> u64 {
-        let files_of = |name| {
-            self.db.property_int_value_cf(self.db.cf_handle(name)?, "rocksdb.num-files-at-level0").ok()?
-        };
-        Family::ALL.into_iter().flat_map(options::table_names).filter_map(files_of).fold(0, u64::max)
+        self.property_of_tables("rocksdb.num-files-at-level0").fold(0, u64::max)
     }
 
     /// Whether a flush is queued or in progress.

@@ -38,8 +38,7 @@ pub use options::RocksOptions;
 
 use database::{Database, engine_error, io_error};
 use kvorum_storage::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, StagedName, Staging, View,
-    ViewReach, WriteBatch,
+    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, Staging, View, ViewReach, WriteBatch,
 };
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
@@ -126,10 +125,6 @@ impl Drop for RocksEngine {
 }
 
 impl Engine for RocksEngine {
-    fn view(&self) -> Box<dyn View + '_> {
-        Box::new(self.buffered.view(ViewReach::Disk))
-    }
-
     fn view_of(&self, reach: ViewReach) -> Box<dyn View + '_> {
         Box::new(self.buffered.view(reach))
     }
@@ -186,25 +181,16 @@ impl Engine for RocksEngine {
         staging::remove(&self.staging_dir, staged)
     }
 
-    fn discard_staged_except(&self, keep: &[StagedName]) -> Result<()> {
-        for name in staging::names(&self.staging_dir)? {
-            if !keep.contains(&name) {
-                staging::remove(&self.staging_dir, &name)?;
-            }
-        }
-        Ok(())
+    fn discard_all_staged(&self) -> Result<()> {
+        staging::names(&self.staging_dir)?.iter().try_for_each(|name| self.discard_staged(name))
     }
 
-    fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>) {
-        self.database().gc.set(policy);
+    fn gc(&self) -> &GcState {
+        &self.database().gc
     }
 
     fn on_corruption(&self, handler: CorruptionHandler) {
         self.database().on_corruption.get_or_init(|| handler);
-    }
-
-    fn pause_gc(&self) -> GcPause {
-        self.database().gc.pause()
     }
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
@@ -253,10 +239,7 @@ impl Engine for RocksEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let db = &self.database().db;
-        let size_of =
-            |name| db.property_int_value_cf(db.cf_handle(name)?, "rocksdb.total-sst-files-size").ok()?;
-        let size_bytes = Family::ALL.into_iter().flat_map(options::table_names).filter_map(size_of).sum();
+        let size_bytes = self.database().property_of_tables("rocksdb.total-sst-files-size").sum();
         EngineStats { size_bytes, syncs: self.syncs.load(Ordering::Relaxed) }
     }
 

@@ -123,15 +123,12 @@ impl FamilyFiles {
                 let path = dir.join(format!("{}-{:08}.sst", family.name(), self.count));
                 self.count += 1;
                 let writer = SstFileWriter::create(file_options(family));
+                writer.open(&path).map_err(|error| engine_error("stage rows for", &error))?;
                 self.open.insert(OpenFile { writer, path, bytes: 0 })
             }
         };
-        if open.bytes == 0 {
-            open.writer.open(&open.path).map_err(|error| engine_error("stage rows for", &error))?;
-        }
         open.writer.put(key, value).map_err(|error| engine_error("stage rows for", &error))?;
-        // At least 1, because 0 means that the file has not been opened.
-        open.bytes += (key.len() + value.len()).max(1);
+        open.bytes += key.len() + value.len();
         self.last_key = Some(key.to_vec());
         Ok(())
     }

@@ -26,7 +26,7 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens");
     let gc_watermarks = GcWatermarks::new(shard::may_drop);
-    engine.set_gc_policy(gc_watermarks.clone());
+    engine.gc().set_policy(gc_watermarks.clone());
     let mut state = ShardState::new(ShardDescriptor {
         id: ShardId::SYSTEM,
         range: KeyRange::all(),

@@ -49,9 +49,9 @@ fn written_and_staged_rows_survive_a_restart() {
     assert_eq!(all(engine.view().as_ref(), Family::Lock), [row("b", "2")]);
     let next = engine.stage().expect("stages").finish().expect("finishes");
     assert!(next != kept && next != discarded, "names are not reused");
-    engine.discard_staged_except(std::slice::from_ref(&kept)).expect("discards");
     engine.install(&kept, &[(Family::Current, KeyRange::all())]).expect("installs");
     assert_eq!(all(engine.view().as_ref(), Family::Current), [row("s", "3")]);
+    engine.discard_all_staged().expect("discards");
     assert!(engine.install(&discarded, &[]).is_err());
     engine.flush().expect("flushes");
     assert!(engine.stats().size_bytes > 0);

@@ -215,7 +215,7 @@ fn a_block_is_deleted_only_if_all_its_rows_may_be_deleted() {
     engine.compact_all().expect("compacts");
     engine.delete_files_in_range(Family::History, &range(1, Some(101))).expect("deletes nothing");
     assert_eq!(count(), 100);
-    engine.set_gc_policy(Arc::new(DropBefore(key(50))));
+    engine.gc().set_policy(Arc::new(DropBefore(key(50))));
     engine.compact_all().expect("compacts");
     assert_eq!(count(), 54, "two blocks of 23 rows are deleted");
     engine.delete_files_in_range(Family::History, &range(1, Some(101))).expect("deletes");

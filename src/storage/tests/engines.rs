@@ -136,7 +136,7 @@ fn compaction_deletes_rows_only_according_to_the_policy() {
         let everything = [row("a", "old"), row("b", "new"), row("c", "old")];
         engine.compact_all().expect("compacts");
         assert_eq!(all(engine.view().as_ref(), Family::History), everything);
-        engine.set_gc_policy(Arc::new(DropOld(Family::History)));
+        engine.gc().set_policy(Arc::new(DropOld(Family::History)));
         let before = engine.view();
         assert_eq!(all(before.as_ref(), Family::History), everything);
         drop(before);
@@ -168,7 +168,7 @@ fn only_files_within_a_range_are_deleted() {
             put(engine, Family::Current, key, value);
         }
         engine.compact_all().expect("compacts");
-        let pause = engine.pause_gc();
+        let pause = engine.gc().pause();
         engine.delete_files_in_range(Family::Changelog, &range("a", "z")).expect("drops nothing");
         assert_eq!(all(engine.view().as_ref(), Family::Changelog), everything, "GC is paused");
         drop(pause);
@@ -192,7 +192,7 @@ fn installing_no_rows_clears_the_range() {
         let name = engine.stage().expect("stages").finish().expect("finishes");
         engine.install(&name, &[(Family::Current, KeyRange::all())]).expect("installs");
         assert!(all(engine.view().as_ref(), Family::Current).is_empty());
-        engine.discard_staged_except(&[]).expect("discards");
+        engine.discard_all_staged().expect("discards");
         assert!(engine.install(&name, &[]).is_err());
     });
 }

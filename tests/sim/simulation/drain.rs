@@ -29,7 +29,7 @@ impl Simulation {
                 return Ok(());
             }
             self.oracle.pass(limits::LOCK_TTL_MS + 1);
-            let now = self.oracle.allocate(1).first;
+            let now = self.oracle.allocate(1);
             for shard in 0..self.shards.len() {
                 self.find_recoveries(shard, now);
             }
@@ -78,7 +78,7 @@ impl Simulation {
                 self.apply(shard, 0)?;
                 self.apply(shard, 1)?;
                 if self.shards[shard].needs_closed() {
-                    let ts = self.oracle.allocate(1).first;
+                    let ts = self.oracle.allocate(1);
                     self.shards[shard].publish(ts);
                 }
                 self.serve(shard)?;

@@ -206,7 +206,7 @@ impl Simulation {
                 self.find_recoveries(shard, before);
             }
             9 => {
-                let ts = self.oracle.allocate(1).first;
+                let ts = self.oracle.allocate(1);
                 self.shards[shard].publish(ts);
             }
             10 => {
@@ -264,7 +264,7 @@ impl Simulation {
 
     fn assign_timestamps(&mut self, shard: usize) {
         let oracle = &mut self.oracle;
-        self.shards[shard].assign_timestamps(|count| oracle.allocate(count).first);
+        self.shards[shard].assign_timestamps(|count| oracle.allocate(count));
     }
 
     fn apply(&mut self, shard: usize, replica: usize) -> Result<(), String> {
@@ -362,7 +362,7 @@ impl Simulation {
             SimMessage::Query { shard, query } => self.shards[shard].query(query),
             SimMessage::Closed { shard, ts, entries } => self.shards[shard].receive_closed(ts, entries),
             SimMessage::RequestTimestamp { from } => {
-                let ts = self.oracle.allocate(1).first;
+                let ts = self.oracle.allocate(1);
                 self.send(SimMessage::Timestamp { to: from, ts });
             }
             SimMessage::Timestamp { to, ts } => {

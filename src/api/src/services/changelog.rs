@@ -92,52 +92,33 @@ fn reply_stream(
     permit: QuotaPermit,
     stopping: tokio_util::sync::CancellationToken,
 ) -> impl Stream<Item = Result<v1::SubscribeReply>> + Send {
-    async_stream::stream! {
+    let stopped = || Error::unavailable("the node is stopping; subscribe at another node");
+    async_stream::try_stream! {
         let _permit = permit;
-        let mut events = Vec::new();
-        let mut size_bytes = 0;
+        // The event that didn't fit into the previous message, or the error that followed its events.
+        let mut pending: Option<Result<(v1::ChangeEvent, usize)>> = None;
         loop {
-            let next = if events.is_empty() {
-                tokio::select! {
-                    next = changes.recv() => Some(next),
-                    () = stopping.cancelled() => {
-                        let error = Error::unavailable("the node is stopping; subscribe at another node");
-                        yield Err(error);
-                        return;
-                    }
-                }
-            } else {
-                // Add the events that are available without waiting.
-                changes.try_recv()
+            let next = match pending.take() {
+                Some(next) => next,
+                None => tokio::select! {
+                    next = changes.recv() => next.map(event_to_proto),
+                    () = stopping.cancelled() => Err(stopped()),
+                },
             };
-            match next {
-                Some(Ok(mut delivery)) => {
-                    if let ChangeEvent::Changes(changes) = &mut delivery.event {
-                        omit_large_before_images(changes);
+            let (first, mut size_bytes) = next?;
+            let mut events = vec![first];
+            // Add the events that are available without waiting.
+            while pending.is_none() && events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
+                let Some(next) = changes.try_recv() else { break };
+                match next.map(event_to_proto) {
+                    Ok((event, added_bytes)) if size_bytes + added_bytes <= MAX_MESSAGE_BYTES => {
+                        size_bytes += added_bytes;
+                        events.push(event);
                     }
-                    let added_bytes = event_bytes(&delivery.event);
-                    if !events.is_empty() && size_bytes + added_bytes > MAX_MESSAGE_BYTES {
-                        size_bytes = 0;
-                        yield Ok(v1::SubscribeReply { events: std::mem::take(&mut events) });
-                    }
-                    size_bytes += added_bytes;
-                    events.push(event_to_proto(delivery));
-                    if events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
-                        continue;
-                    }
+                    other => pending = Some(other),
                 }
-                Some(Err(error)) => {
-                    // First send the events that precede the error.
-                    if !events.is_empty() {
-                        yield Ok(v1::SubscribeReply { events });
-                    }
-                    yield Err(error);
-                    return;
-                }
-                None => {}
             }
-            size_bytes = 0;
-            yield Ok(v1::SubscribeReply { events: std::mem::take(&mut events) });
+            yield v1::SubscribeReply { events };
         }
     }
 }
@@ -163,23 +144,20 @@ fn omit_large_before_images(changes: &mut Changes) {
     }
 }
 
-fn event_bytes(event: &ChangeEvent) -> usize {
-    match event {
-        ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
-        ChangeEvent::Changes(changes) => changes.encoded_bytes(),
-        ChangeEvent::Progress(_) => 0,
-    }
-}
-
-fn event_to_proto(delivery: Delivery) -> v1::ChangeEvent {
+/// Converts an event, and also returns the size of its data in bytes.
+fn event_to_proto(delivery: Delivery) -> (v1::ChangeEvent, usize) {
     use v1::change_event::Event as Proto;
     let cursor = delivery.cursor().encode();
-    let event = match delivery.event {
-        ChangeEvent::Row(row) => {
-            Proto::Row(v1::Row { key: row.key, record: Some(convert::record_to_proto(row.record)) })
+    let (size_bytes, event) = match delivery.event {
+        ChangeEvent::Row(row) => (
+            row.key.len() + row.record.value.len(),
+            Proto::Row(v1::Row { key: row.key, record: Some(convert::record_to_proto(row.record)) }),
+        ),
+        ChangeEvent::Changes(mut changes) => {
+            omit_large_before_images(&mut changes);
+            (changes.encoded_bytes(), Proto::Changes(convert::changes_to_proto(changes)))
         }
-        ChangeEvent::Changes(changes) => Proto::Changes(convert::changes_to_proto(changes)),
-        ChangeEvent::Progress(ts) => Proto::ProgressTs(ts.0),
+        ChangeEvent::Progress(ts) => (0, Proto::ProgressTs(ts.0)),
     };
-    v1::ChangeEvent { event: Some(event), cursor }
+    (v1::ChangeEvent { event: Some(event), cursor }, size_bytes)
 }

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::session::status;
 use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_cluster::membership::{addresses, bootstrap, registration};
 use kvorum_cluster::peer_client::peer_from_proto;
 use kvorum_cluster::placement;
-use kvorum_gateway::Caller;
+use kvorum_gateway::{Caller, status};
 use kvorum_raft::task;
 use kvorum_rpc::internal::v1::node_server::Node;
 use kvorum_rpc::internal::v1::{

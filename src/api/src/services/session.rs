@@ -26,7 +26,7 @@ use tonic::Status;
 use super::session_replies::{MAX_REPLIES, ReplyMessage, ReplyResources};
 use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into,
+    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
 };
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_node::requests::gate::{self, RequestGate};
@@ -116,10 +116,6 @@ pub fn serve(
             yield Err(status);
         }
     }
-}
-
-pub fn status(error: Error) -> Status {
-    convert::error_to_status(&error)
 }
 
 impl ServedSession {

@@ -122,11 +122,6 @@ fn timestamp_at(time: SystemTime) -> Timestamp {
     Timestamp::from_ms(unix_ms.saturating_sub(Timestamp::UNIX_OFFSET_MS).min(Timestamp::MAX.ms()))
 }
 
-/// Returns the timestamp that was current `period` ago.
-fn timestamp_before(period: Duration) -> Timestamp {
-    SystemTime::now().checked_sub(period).map_or(Timestamp::ZERO, timestamp_at)
-}
-
 /// Returns a function that shows one progress bar for each phase. Dropping it clears the last bar.
 fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
     let current = Mutex::new(None::<ProgressBar>);
@@ -170,7 +165,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
         Command::Prune { location, keep, dry_run } => {
-            let ids = kvorum_backup::prune(&location.open(false)?, timestamp_before(keep), dry_run).await?;
+            let oldest = SystemTime::now().checked_sub(keep).map_or(Timestamp::ZERO, timestamp_at);
+            let ids = kvorum_backup::prune(&location.open(false)?, oldest, dry_run).await?;
             show::pruned(context, &ids, dry_run)?;
         }
         Command::Schedule(args) => schedule::run(context, &args).await?,

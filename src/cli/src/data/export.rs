@@ -5,12 +5,13 @@ use std::io::{IsTerminal, Write};
 
 use clap::ValueEnum;
 use indicatif::ProgressBar;
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::ObjectExt;
 use crate::{input, output, progress, records};
-use kvorum_client::ScanOptions;
+use kvorum_client::{Row, ScanOptions};
 use kvorum_types::{Error, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -27,7 +28,7 @@ FILE` restores exactly the same rows from it.";
 
 /// The format of the exported file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum ExportFormat {
+enum ExportFormat {
     /// One JSON object per row, with the key and the value.
     Ndjson,
     /// One value per line, without keys. Fails if a value is empty or contains a line break.
@@ -49,8 +50,7 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let mut options = ScanOptions::all();
-    options.prefix = input::bound(&args.prefix, context.hex)?;
+    let mut options = ScanOptions::prefix(input::bound(&args.prefix, context.hex)?);
     options.at = args.at;
     let client = context.client().await?;
     // Show no progress bar if the rows are printed on a terminal, because the bar would be mixed with the
@@ -61,51 +61,40 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         progress::bar(None, progress::Unit::Keys)
     };
     let (mut rows, mut out) = (client.scan(options), output::stdout());
-    let mut options = RowOptions { hex: context.hex, is_first: true };
-    while let Some(row) = rows.next().await.transpose()? {
-        write_row(&mut out, args.format, &row.key, &row.record.value, options)?;
-        options.is_first = false;
+    let mut is_first = true;
+    while let Some(Row { key, record }) = rows.next().await.transpose()? {
+        match args.format {
+            ExportFormat::Ndjson => writeln!(out, "{}", exported_row(&key, &record.value, context.hex))?,
+            ExportFormat::Lines => write_line(&mut out, &key, &record.value, context.hex, is_first)?,
+        }
+        is_first = false;
         bar.inc(1);
     }
     out.flush()?;
     Ok(Exit::Success)
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct RowOptions {
-    /// Whether to write the key and the value in hexadecimal. [`ExportFormat::Lines`] ignores this, and
-    /// writes the value unchanged.
-    pub hex: bool,
-    /// Whether this is the first row of the file.
-    pub is_first: bool,
+pub fn exported_row(key: &[u8], value: &[u8], hex: bool) -> Value {
+    json!({}).with_bytes("key", key, hex).with_bytes("value", value, hex)
 }
 
-/// Writes one row.
+/// Writes a value unchanged, even if `hex` is set. `is_first` is true for the first line of the file.
 ///
 /// # Errors
 /// `Invalid` for a value that `import` would not restore exactly.
-pub fn write_row(
+pub fn write_line(
     out: &mut impl Write,
-    format: ExportFormat,
     key: &[u8],
     value: &[u8],
-    options: RowOptions,
+    hex: bool,
+    is_first: bool,
 ) -> Result<(), CliError> {
-    match format {
-        ExportFormat::Ndjson => {
-            let object = serde_json::json!({}).with_bytes("key", key, options.hex);
-            writeln!(out, "{}", object.with_bytes("value", value, options.hex))?;
-        }
-        ExportFormat::Lines => {
-            records::check_line(value, options.is_first).map_err(|reason| {
-                Error::invalid(format!(
-                    "the value of key {} {reason}, which --format lines can't represent: use --format ndjson",
-                    output::key(key, options.hex)
-                ))
-            })?;
-            out.write_all(value)?;
-            out.write_all(b"\n")?;
-        }
-    }
-    Ok(())
+    records::check_line(value, is_first).map_err(|reason| {
+        Error::invalid(format!(
+            "the value of key {} {reason}, which --format lines can't represent: use --format ndjson",
+            output::key(key, hex)
+        ))
+    })?;
+    out.write_all(value)?;
+    Ok(out.write_all(b"\n")?)
 }

@@ -8,7 +8,6 @@ use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
 use kvorum_core::health::{Problem, ProblemKind};
-use kvorum_rpc::convert::problem_to_proto;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Node, NodeProblem, NodeState};
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -23,22 +22,21 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     status::check_permitted(&statuses)?;
     status::confirm_leaders(&mut map, &statuses);
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
-    let mut own = Vec::from_iter(of_shards(&map));
+    problems.extend(of_shards(&map));
     match placement::get_once(context).await {
-        Ok(placement) => own.extend(of_placement(&placement)),
-        Err(error) if problems.is_empty() && own.is_empty() => return Err(error),
+        Ok(placement) => problems.extend(of_placement(&placement)),
+        Err(error) if problems.is_empty() => return Err(error),
         // The other problems explain the error.
         Err(_) => {}
     }
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
     // While shards are unavailable, the requests for indexes would only wait for their deadlines.
-    if own.iter().chain(problems.iter().map(|(problem, _)| problem)).all(|problem| problem.is_warning) {
+    if problems.iter().all(|(problem, _)| problem.is_warning) {
         match of_indexes(context).await {
-            Ok(halted) => own.extend(halted),
+            Ok(halted) => problems.extend(halted),
             Err(error) => checked += &format!(", indexes not checked: {}", error.kind),
         }
     }
-    problems.extend(own.into_iter().map(|problem| (problem, Vec::new())));
     problems.sort_by_key(|(problem, _)| problem.is_warning);
     let nodes = map.nodes.iter().zip(&statuses).filter(|_| with_files);
     let files =
@@ -68,7 +66,7 @@ async fn without_map(
 }
 
 /// No node reports a shard whose replicas are all down.
-fn of_shards(map: &GetMapReply) -> Option<NodeProblem> {
+fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
     let mut unled =
         map.shards.iter().filter(|placed| placed.leader == 0).filter_map(|placed| placed.shard.as_ref());
     let first = unled.next()?;
@@ -81,11 +79,11 @@ fn of_shards(map: &GetMapReply) -> Option<NodeProblem> {
     );
     let fix =
         "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
-    Some(problem_to_proto(Problem::new(ProblemKind::NoQuorum, message, fix)))
+    Some(problems::own(Problem::new(ProblemKind::NoQuorum, message, fix)))
 }
 
 /// Finds halted indexes. The messages omit the reasons, which contain keys and values.
-async fn of_indexes(context: &CliContext) -> Result<Vec<NodeProblem>> {
+async fn of_indexes(context: &CliContext) -> Result<Vec<ReportedProblem>> {
     let (client, mut problems) = (context.client().await?, Vec::new());
     for index in client.connection().indexes().await? {
         for version in index.active.iter().chain(&index.building) {
@@ -105,7 +103,7 @@ async fn of_indexes(context: &CliContext) -> Result<Vec<NodeProblem>> {
 }
 
 /// Finds operations that an operator has begun, but not finished.
-fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
+fn of_placement(placement: &GetPlacementReply) -> Vec<ReportedProblem> {
     let fix = |command: &str| format!("after the maintenance, run `kvorum cluster {command}`");
     let running = placement.nodes.iter().filter(|placed| placed.down_ms.is_none());
     let inactive = running.filter_map(|placed| {
@@ -125,8 +123,8 @@ fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
     inactive.chain(paused).collect()
 }
 
-fn warning(kind: &str, message: String, fix: String) -> NodeProblem {
-    NodeProblem { kind: kind.to_owned(), is_warning: true, shard: None, message, fix }
+fn warning(kind: &str, message: String, fix: String) -> ReportedProblem {
+    (NodeProblem { kind: kind.to_owned(), is_warning: true, shard: None, message, fix }, Vec::new())
 }
 
 pub struct Diagnosis {

@@ -15,7 +15,7 @@ use proptest::test_runner::TestRunner;
 use serde_json::Value;
 
 use super::*;
-use crate::data::export::{ExportFormat, RowOptions, write_row};
+use crate::data::export::{exported_row, write_line};
 use crate::records::FileFormat;
 use kvorum_client::ScanOptions;
 use kvorum_server::testing::TestStore;
@@ -82,8 +82,7 @@ fn exported_file() -> impl Strategy<Value = File> {
     prop::collection::vec(row, 0..12).prop_map(|rows| {
         let mut text = Vec::new();
         for (key, value, hex) in &rows {
-            write_row(&mut text, ExportFormat::Ndjson, key, value, RowOptions { hex: *hex, is_first: false })
-                .expect("written to memory");
+            writeln!(text, "{}", exported_row(key, value, *hex)).expect("written to memory");
         }
         let rows = rows.into_iter().map(|(key, value, _)| (key.into(), value.into())).collect();
         File { text, format: FileFormat::Ndjson, key: None, rows }
@@ -169,8 +168,7 @@ fn write_in_any_order(records: RecordReader, choices: &[prop::sample::Index]) ->
 fn exported(rows: &Rows, hex: bool) -> File {
     let mut text = Vec::new();
     for (key, value) in rows {
-        write_row(&mut text, ExportFormat::Ndjson, key, value, RowOptions { hex, is_first: false })
-            .expect("written to memory");
+        writeln!(text, "{}", exported_row(key, value, hex)).expect("written to memory");
     }
     File { text, format: FileFormat::Ndjson, key: None, rows: rows.clone() }
 }
@@ -209,8 +207,7 @@ fn the_largest_rows_are_exported_and_imported_again() {
 fn lines_that_import_would_change_are_not_exported() {
     let export = |value: &[u8], is_first| {
         let mut text = Vec::new();
-        write_row(&mut text, ExportFormat::Lines, b"k", value, RowOptions { hex: false, is_first })
-            .map(|()| text)
+        write_line(&mut text, b"k", value, false, is_first).map(|()| text)
     };
     for value in ["", "a\nb", "a\r", "\u{feff}a"] {
         assert!(export(value.as_bytes(), true).is_err(), "{value:?}");

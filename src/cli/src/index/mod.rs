@@ -246,16 +246,12 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     Ok(Exit::Success)
 }
 
-async fn find(client: &Client, name: &str) -> Result<Option<IndexRecord>> {
-    Ok(client.connection().index(name).await?.and_then(|status| status.record))
-}
-
 async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> Result<Exit, CliError> {
-    let id = find(client, name).await?.map(|record| record.id);
+    let id = client.connection().find_index(name).await?.map(|record| record.id);
     if !client.connection().drop_index(name).await? {
         return context.finish_drop(&format!("index {name}"), false);
     }
-    while wait && find(client, name).await?.is_some_and(|record| Some(record.id) == id) {
+    while wait && client.connection().find_index(name).await?.is_some_and(|record| Some(record.id) == id) {
         sleep(POLL_INTERVAL).await;
     }
     let suffix = if wait { "" } else { "; its data is being deleted" };
@@ -267,7 +263,7 @@ async fn rebuild(context: &CliContext, client: &Client, args: RebuildArgs) -> Re
     let spec = if definition == DefinitionArgs::default() {
         None
     } else {
-        let active = find(client, &name).await?.and_then(|record| record.active?.spec);
+        let active = client.connection().find_index(&name).await?.and_then(|record| record.active?.spec);
         let active = active
             .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
         Some(definition.apply_to(active, context.hex)?)

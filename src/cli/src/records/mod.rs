@@ -1,7 +1,7 @@
 //! Reads the records of a file one at a time, from NDJSON, a JSON array, CSV or plain lines.
 
 use std::ffi::OsString;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -131,11 +131,11 @@ impl RecordReader {
     /// file is invalid.
     pub fn open(args: &SourceArgs, hex: bool) -> Result<Self> {
         let file = crate::input::open(&args.file).map_err(|error| file_error(&args.file, "open", &error))?;
-        Self::new(Box::new(BufReader::with_capacity(256 * 1024, file)), args, hex)
+        Self::new(file, args, hex)
     }
 
     /// Reads records from `reader` instead of opening the file in `args`.
-    pub fn new(reader: Box<dyn BufRead + Send>, args: &SourceArgs, hex: bool) -> Result<Self> {
+    pub fn new(reader: Box<dyn Read + Send>, args: &SourceArgs, hex: bool) -> Result<Self> {
         let format = args.format();
         if format == FileFormat::Lines && args.key.is_some() {
             return Err(Error::invalid(

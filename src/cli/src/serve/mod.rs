@@ -342,7 +342,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             restart_for_rebuild(&data_dir, error);
         }
     })?;
-    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, memory_mib, "the node has started");
+    tracing::info!(grpc = %node.grpc_addr, %http, etcd = node.etcd_addr.map(display), temporal = node.temporal_addr.map(display), tls, memory_mib, "the node has started");
     listeners.set_node(&node);
     let failed = tokio::select! {
         () = stop.cancelled() => None,

@@ -183,7 +183,7 @@ impl Subscriber {
                 match page {
                     Ok(page) => {
                         let is_locked = page.after == page.through;
-                        advanced |= merger.accept(page)?.advanced && !is_locked;
+                        advanced |= merger.accept(page)? && !is_locked;
                         up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
                     }
                     Err(error) if is_transient(&error) => failed = Some(error),
@@ -313,7 +313,7 @@ impl Subscriber {
         let router = self.client.connection.shared.map.router();
         let split = |request: ChangelogRequest| {
             let ranges = router.split_by_shard(&request.range);
-            ranges.into_iter().map(move |range| ChangelogRequest { range, ..request.clone() })
+            ranges.into_iter().map(move |range| ChangelogRequest { range, after: request.after })
         };
         requests.flat_map(split).collect()
     }
@@ -339,15 +339,14 @@ impl Subscriber {
             if range.end.as_ref().is_some_and(|end| *end <= next) {
                 continue;
             }
-            let mut start = range.start.clone().max(next.clone());
+            next = next.max(range.start.clone());
             // After an error, continue after the last delivered row.
-            while let Err(error) = self.scan_range(at, &mut start, range.end.clone()).await {
+            while let Err(error) = self.scan_range(at, &mut next, range.end.clone()).await {
                 if !is_transient(&error) {
                     return Err(error);
                 }
                 sleep(Backoff::REQUEST.steady_delay()).await;
             }
-            next = start;
         }
         self.send_progress(at).await?;
         Ok(at)
@@ -465,8 +464,7 @@ impl Client {
         before_images: bool,
     ) -> Result<(Changes, Option<KeyRange>)> {
         let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
-        let (part, mut locked) =
-            (ChangelogRequest { range, after: commit_ts.prev(), epoch: None }, LOCKED_BACKOFF);
+        let (part, mut locked) = (ChangelogRequest { range, after: commit_ts.prev() }, LOCKED_BACKOFF);
         loop {
             let mut page = client.changes_up_to(part.clone(), commit_ts, before_images).await?;
             if page.through >= commit_ts {

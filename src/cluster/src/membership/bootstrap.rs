@@ -12,9 +12,10 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::initial_shards::{self, SplitPolicy};
+use super::initial_shards;
 use crate::identity;
 use crate::peer_client::{self, peer_from_proto, peer_to_proto};
 use kvorum_core::placement::MAX_REPLICAS;
@@ -86,7 +87,8 @@ pub async fn plan(
     own: &NodeRecord,
     request: &v1::InitRequest,
 ) -> Result<BootstrapPlan> {
-    let split_keys = initial_shards::split_keys(split_policy(request)?)?;
+    let split_keys = split_keys(request)?;
+    initial_shards::check_split_keys(&split_keys)?;
     let stored = BootstrapPlan::load(data_dir)?;
     let nodes = probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
     if let Some(mut plan) = stored {
@@ -129,7 +131,7 @@ pub async fn plan(
     Ok(plan)
 }
 
-fn split_policy(request: &v1::InitRequest) -> Result<SplitPolicy> {
+fn split_keys(request: &v1::InitRequest) -> Result<Vec<Bytes>> {
     if request.nodes.is_empty() {
         return Err(Error::invalid(
             "the request has no nodes: give the gRPC addresses of all nodes, including this one",
@@ -137,14 +139,14 @@ fn split_policy(request: &v1::InitRequest) -> Result<SplitPolicy> {
     }
     if request.split_keys.is_empty() {
         let shards = (request.shards as usize).max(1);
-        return Ok(SplitPolicy::Evenly { shards, sample: request.sample_keys.clone() });
+        return initial_shards::even_keys(shards, request.sample_keys.clone());
     }
     if request.shards != 0 || !request.sample_keys.is_empty() {
         return Err(Error::invalid(
             "split keys can't be combined with a number of shards or sample keys: remove one or the other",
         ));
     }
-    Ok(SplitPolicy::At(request.split_keys.clone()))
+    Ok(request.split_keys.clone())
 }
 
 /// Asks the nodes at `addrs` for their identities, and returns their records for the node registry. Fails if

@@ -1,4 +1,4 @@
-//! Determines the shards of a new cluster from the split policy and the nodes. By default, one shard contains
+//! Determines the shards of a new cluster from the split keys and the nodes. By default, one shard contains
 //! everything. If the user keyspace is split, the other keyspaces have shards of their own. For example, with
 //! three nodes:
 //!
@@ -14,27 +14,13 @@ use bytes::Bytes;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, limits};
 
-/// How to split the user keyspace into shards.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SplitPolicy {
-    /// Each of these keys is the first key of a new shard.
-    At(Vec<Bytes>),
-    /// Split into `shards` shards, each with about the same number of sample keys. Without sample keys, the
-    /// first two characters of the keys are assumed to be evenly distributed digits and lower-case letters.
-    Evenly { shards: usize, sample: Vec<Bytes> },
-}
-
-/// Returns the split keys in ascending order.
+/// Checks the keys at which the user keyspace is split. Each of them is the first key of a new shard.
 ///
 /// # Errors
 ///
-/// `Invalid` if the split keys are not sorted and unique; if a split key is empty or too long; if there are
-/// more shards than [`limits::MAX_SHARDS`]; or if there are fewer distinct sample keys than shards.
-pub fn split_keys(policy: SplitPolicy) -> Result<Vec<Bytes>> {
-    let keys = match policy {
-        SplitPolicy::At(keys) => keys,
-        SplitPolicy::Evenly { shards, sample } => even_keys(shards, sample)?,
-    };
+/// `Invalid` if the split keys are not sorted and unique; if a split key is empty or too long; or if there are
+/// more shards than [`limits::MAX_SHARDS`].
+pub fn check_split_keys(keys: &[Bytes]) -> Result<()> {
     if keys.len() >= limits::MAX_SHARDS {
         return Err(Error::invalid(format!(
             "{} shards are more than the limit of {}",
@@ -55,10 +41,12 @@ pub fn split_keys(policy: SplitPolicy) -> Result<Vec<Bytes>> {
             pair[0], pair[1]
         )));
     }
-    Ok(keys)
+    Ok(())
 }
 
-fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
+/// Returns the split keys for `shards` shards, each with about the same number of sample keys. Without sample keys,
+/// the first two characters of the keys are assumed to be evenly distributed digits and lower-case letters.
+pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
     if shards == 0 || shards > limits::MAX_SHARDS {
         return Err(Error::invalid(format!(
             "the number of shards is {shards}, but must be from 1 to {}",
@@ -120,7 +108,8 @@ mod tests {
     #[test]
     fn shards_cover_every_key_once() {
         let nodes = [NodeId(1), NodeId(2), NodeId(3)];
-        let split_keys = split_keys(SplitPolicy::Evenly { shards: 8, sample: vec![] }).expect("valid");
+        let split_keys = even_keys(8, vec![]).expect("valid");
+        check_split_keys(&split_keys).expect("valid");
         let shards = initial_shards(&split_keys, &nodes, 3);
         assert_eq!(shards.len(), 13);
         assert!(shards[0].range.start.is_empty());
@@ -146,23 +135,19 @@ mod tests {
     #[test]
     fn shards_have_equal_numbers_of_sample_keys() {
         let sample = (0..100).map(|n| Bytes::from(format!("k{n:03}"))).collect();
-        let split = split_keys(SplitPolicy::Evenly { shards: 4, sample }).expect("valid");
+        let split = even_keys(4, sample).expect("valid");
         assert_eq!(split, keys(&["k025", "k050", "k075"]));
-        assert_eq!(split_keys(SplitPolicy::Evenly { shards: 1, sample: vec![] }).expect("valid"), keys(&[]));
+        assert_eq!(even_keys(1, vec![]).expect("valid"), keys(&[]));
     }
 
     #[test]
-    fn invalid_split_policies_are_rejected() {
-        for policy in [
-            SplitPolicy::At(keys(&["b", "a"])),
-            SplitPolicy::At(keys(&["a", "a"])),
-            SplitPolicy::At(keys(&["", "a"])),
-            SplitPolicy::At(vec![Bytes::from(vec![b'k'; limits::MAX_KEY_BYTES + 1])]),
-            SplitPolicy::Evenly { shards: 0, sample: vec![] },
-            SplitPolicy::Evenly { shards: limits::MAX_SHARDS + 1, sample: vec![] },
-            SplitPolicy::Evenly { shards: 3, sample: keys(&["a", "b", "b"]) },
-        ] {
-            assert!(split_keys(policy.clone()).is_err(), "{policy:?}");
+    fn invalid_splits_are_rejected() {
+        let too_long = vec![Bytes::from(vec![b'k'; limits::MAX_KEY_BYTES + 1])];
+        for split_keys in [keys(&["b", "a"]), keys(&["a", "a"]), keys(&["", "a"]), too_long] {
+            assert!(check_split_keys(&split_keys).is_err(), "{split_keys:?}");
+        }
+        for (shards, sample) in [(0, vec![]), (limits::MAX_SHARDS + 1, vec![]), (3, keys(&["a", "b", "b"]))] {
+            assert!(even_keys(shards, sample).is_err(), "{shards} shards");
         }
     }
 }

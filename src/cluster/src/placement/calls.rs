@@ -169,7 +169,7 @@ pub struct ComparedRecords {
 /// `Unavailable` or `Moved` if the leader can't be found.
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<Vote>> {
     let own = member.record.id;
-    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).collect();
+    let nodes = member.host().peers().ids();
     Candidates { nodes, limit: TimeLimit::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }
         .try_each("this node knows no other node", |node, timeout| {
             REMOVAL_VOTE.send(member.host(), node, &(shard, own), timeout)

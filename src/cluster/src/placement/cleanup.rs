@@ -3,12 +3,9 @@
 //! When the leader of a shard has removed a replica from the group, it informs the node that stores the
 //! replica. If this node is down, the placement driver informs it after its restart.
 
-use std::sync::Arc;
-
 use futures::future::BoxFuture;
 
 use super::{Placement, calls, merge};
-use kvorum_node::member::upgrade;
 use kvorum_raft::{Vote, task};
 use kvorum_types::{Error, Result, ShardId};
 
@@ -35,27 +32,22 @@ impl Placement {
     /// Removes this node's replica of a shard in the background if it no longer belongs to the group. Does
     /// nothing if the replica is already being checked.
     pub fn start_cleanup(&self, shard: ShardId) {
-        if !self.cleanups.lock().insert(shard) {
-            return;
-        }
-        let (member, manager, cleanups) =
-            (Arc::downgrade(&self.member), self.manager.clone(), self.cleanups.clone());
+        let Some(running) = self.cleanups.try_lock(shard) else { return };
+        let (member, manager) = (self.member.clone(), self.manager.clone());
         task::spawn(async move {
             let is_removed = || -> BoxFuture<'static, Result<Option<Vote>>> {
-                let member = upgrade(&member);
-                Box::pin(async move { calls::ask_removal_vote(&*member?, shard).await })
+                let member = member.clone();
+                Box::pin(async move { calls::ask_removal_vote(&member, shard).await })
             };
             let mut removed = manager.remove(shard, is_removed).await;
-            if removed.is_err()
-                && let Some(member) = member.upgrade()
-            {
+            if removed.is_err() {
                 // If the shard was merged, it has no leader that could confirm the removal.
                 removed = merge::remove_if_merged(&member, &manager, shard).await;
             }
             if let Err(error) = removed {
                 tracing::debug!(%shard, %error, "can't find out whether a replica still belongs to its group");
             }
-            cleanups.lock().remove(&shard);
+            drop(running);
         });
     }
 }

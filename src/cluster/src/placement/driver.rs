@@ -1,7 +1,7 @@
 //! The placement driver. It runs on the leader of the system shard.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -16,11 +16,10 @@ use kvorum_core::placement::{
     self, ClusterPicture, OperatorState, PlacementAction, PlacementDecision, PlacementNode, PlacementShard,
 };
 use kvorum_node::cluster_map;
+use kvorum_node::internal_rows::InternalRows;
 use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::{Member, upgrade};
-use kvorum_node::reads::ReplicaReader;
+use kvorum_node::member::Member;
 use kvorum_node::system_records::SystemRecords;
-use kvorum_node::txn::TxnRouter;
 use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
@@ -55,8 +54,8 @@ const REPLACED_AFTER_MS: u64 = 20_000;
 const RECORD: &str = "the record of the placement driver";
 
 pub struct PlacementDriver {
-    member: Weak<Member>,
-    router: TxnRouter,
+    member: Arc<Member>,
+    rows: InternalRows,
     created: Instant,
     replies: Mutex<LastReplies>,
     record: SystemCache<Option<PlacementRecord>>,
@@ -116,10 +115,10 @@ impl LastReplies {
 }
 
 impl PlacementDriver {
-    pub fn new(member: Weak<Member>, router: TxnRouter) -> Self {
+    pub fn new(member: Arc<Member>, rows: InternalRows) -> Self {
         Self {
             member,
-            router,
+            rows,
             created: Instant::now(),
             replies: Mutex::new(LastReplies::new(None)),
             record: SystemCache::default(),
@@ -144,9 +143,8 @@ impl PlacementDriver {
                     continue;
                 }
             }
-            let Some(member) = self.member.upgrade() else { return };
             every.set_period(INTERVAL);
-            if !member.leads_system() {
+            if !self.member.leads_system() {
                 continue;
             }
             let round = async { self.begin_round(ROUND_TIMEOUT)?.run().await };
@@ -163,7 +161,7 @@ impl PlacementDriver {
     ///
     /// `Moved` or `Unavailable` if this node doesn't lead the system shard.
     pub fn begin_round(&self, timeout: Duration) -> Result<DriverRound<'_>> {
-        let member = upgrade(&self.member)?;
+        let member = self.member.clone();
         let system = member.replicas().of(ShardId::SYSTEM);
         let system =
             system.ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
@@ -368,8 +366,7 @@ impl DriverRound<'_> {
     }
 
     fn records(&self, deadline: Instant) -> SystemRecords<'_> {
-        let (router, node_wide) = (&self.driver.router, self.member.closed_timestamps.node_wide());
-        SystemRecords { reads: ReplicaReader { replica: &self.system, router, node_wide, deadline } }
+        self.driver.rows.records(&self.system, deadline)
     }
 
     async fn find_record(&self) -> Result<Option<PlacementRecord>> {

@@ -208,7 +208,7 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
 
 async fn find_outcome(member: &Member, question: &MergeQuestion) -> Result<MergeOutcome> {
     let own = member.record.id;
-    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([own]).collect();
+    let nodes = member.host().peers().ids().into_iter().chain([own]).collect();
     Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", |node, timeout| {
             calls::FIND_MERGE.send(member.host(), node, question, timeout)

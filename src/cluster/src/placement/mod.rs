@@ -29,10 +29,8 @@ mod split;
 mod survey;
 mod version;
 
-use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +46,7 @@ use kvorum_node::FeatureContext;
 use kvorum_node::config::NodeConfig;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
-use kvorum_raft::{AlignedTimer, task};
+use kvorum_raft::{AlignedTimer, KeyedLocks, task};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
 use kvorum_types::ShardId;
@@ -61,7 +59,7 @@ pub struct Placement {
     member: Arc<Member>,
     changes: Arc<ReplicaChanges>,
     /// The shards whose replicas [`cleanup`] is checking.
-    cleanups: Arc<Mutex<HashSet<ShardId>>>,
+    cleanups: KeyedLocks<ShardId>,
     manager: Arc<ReplicaManager>,
     driver: Arc<PlacementDriver>,
     config: NodeConfig,
@@ -70,8 +68,9 @@ pub struct Placement {
 impl Placement {
     pub fn new(node: &FeatureContext, manager: Arc<ReplicaManager>) -> Arc<Self> {
         let (member, config) = (node.member.clone(), node.config.clone());
-        let driver = Arc::new(PlacementDriver::new(Arc::downgrade(&member), node.rows.router.clone()));
-        Arc::new(Self { member, changes: Arc::default(), cleanups: Arc::default(), manager, driver, config })
+        let driver = Arc::new(PlacementDriver::new(member.clone(), node.rows.clone()));
+        let (changes, cleanups) = Default::default();
+        Arc::new(Self { member, changes, cleanups, manager, driver, config })
     }
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].

@@ -163,7 +163,7 @@ fn parse_range(target: &[u8]) -> Option<KeyRange> {
     let key = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
     let text = std::str::from_utf8(target).ok().filter(|text| !text.is_empty())?;
     let range = match text.split_once("..") {
-        None => KeyRange::new(key(text), Some(key_after(&key(text)))),
+        None => KeyRange::single(key(text)),
         Some((start, end)) => KeyRange::new(key(start), (!end.is_empty()).then(|| key(end))),
     };
     let fits = range.start.len() <= limits::MAX_KEY_BYTES

@@ -174,8 +174,7 @@ impl Cursor {
     fn decode_body(input: &mut &[u8]) -> Option<Self> {
         let cluster = ClusterId(ordered::take_u128(input)?);
         let ranges_digest = ordered::take_u64(input)?;
-        let (state, rest) = input.split_first()?;
-        *input = rest;
+        let state = input.split_off_first()?;
         let ts = Timestamp(ordered::take_u64(input)?);
         let state = match *state {
             STREAMING => CursorState::Streaming { after: ts },

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{AcceptResult, ChangelogPage, ChangelogRequest, RangeProgress};
+use super::{ChangelogPage, ChangelogRequest, RangeProgress};
 use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp, limits};
 
 /// Merges [`ChangelogPage`]s into one stream of transactions.
@@ -64,14 +64,14 @@ impl ChangelogMerger {
     }
 
     /// Buffers the new changes of a page. Ignores changes that are already known, and changes of keys that
-    /// are not subscribed.
+    /// are not subscribed. Returns whether the page has advanced the position of any range.
     ///
     /// # Errors
     ///
     /// `Corrupt` if the page is inconsistent. In this case, the whole page is ignored.
-    pub fn accept(&mut self, page: ChangelogPage) -> Result<AcceptResult> {
+    pub fn accept(&mut self, page: ChangelogPage) -> Result<bool> {
         page.check()?;
-        let (advancing, gaps) = self.split_at_page(&page);
+        let advancing = self.split_at_page(&page);
         for transaction in page.transactions {
             for change in transaction.changes {
                 self.buffer(&advancing, transaction.commit_ts, change);
@@ -91,7 +91,7 @@ impl ChangelogMerger {
         }
         self.merge_ranges();
         self.watermark = self.ranges.iter().map(|progress| progress.position).min().unwrap_or(self.watermark);
-        Ok(AcceptResult { advanced: !advancing.is_empty(), gaps })
+        Ok(!advancing.is_empty())
     }
 
     /// Returns the timestamp up to which all changes of all subscribed keys are known.
@@ -158,7 +158,7 @@ impl ChangelogMerger {
             .ranges
             .iter()
             .filter(is_requested)
-            .map(|progress| progress.request(progress.range.clone()))
+            .map(|progress| ChangelogRequest { range: progress.range.clone(), after: progress.position })
             .collect();
         requests.sort_by_key(|request| request.after);
         requests
@@ -184,24 +184,22 @@ impl ChangelogMerger {
 
     /// Splits the parts at the bounds of the page. Returns the indices of the parts that the page advances,
     /// in ascending order. The page can't advance a part whose position is below `page.after`, because the
-    /// changes in between are missing. For such parts, returns requests for the missing changes.
-    fn split_at_page(&mut self, page: &ChangelogPage) -> (Vec<usize>, Vec<ChangelogRequest>) {
-        let (mut advancing, mut gaps) = (Vec::new(), Vec::new());
+    /// changes in between are missing.
+    fn split_at_page(&mut self, page: &ChangelogPage) -> Vec<usize> {
+        let mut advancing = Vec::new();
         let mut index = self.ranges.partition_point(|progress| {
             progress.range.end.as_ref().is_some_and(|end| *end <= page.range.start)
         });
         while let Some(progress) = self.ranges.get(index)
             && let Some(overlap) = progress.range.intersect(&page.range)
         {
-            if page.after > progress.position {
-                gaps.push(progress.request(overlap));
-            } else if page.through > progress.position {
+            if (page.after..page.through).contains(&progress.position) {
                 index = self.isolate(index, &overlap);
                 advancing.push(index);
             }
             index += 1;
         }
-        (advancing, gaps)
+        advancing
     }
 
     /// Splits the part at `index`, so that the range `overlap` becomes a separate part. Returns the index of

@@ -21,4 +21,4 @@ mod tests;
 
 pub use cursor::{Cursor, CursorState};
 pub use merge::ChangelogMerger;
-pub use page::{AcceptResult, ChangelogPage, ChangelogRequest, RangeProgress};
+pub use page::{ChangelogPage, ChangelogRequest, RangeProgress};

@@ -30,9 +30,6 @@ pub struct ChangelogRequest {
     pub range: KeyRange,
     /// The shard must return the changes after this timestamp.
     pub after: Timestamp,
-    /// The epoch of the shard that sent the last page for this range, or `None` before the first page. It is
-    /// only a hint: the next page may come from another shard, whose epoch can be larger or smaller.
-    pub epoch: Option<Epoch>,
 }
 
 /// The progress of a part of the subscribed keys.
@@ -47,24 +44,6 @@ pub struct RangeProgress {
     /// bytes, and [`ChangelogMerger::CHANGE_OVERHEAD`](super::ChangelogMerger::CHANGE_OVERHEAD) for each
     /// change.
     pub buffered: usize,
-}
-
-impl RangeProgress {
-    /// Returns a request for the changes of `range` after the current position. `range` must lie within
-    /// `self.range`.
-    pub(super) fn request(&self, range: KeyRange) -> ChangelogRequest {
-        ChangelogRequest { range, after: self.position, epoch: self.epoch }
-    }
-}
-
-/// The result of accepting a page.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct AcceptResult {
-    /// Whether the page has advanced the position of any range.
-    pub advanced: bool,
-    /// Requests for missing changes, in key order. If the page starts after the position of a range, the
-    /// changes in between are missing, and the page is ignored for this range.
-    pub gaps: Vec<ChangelogRequest>,
 }
 
 impl ChangelogPage {

@@ -15,21 +15,15 @@ pub enum Impact {
 
 macro_rules! problem_kinds {
     ($($(#[$doc:meta])+ $kind:ident = $name:literal, $impact:ident, $runbook:literal;)+) => {
-        /// The kind of a [`Problem`].
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-        pub enum ProblemKind {
-            $($(#[$doc])+ $kind,)+
+        kvorum_types::named_enum! {
+            /// The kind of a [`Problem`]. A newer release may report kinds that this one doesn't know.
+            #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+            pub enum ProblemKind {
+                $($(#[$doc])+ $kind = $name,)+
+            }
         }
 
         impl ProblemKind {
-            /// All kinds.
-            pub const ALL: &[Self] = &[$(Self::$kind),+];
-
-            /// The name in replies and labels, such as `no_quorum`.
-            pub fn name(self) -> &'static str {
-                match self { $(Self::$kind => $name,)+ }
-            }
-
             /// What a problem of this kind means for its node.
             pub fn impact(self) -> Impact {
                 match self { $(Self::$kind => Impact::$impact,)+ }
@@ -83,11 +77,6 @@ problem_kinds! {
 }
 
 impl ProblemKind {
-    /// Returns the kind with this [name](Self::name). A newer release may report kinds that this one doesn't know.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|kind| kind.name() == name)
-    }
-
     /// The address of the runbook on the web.
     pub fn runbook_url(self) -> String {
         format!("https://github.com/kvorum/kvorum/blob/main/docs/runbooks/{}.md", self.runbook())

@@ -14,23 +14,6 @@ const MIN_RAISE_MS: u64 = 1000;
 /// The highest possible ceiling. The oracle never allocates [`Timestamp::MAX`].
 const MAX_CEILING: Timestamp = Timestamp::MAX.prev();
 
-/// A block of consecutive timestamps.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Block {
-    /// The first timestamp of the block.
-    pub first: Timestamp,
-    /// The number of timestamps.
-    pub count: u64,
-}
-
-impl Block {
-    /// Returns the timestamps in ascending order.
-    pub fn timestamps(&self) -> impl Iterator<Item = Timestamp> + use<> {
-        let first = self.first;
-        (0..self.count).map(move |place| first.plus(place))
-    }
-}
-
 /// The error of [`Oracle::allocate`] if the block would exceed the ceiling. Raise the ceiling and try again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CeilingTooLow {
@@ -58,15 +41,15 @@ impl Oracle {
         Self { last: ceiling, ceiling, required: Timestamp::ZERO }
     }
 
-    /// Allocates `count` timestamps that are not below `now`. If a millisecond has no timestamps left, the
-    /// block continues in the next millisecond.
+    /// Allocates a block of `count` consecutive timestamps that are not below `now`, and returns the first one.
+    /// If a millisecond has no timestamps left, the block continues in the next millisecond.
     ///
     /// # Errors
     ///
     /// [`CeilingTooLow`] if the block would exceed the ceiling. In this case, nothing is allocated.
-    pub fn allocate(&mut self, now: PhysicalMs, count: u64) -> Result<Block, CeilingTooLow> {
+    pub fn allocate(&mut self, now: PhysicalMs, count: u64) -> Result<Timestamp, CeilingTooLow> {
         let first = self.next(now);
-        let Some(more) = count.checked_sub(1) else { return Ok(Block { first, count }) };
+        let Some(more) = count.checked_sub(1) else { return Ok(first) };
         let last = Timestamp(first.0.saturating_add(more));
         if last > self.ceiling {
             let at_least = last.min(MAX_CEILING);
@@ -74,7 +57,7 @@ impl Oracle {
             return Err(CeilingTooLow { at_least });
         }
         self.last = last;
-        Ok(Block { first, count })
+        Ok(first)
     }
 
     /// Returns the ceiling to propose, or `None` if it does not have to be raised.

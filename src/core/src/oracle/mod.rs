@@ -20,6 +20,6 @@ mod majority;
 #[cfg(test)]
 mod tests;
 
-pub use blocks::{Block, CEILING_AHEAD_MS, CeilingTooLow, Oracle, RAISE_WHEN_LEFT_MS, cluster_start};
+pub use blocks::{CEILING_AHEAD_MS, CeilingTooLow, Oracle, RAISE_WHEN_LEFT_MS, cluster_start};
 pub use clock::{ClockReading, MAX_JUMP_MS, OracleClock, PhysicalClock, PhysicalMs};
 pub use majority::{ClockSample, ClockSurvey, MAX_CLOCK_OFFSET_MS};

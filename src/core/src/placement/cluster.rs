@@ -89,10 +89,6 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    pub(super) fn is_registered(&self, id: NodeId) -> bool {
-        self.nodes.contains_key(&id)
-    }
-
     /// Returns whether the node replies. A node whose data is marked as lost may still reply, and even lead
     /// shards.
     pub(super) fn replies(&self, id: NodeId) -> bool {

@@ -12,7 +12,7 @@ use kvorum_types::{Error, NodeId, Result};
 /// `Invalid` if there are not enough other nodes, or if the node is not registered.
 pub fn check_decommission(picture: &ClusterPicture, policy: &PlacementPolicy, node: NodeId) -> Result<()> {
     let cluster = ClusterView::new(picture, policy);
-    if !cluster.is_registered(node) {
+    if cluster.state(node).is_none() {
         return Err(Error::invalid(format!("node {node} is not registered in the cluster: check the id")));
     }
     for shard in picture.shards.iter().filter(|shard| shard.voters.contains(&node)) {

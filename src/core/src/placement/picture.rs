@@ -38,13 +38,6 @@ pub struct PlacementNode {
     pub oracle_round_trip_ms: Option<u64>,
 }
 
-impl PlacementNode {
-    /// Creates an active, running node without a zone and without data.
-    pub fn new(id: NodeId) -> Self {
-        Self { id, ..Self::default() }
-    }
-}
-
 kvorum_types::named_enum! {
     /// What an operator has decided about a node.
     ///

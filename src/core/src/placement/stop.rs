@@ -53,7 +53,7 @@ mod tests {
     fn picture(nodes: u64) -> ClusterPicture {
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         ClusterPicture {
-            nodes: ids.iter().copied().map(PlacementNode::new).collect(),
+            nodes: ids.iter().map(|&id| PlacementNode { id, ..PlacementNode::default() }).collect(),
             shards: vec![PlacementShard { leader: Some(NodeId(1)), ..PlacementShard::new(ShardId(7), ids) }],
             ..ClusterPicture::default()
         }

@@ -150,15 +150,6 @@ pub struct ChangesOutline {
     pub rest: Option<Bytes>,
 }
 
-/// Reads a page of changes: see [`ChangesOutline::new`] and [`ChangesOutline::read_values`].
-///
-/// # Errors
-///
-/// Errors of the storage engine; `Corrupt` if rows are invalid.
-pub fn changes_page(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<ChangesPage> {
-    ChangesOutline::new(view, state, request)?.read_values(view, request)
-}
-
 impl ChangesOutline {
     /// Reads the changed keys. `state` must have been read before `view` was created. Otherwise, the lock counts
     /// in `state` might be 0 although `view` still contains locks, and these locks would be ignored.
@@ -265,28 +256,41 @@ impl ChangesOutline {
 
     /// Reads the values of the changes. `view` and `request` must be those of [`new`](Self::new).
     ///
+    /// To find a version by its timestamp, the store goes back from the latest version of the key. This is slow
+    /// if the key has been changed many times since. However, a superseded version can be found directly, by the
+    /// timestamp of the change that superseded it. So each value is read when the page reaches the next change of
+    /// the same key. Only the last change of each key in the page needs a search.
+    ///
     /// # Errors
     ///
     /// Errors of the storage engine; `Corrupt` if rows are invalid.
     pub fn read_values(self, view: &dyn View, request: &ChangesRequest) -> Result<ChangesPage> {
-        let mut page = ChangesPage { transactions: Vec::new(), through: self.through, rest: self.rest };
-        let mut values = MissingValues { view, last_changes: HashMap::new() };
-        let mut before_bytes = 0;
-        for (commit_ts, keys) in self.transactions {
-            let index = page.transactions.len();
-            if index > 0 && before_bytes >= request.max_bytes {
-                page.through = commit_ts.prev();
+        let empty = |&(commit_ts, _): &(Timestamp, _)| Changes { commit_ts, changes: Vec::new() };
+        let mut transactions: Vec<Changes> = self.transactions.iter().map(empty).collect();
+        let (mut through, mut before_bytes) = (self.through, 0);
+        // The last change of each key so far, with its commit timestamp. Its value has not been read yet.
+        let mut last_changes = HashMap::new();
+        for (transaction, (commit_ts, keys)) in transactions.iter_mut().zip(&self.transactions) {
+            if !last_changes.is_empty() && before_bytes >= request.max_bytes {
+                through = commit_ts.prev();
                 break;
             }
-            page.transactions.push(Changes { commit_ts, changes: Vec::with_capacity(keys.len()) });
-            keys.iter().try_for_each(|key| values.add(&mut page.transactions, key))?;
+            transaction.changes = keys.iter().map(change_without_values).collect();
             if request.before_images {
-                before_bytes +=
-                    add_before_images(view, &mut page.transactions[index], &keys, request.max_before_bytes)?;
+                before_bytes += add_before_images(view, transaction, keys, request.max_before_bytes)?;
+            }
+            for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
+                if let Some((previous, previous_ts)) = last_changes.insert(key, (change, *commit_ts)) {
+                    let version = mvcc::superseded_at(view, *shard, key, *commit_ts)?;
+                    set_value(view, previous, previous_ts, version)?;
+                }
             }
         }
-        values.read_rest(&mut page.transactions)?;
-        Ok(page)
+        for (key, (change, commit_ts)) in last_changes {
+            set_value(view, change, commit_ts, mvcc::committed_at(view, key, commit_ts)?)?;
+        }
+        transactions.retain(|transaction| transaction.commit_ts <= through);
+        Ok(ChangesPage { transactions, through, rest: self.rest })
     }
 }
 
@@ -295,61 +299,26 @@ fn change_bytes(key: &[u8], row_value: &[u8]) -> Result<usize> {
     Ok(key.len() + ChangelogValue::decode(row_value)?.value_bytes as usize + limits::CHANGE_OVERHEAD_BYTES)
 }
 
-/// Reads the new values of the changes in a page.
-///
-/// To find a version by its timestamp, the store goes back from the latest version of the key. This is slow
-/// if the key has been changed many times since. However, a superseded version can be found directly, by the
-/// timestamp of the change that superseded it. So each value is read when the page reaches the next change of
-/// the same key. Only the last change of each key in the page needs a search.
-struct MissingValues<'v> {
-    view: &'v dyn View,
-    /// For each key, the position of its last change so far: the index of the transaction in the page, and
-    /// the index of the change in the transaction.
-    last_changes: HashMap<Bytes, (usize, usize)>,
-}
-
-impl MissingValues<'_> {
-    /// Adds a change of `key` to the last transaction. Its new value is read later.
-    fn add(&mut self, transactions: &mut [Changes], (key, shard): &LoggedKey) -> Result<()> {
-        let Some(last) = transactions.len().checked_sub(1) else { return Ok(()) };
-        let Changes { commit_ts, changes } = &mut transactions[last];
-        let (place, commit_ts) = ((last, changes.len()), *commit_ts);
-        changes.push(Change {
-            key: key.clone(),
-            value: None,
-            create_ts: Timestamp::ZERO,
-            version: 0,
-            before: BeforeImage::NotRequested,
-            lease: 0,
-            replaced: None,
-            original_ts: None,
-        });
-        if let Some(previous) = self.last_changes.insert(key.clone(), place) {
-            let version = mvcc::superseded_at(self.view, *shard, key, commit_ts)?;
-            set_value(self.view, transactions, previous, version)?;
-        }
-        Ok(())
-    }
-
-    /// Reads the values of the last change of each key.
-    fn read_rest(self, transactions: &mut [Changes]) -> Result<()> {
-        for (key, place) in self.last_changes {
-            let version = mvcc::committed_at(self.view, &key, transactions[place.0].commit_ts)?;
-            set_value(self.view, transactions, place, version)?;
-        }
-        Ok(())
+fn change_without_values((key, _): &LoggedKey) -> Change {
+    Change {
+        key: key.clone(),
+        value: None,
+        create_ts: Timestamp::ZERO,
+        version: 0,
+        before: BeforeImage::NotRequested,
+        lease: 0,
+        replaced: None,
+        original_ts: None,
     }
 }
 
 fn set_value(
     view: &dyn View,
-    transactions: &mut [Changes],
-    (transaction, change): (usize, usize),
-    version: Option<VersionRow>,
+    change: &mut Change,
+    commit_ts: Timestamp,
+    row: Option<VersionRow>,
 ) -> Result<()> {
-    let Changes { commit_ts, changes } = &mut transactions[transaction];
-    let change = &mut changes[change];
-    let Some(row) = version.filter(|row| row.version.commit_ts == *commit_ts) else {
+    let Some(row) = row.filter(|row| row.version.commit_ts == commit_ts) else {
         return Err(Error::corrupt(format!(
             "the changelog contains a change of key {} at {commit_ts}, but this version does not exist: \
              rebuild this replica",

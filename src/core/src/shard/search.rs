@@ -26,22 +26,15 @@ pub struct RangeSearch {
     /// Sorted, and without overlaps.
     ranges: Vec<KeyRange>,
     start_ts: Timestamp,
-    progress: Mutex<SearchProgress>,
+    progress: Mutex<SearchStep>,
 }
 
-#[derive(Debug, Default)]
-struct SearchProgress {
-    /// All keys before this one have been read.
-    next: Bytes,
-    is_complete: bool,
-    change: Option<AbortReason>,
-}
-
-/// The result of [`search_rows`].
+/// The state of a search.
+#[derive(Clone, Debug)]
 pub(super) enum SearchStep {
     Changed(AbortReason),
     Unchanged,
-    /// The limit was reached. The search continues at this key.
+    /// The search is not complete, and continues at this key.
     Paused(Bytes),
 }
 
@@ -74,7 +67,8 @@ impl RangeSearch {
     /// Creates a search of the ranges that a transaction has read at `start_ts`. Pass it to the evaluator with the
     /// transaction's command. The evaluator stops checking writes for it when it is dropped.
     pub fn new(ranges: &[KeyRange], start_ts: Timestamp) -> Arc<Self> {
-        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress: Mutex::default() })
+        let progress = Mutex::new(SearchStep::Paused(Bytes::new()));
+        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress })
     }
 
     /// Reads the next `max_rows` rows, and returns whether the search is complete. `view` must contain all entries
@@ -84,25 +78,21 @@ impl RangeSearch {
     ///
     /// Errors of the storage engine; `Corrupt` if a row is malformed.
     pub fn read_page(&self, view: &dyn View, max_rows: usize) -> Result<bool> {
-        let next = self.progress.lock().next.clone();
-        let step = search_rows(view, &self.ranges, &next, self.start_ts, max_rows)?;
-        let mut progress = self.progress.lock();
-        match step {
-            SearchStep::Changed(change) => progress.change = Some(change),
-            SearchStep::Unchanged => progress.is_complete = true,
-            SearchStep::Paused(next) => progress.next = next,
-        }
-        Ok(progress.is_complete || progress.change.is_some())
+        let SearchStep::Paused(next) = self.progress() else { return Ok(true) };
+        Ok(self.record(search_rows(view, &self.ranges, &next, self.start_ts, max_rows)?))
     }
 
-    /// Returns the result, or `None` if the search is not complete.
-    pub(super) fn result(&self) -> Option<SearchStep> {
-        let progress = self.progress.lock();
-        progress
-            .change
-            .clone()
-            .map(SearchStep::Changed)
-            .or(progress.is_complete.then_some(SearchStep::Unchanged))
+    pub(super) fn progress(&self) -> SearchStep {
+        self.progress.lock().clone()
+    }
+
+    /// Updates the progress, unless a change has already been found. Returns whether the search is complete.
+    fn record(&self, step: SearchStep) -> bool {
+        let mut progress = self.progress.lock();
+        if !matches!(*progress, SearchStep::Changed(_)) {
+            *progress = step;
+        }
+        !matches!(*progress, SearchStep::Paused(_))
     }
 
     fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
@@ -110,10 +100,7 @@ impl RangeSearch {
         if after.checked_sub(1).is_some_and(|place| self.ranges[place].contains(key)) {
             let commit_ts = VersionSummary::of(raw)?.commit_ts;
             if commit_ts > self.start_ts {
-                self.progress
-                    .lock()
-                    .change
-                    .get_or_insert(AbortReason::Changed { key: key.clone(), commit_ts });
+                self.record(SearchStep::Changed(AbortReason::Changed { key: key.clone(), commit_ts }));
             }
         }
         Ok(())
@@ -131,7 +118,7 @@ impl ActiveSearches {
         self.0.retain(|known| known.strong_count() > 0);
         let search_ref = Arc::downgrade(search);
         if !self.0.iter().any(|known| known.ptr_eq(&search_ref)) {
-            *search.progress.lock() = SearchProgress::default();
+            *search.progress.lock() = SearchStep::Paused(Bytes::new());
             self.0.push(search_ref);
         }
     }

@@ -65,15 +65,7 @@ impl TxnCommit {
 
     /// Validates the transaction. It must contain a write and stay within all limits. The same key must not
     /// be read twice or written twice, and no range may be empty or reversed.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if any of these conditions is not met. The message explains how to correct the transaction.
-    pub fn check(&self) -> Result<()> {
-        self.check_limits(&USER_LIMITS)
-    }
-
-    fn check_limits(&self, max: &TxnLimits) -> Result<()> {
+    fn check(&self, max: &TxnLimits) -> Result<()> {
         let TxnPart { reads, ranges, writes, deletions, .. } = &self.part;
         if writes.is_empty() {
             return Err(Error::invalid(
@@ -113,33 +105,28 @@ impl TxnCommit {
     ///
     /// # Errors
     ///
-    /// The same as [`check`](Self::check).
+    /// `Invalid` if the transaction is malformed or exceeds a limit. The message explains how to correct it.
     pub fn normalise(self) -> Result<Self> {
-        self.check()?;
-        Ok(self.sorted())
+        self.normalise_within(&USER_LIMITS)
     }
 
     /// Like [`normalise`](Self::normalise), but with the higher limits of internal transactions.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`check`](Self::check).
     pub fn normalise_internal(self) -> Result<Self> {
-        self.check_limits(&INTERNAL_LIMITS)?;
-        Ok(self.sorted())
+        self.normalise_within(&INTERNAL_LIMITS)
     }
 
-    fn sorted(mut self) -> Self {
+    fn normalise_within(mut self, max: &TxnLimits) -> Result<Self> {
+        self.check(max)?;
         self.part.reads.sort_unstable();
         self.part.writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
         self.part.ranges = KeyRange::merge(std::mem::take(&mut self.part.ranges));
         self.part.deletions = KeyRange::merge(std::mem::take(&mut self.part.deletions));
-        self
+        Ok(self)
     }
 
     /// Returns the primary key, at which the transaction record is stored. If the transaction adds to
     /// counters, this is the smallest of their keys. Otherwise, this is the smallest written key. `None` if
-    /// there are no writes, which [`check`](Self::check) rejects.
+    /// there are no writes, which [`normalise`](Self::normalise) rejects.
     pub fn primary(&self) -> Option<&Bytes> {
         let added = self.part.writes.iter().filter(|write| is_addition(write));
         added.map(TxnWrite::key).min().or_else(|| self.first_written())
@@ -295,7 +282,7 @@ mod tests {
     #[test]
     fn invalid_transactions_are_rejected() {
         let good = || TxnPart { writes: vec![put("\x01a")], ..TxnPart::default() };
-        commit(good()).check().expect("within all limits");
+        commit(good()).normalise().expect("within all limits");
         refused(TxnPart { writes: Vec::new(), ..good() }, "has no writes");
         refused(TxnPart { writes: vec![put("\x01a"), put("\x01a")], ..good() }, "written twice");
         refused(TxnPart { reads: vec!["\x01b".into(), "\x01b".into()], ..good() }, "read twice");

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -199,16 +200,11 @@ impl WatchStream {
         self.take_from_feeds(hold.map_or(i64::MAX, |hold| hold.oldest));
         let wake_at = hold.map_or(self.check_at, |hold| hold.hold_until).min(self.notify_at);
         self.start_step();
-        let step = async {
-            match &mut self.step {
-                Some(step) => (&mut step.task).await,
-                None => std::future::pending().await,
-            }
-        };
+        let step = OptionFuture::from(self.step.as_mut().map(|step| &mut step.task));
         tokio::select! {
             biased;
             () = self.call.admitted.node.stopping().cancelled() => return Err(errors::stopped()),
-            finished = step => self.finish_step(finished.map_err(|_| errors::stopped())?)?,
+            Some(finished) = step => self.finish_step(finished.map_err(|_| errors::stopped())?)?,
             Some(request) = self.requests.next() => self.handle(request?).await?,
             () = std::future::ready(()), if !self.outbox.is_empty() => {}
             () = self.watchers.wake.notified() => {}

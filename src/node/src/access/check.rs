@@ -22,13 +22,13 @@ impl RequestCheck<'_> {
     /// Checks a request that no feature handles.
     pub fn request(self, request: &Request) -> Result<()> {
         match request {
-            Request::Put(put) => self.write_key(&put.key),
-            Request::Delete(delete) => self.write_key(&delete.key),
-            Request::CompareAndSwap(swap) => self.write_key(&swap.key),
-            Request::Add(add) => self.write_key(&add.key),
-            Request::Lock(lock) => self.write_key(&lock.key),
-            Request::Get(get) => self.read_key(&get.key),
-            Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.read_key(key)),
+            Request::Put(put) => self.key(Write, &put.key),
+            Request::Delete(delete) => self.key(Write, &delete.key),
+            Request::CompareAndSwap(swap) => self.key(Write, &swap.key),
+            Request::Add(add) => self.key(Write, &add.key),
+            Request::Lock(lock) => self.key(Write, &lock.key),
+            Request::Get(get) => self.key(Read, &get.key),
+            Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.key(Read, key)),
             Request::Batch(batch) => self.batch(batch),
             Request::ScanPage(page) => self.scan(page.scan.as_ref()),
             Request::ChangesPage(page) => self.read_range(page.range.as_ref()),
@@ -70,14 +70,6 @@ impl RequestCheck<'_> {
         })
     }
 
-    fn read_key(self, key: &[u8]) -> Result<()> {
-        self.key(Read, key)
-    }
-
-    fn write_key(self, key: &[u8]) -> Result<()> {
-        self.key(Write, key)
-    }
-
     fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
         self.require(self.user.permissions.allows_range(level, range), level, || match &range.end {
             None if range.start.is_empty() => "all keys".into(),
@@ -116,12 +108,12 @@ impl RequestCheck<'_> {
     fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
         use v1::step::Step;
         self.any_in(Read, GrantScope::Keys)?;
-        batch.conditions.iter().try_for_each(|condition| self.read_key(&condition.key))?;
+        batch.conditions.iter().try_for_each(|condition| self.key(Read, &condition.key))?;
         batch.then.iter().chain(&batch.otherwise).try_for_each(|step| match &step.step {
-            Some(Step::Get(key)) => self.read_key(key),
+            Some(Step::Get(key)) => self.key(Read, key),
             Some(
                 Step::Put(v1::PutStep { key, .. }) | Step::Add(v1::AddStep { key, .. }) | Step::Delete(key),
-            ) => self.write_key(key),
+            ) => self.key(Write, key),
             None => self.unrestricted(),
         })
     }
@@ -129,7 +121,7 @@ impl RequestCheck<'_> {
     /// Checks the reads and writes of a commit, but not its operations for features.
     fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
         use v1::write::Write;
-        commit.read_keys.iter().try_for_each(|key| self.read_key(key))?;
+        commit.read_keys.iter().try_for_each(|key| self.key(Read, key))?;
         commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
         for range in &commit.delete_ranges {
             self.range(AccessLevel::Write, &unvalidated_range(range))?;
@@ -140,7 +132,7 @@ impl RequestCheck<'_> {
                 | Write::Add(v1::AddStep { key, .. })
                 | Write::LeasedPut(v1::LeasedPut { key, .. })
                 | Write::Delete(key),
-            ) => self.write_key(key),
+            ) => self.key(AccessLevel::Write, key),
             None => self.unrestricted(),
         })
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::clock::HISTORY_S;
+use super::traffic::HISTORY_S;
 
 /// The maximum number of consumers and indexes with a history on one node.
 const MAX_SOURCES: usize = 1_000;

@@ -2,10 +2,10 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-mod clock;
-mod lag;
 mod traffic;
 
-pub use clock::{HISTORY_S, now_unix_ms};
+mod lag;
+
+pub use kvorum_replica::clocks::now_unix_ms;
 pub use lag::{LagHistory, LagPoint, LagSource};
-pub use traffic::{INTERVAL_MS, TrafficClass, TrafficInterval, TrafficRecorder};
+pub use traffic::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval, TrafficRecorder};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::clock::HISTORY_S;
-
+/// How long nodes keep their measurements.
+pub const HISTORY_S: u64 = 15 * 60;
 pub const INTERVAL_MS: u64 = 2_000;
 const MAX_INTERVALS: usize = (HISTORY_S * 1000 / INTERVAL_MS) as usize;
 /// There are four buckets for each power of two, from 4 µs to about a minute.

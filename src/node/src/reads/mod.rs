@@ -32,7 +32,7 @@ use crate::txn::{TxnRouter, resolve};
 use kvorum_core::shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::read_index::{self, ReadIndexReply, ReadIndexRequest};
-use kvorum_replica::reads::{ReadSource, ReadTimestamp};
+use kvorum_replica::reads::ReadSource;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{
@@ -110,7 +110,9 @@ fn count_read(level: ReadLevel, role: ReplicaRole) {
 
 /// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
 struct ReadPlan {
-    read_ts: ReadTimestamp,
+    at: Timestamp,
+    /// Whether the next attempt needs a read index from the leader, even if the timestamp is closed.
+    confirm: bool,
     level: ReadLevel,
     /// The maximum and the actual staleness of a bounded-staleness read, in milliseconds. `None` for other
     /// reads.
@@ -124,9 +126,6 @@ pub struct ReplicaReader<'a> {
     pub replica: &'a Arc<Replica>,
     /// Used to determine the outcomes of the transactions that hold locks.
     pub router: &'a TxnRouter,
-    /// A timestamp at which all replicas of this node can be read without finding locks, or 0 if there is
-    /// none.
-    pub node_wide: Timestamp,
     pub deadline: Instant,
 }
 
@@ -142,13 +141,7 @@ impl ReplicaReader<'_> {
             // Determine the timestamp before the read, so that the result includes all writes up to it.
             let at = self.replica.closed_ts();
             if let (ReadAttempt::Read(value), ready) = self.replica.get_latest(key, self.deadline).await? {
-                return Ok(ReadResponse {
-                    value,
-                    at,
-                    ready,
-                    level: ReadLevel::Linearizable,
-                    staleness_ms: 0,
-                });
+                return Ok(ReadPlan::new(at, ReadLevel::Linearizable, None).response(value, ready));
             }
             // Read again at a new timestamp. If the transaction that holds the lock commits after this
             // timestamp, the read can ignore its writes (rule R3).
@@ -165,17 +158,7 @@ impl ReplicaReader<'_> {
     ///
     /// The errors of [`get`](Self::get); `TooOld` for a timestamp below the safe point.
     pub async fn get_many(&self, keys: &[Bytes], at: ReadAt) -> Result<ReadResponse<Vec<Option<Record>>>> {
-        let mut plan = self.plan(at).await?;
-        loop {
-            let (seen, ready) =
-                self.replica.get_at(keys, plan.read_ts, &plan.resolved, self.deadline).await?;
-            match seen {
-                ReadAttempt::Read(records) => return Ok(plan.response(records, ready)),
-                // Locks are rare. Box the future that resolves them, so that the future of every read stays
-                // small.
-                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
-            }
-        }
+        self.read(at, |at, resolved| self.replica.get_at(keys, at, resolved)).await
     }
 
     /// Reads one page of rows. `request.at` is ignored: `at` determines the timestamp.
@@ -183,20 +166,9 @@ impl ReplicaReader<'_> {
     /// # Errors
     ///
     /// The errors of [`get_many`](Self::get_many).
-    pub async fn page(&self, mut request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
-        let mut plan = self.plan(at).await?;
-        loop {
-            request.at = plan.read_ts.at;
-            let confirm = plan.read_ts.confirm;
-            let (seen, ready) =
-                self.replica.scan_page(request.clone(), confirm, &plan.resolved, self.deadline).await?;
-            match seen {
-                ReadAttempt::Read(page) => return Ok(plan.response(page, ready)),
-                // Locks are rare. Box the future that resolves them, so that the future of every read stays
-                // small.
-                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
-            }
-        }
+    pub async fn page(&self, request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
+        let scan = |at, resolved| self.replica.scan_page(PageRequest { at, ..request.clone() }, resolved);
+        self.read(at, scan).await
     }
 
     /// Counts the user keys in the first part of a range.
@@ -205,14 +177,28 @@ impl ReplicaReader<'_> {
     ///
     /// The errors of [`get_many`](Self::get_many).
     pub async fn count(&self, range: &KeyRange, at: ReadAt) -> Result<ReadResponse<CountPage>> {
+        let count = |at, resolved| async move {
+            let page = self.replica.count_page(range.clone(), at, resolved).await?;
+            Ok(if page.locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(page.locks) })
+        };
+        self.read(at, count).await
+    }
+
+    /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
+    async fn read<T, F: Future<Output = Result<ReadAttempt<T>>>>(
+        &self,
+        at: ReadAt,
+        attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
+    ) -> Result<ReadResponse<T>> {
         let mut plan = self.plan(at).await?;
         loop {
-            let ready = self.replica.wait_readable_at(plan.read_ts, self.deadline).await?;
-            let page = self.replica.count_page(range.clone(), plan.read_ts.at, plan.resolved.clone()).await?;
-            if page.locks.is_empty() {
-                return Ok(plan.response(page, ready));
+            let ready = self.replica.wait_readable_at(plan.at, plan.confirm, self.deadline).await?;
+            match attempt(plan.at, plan.resolved.clone()).await? {
+                ReadAttempt::Read(value) => return Ok(plan.response(value, ready)),
+                // Locks are rare. Box the future that resolves them, so that the future of every read stays
+                // small.
+                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
             }
-            Box::pin(self.resolve_locks(&mut plan, page.locks)).await?;
         }
     }
 
@@ -229,7 +215,7 @@ impl ReplicaReader<'_> {
                 Ok(plan(self.replica.read_timestamp(at).await?, ReadLevel::Snapshot, None))
             }
             ReadAt::Bounded { max_staleness_ms } => {
-                if let Some((at, age_ms)) = self.replica.closed_within(self.node_wide, max_staleness_ms) {
+                if let Some((at, age_ms)) = self.replica.closed_within(max_staleness_ms) {
                     return Ok(plan(at, ReadLevel::Bounded, Some((max_staleness_ms, age_ms))));
                 }
                 // No closed timestamp of this replica is recent enough, so read at a new timestamp.
@@ -263,7 +249,7 @@ impl ReplicaReader<'_> {
         let _timer = WaitTimer::start(WaitCause::Lock);
         if let Some((max_staleness_ms, _)) = plan.bound
             && let Some(first) = locks.iter().map(|lock| lock.prepare_ts).min()
-            && first <= plan.read_ts.at
+            && first <= plan.at
         {
             let before = first.prev();
             if let Some(age_ms) = self.replica.age_ms(before).filter(|age_ms| *age_ms <= max_staleness_ms) {
@@ -272,11 +258,11 @@ impl ReplicaReader<'_> {
             }
         }
         let holders: Vec<Lock> = locks.into_iter().unique_by(|lock| lock.txn).collect();
-        let requests = holders.iter().map(|lock| resolve(self.router, lock, plan.read_ts.at, self.deadline));
+        let requests = holders.iter().map(|lock| resolve(self.router, lock, plan.at, self.deadline));
         let resolutions = futures::future::try_join_all(requests).await?;
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
-        plan.read_ts.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
+        plan.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
         let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
         plan.resolved.extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
         Ok(())
@@ -285,12 +271,11 @@ impl ReplicaReader<'_> {
 
 impl ReadPlan {
     fn new(at: Timestamp, level: ReadLevel, bound: Option<(u64, u64)>) -> Self {
-        let read_ts = ReadTimestamp { at, confirm: false };
-        Self { read_ts, level, bound, resolved: ResolvedTxns::default() }
+        Self { at, confirm: false, level, bound, resolved: ResolvedTxns::default() }
     }
 
     fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {
         let staleness_ms = self.bound.map_or(0, |(_, age_ms)| age_ms);
-        ReadResponse { value, at: self.read_ts.at, ready, level: self.level, staleness_ms }
+        ReadResponse { value, at: self.at, ready, level: self.level, staleness_ms }
     }
 }

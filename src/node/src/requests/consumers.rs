@@ -23,7 +23,7 @@ const MAX_CONSUMERS: usize = 1000;
 /// The maximum total size of the start and end keys of a consumer's ranges. It is limited because a list of
 /// all consumers must fit into one reply.
 const MAX_RANGE_BYTES: usize = 8 * 1024;
-/// The maximum length of [`ConsumerOpening::id`].
+/// The maximum length of [`ConsumerState::opening`].
 const MAX_OPENING_BYTES: usize = 16;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -45,17 +45,17 @@ kvorum_types::stored!(ConsumerState);
 
 impl ConsumerState {
     /// Returns the new state of a consumer that is being opened. `old` is `None` if the consumer does not
-    /// exist yet.
-    fn open(old: Option<Self>, open: &ConsumerOpening, now: Timestamp) -> Self {
+    /// exist yet. `ranges` are the validated ranges of the request.
+    fn open(old: Option<Self>, open: &v1::OpenConsumer, ranges: &[KeyRange], now: Timestamp) -> Self {
         let mut consumer = old.unwrap_or_else(|| Self { created: now, ..Self::default() });
-        if !open.id.is_empty() && consumer.opening == open.id {
+        if !open.opening.is_empty() && consumer.opening == open.opening {
             return consumer;
         }
         // Use at least the current timestamp as the epoch. Otherwise, a consumer that is dropped and created
         // again could reuse an earlier epoch.
         consumer.epoch = (consumer.epoch + 1).max(now.0);
-        consumer.ranges.clone_from(&open.ranges);
-        consumer.opening.clone_from(&open.id);
+        consumer.ranges = ranges.to_vec();
+        consumer.opening.clone_from(&open.opening);
         if open.reset || consumer.cursor.is_empty() {
             consumer.cursor.clone_from(&open.start);
             consumer.acknowledged = Timestamp::ZERO;
@@ -116,17 +116,6 @@ impl ConsumerState {
     }
 }
 
-#[derive(Default)]
-struct ConsumerOpening {
-    /// An ID that the client assigns to this request. Retries use the same ID. Empty if the client doesn't
-    /// retry.
-    id: Bytes,
-    ranges: Vec<KeyRange>,
-    reset: bool,
-    /// The encoded start cursor of a new or reset consumer. May be empty.
-    start: Bytes,
-}
-
 /// Returns the sort key of a cursor. Cursors are sorted by timestamp. At the same timestamp, cursors of the
 /// initial scan come before cursors of the change stream.
 fn position(state: &CursorState) -> (Timestamp, bool, &[u8]) {
@@ -162,9 +151,10 @@ impl Consumers<'_> {
         Ok(v1::ConsumerReply { consumers })
     }
 
-    async fn open(&self, open: v1::OpenConsumer) -> Result<v1::ConsumerRecord> {
-        let v1::OpenConsumer { name, ranges, reset, start, opening } = open;
-        validate::name("a consumer", &name)?;
+    async fn open(&self, mut open: v1::OpenConsumer) -> Result<v1::ConsumerRecord> {
+        let ranges = std::mem::take(&mut open.ranges);
+        let v1::OpenConsumer { name, start, opening, .. } = &open;
+        validate::name("a consumer", name)?;
         let ranges =
             if ranges.is_empty() { Vec::new() } else { convert::subscribed_ranges(ranges, Vec::new())? };
         let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
@@ -178,12 +168,11 @@ impl Consumers<'_> {
         }
         let key_ranges = validate::subscribed_ranges(&ranges)?;
         if !start.is_empty() {
-            let start = Cursor::decode(&start)?;
+            let start = Cursor::decode(start)?;
             start.check(self.cluster, &key_ranges)?;
             check_not_future(&start, self.records.now().await?)?;
         }
-        let opening = ConsumerOpening { id: opening, ranges, reset, start };
-        let old = self.records.find::<ConsumerState>(&keyspace::consumer(&name), &record_of(&name)).await?;
+        let old = self.records.find::<ConsumerState>(&keyspace::consumer(name), &record_of(name)).await?;
         if old.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
             return Err(Error::invalid(format!(
                 "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
@@ -194,7 +183,7 @@ impl Consumers<'_> {
             // The client library checks this too, but another process may have created the consumer since
             // then.
             if let Some(old) = &old
-                && !opening.reset
+                && !open.reset
                 && validate::subscribed_ranges(&old.ranges)? != key_ranges
             {
                 return Err(Error::invalid(format!(
@@ -202,9 +191,9 @@ impl Consumers<'_> {
                      the same keys, choose another consumer name, or reset the consumer"
                 )));
             }
-            Ok(ConsumerState::open(old, &opening, now))
+            Ok(ConsumerState::open(old, &open, &ranges, now))
         };
-        self.change(&name, change).await
+        self.change(name, change).await
     }
 
     async fn acknowledge(&self, acknowledge: v1::Acknowledge) -> Result<v1::ConsumerRecord> {
@@ -300,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_cursor_never_moves_backwards() {
-        let opened = ConsumerState::open(None, &ConsumerOpening::default(), Timestamp(5));
+        let opened = ConsumerState::open(None, &v1::OpenConsumer::default(), &[], Timestamp(5));
         assert_eq!((opened.epoch, opened.created, opened.done_ts()), (5, Timestamp(5), Ok(Timestamp::ZERO)));
         let steps = [scanning(10, b""), scanning(10, b"k"), streaming(10), streaming(11), scanning(20, b"a")];
         let mut consumer = opened;
@@ -319,16 +308,16 @@ mod tests {
 
     #[test]
     fn opening_a_consumer_fences_off_earlier_processes() {
-        let first = ConsumerState::open(None, &ConsumerOpening::default(), Timestamp(5));
+        let first = ConsumerState::open(None, &v1::OpenConsumer::default(), &[], Timestamp(5));
         let first = acknowledge(&first, 5, &streaming(10)).expect("the current epoch");
-        let opening = |id: &'static [u8], start: &Cursor| ConsumerOpening {
-            id: Bytes::from_static(id),
+        let opening = |id: &'static [u8], start: &Cursor| v1::OpenConsumer {
+            opening: Bytes::from_static(id),
             start: start.encode(),
-            ..ConsumerOpening::default()
+            ..v1::OpenConsumer::default()
         };
-        let second = ConsumerState::open(Some(first), &opening(b"second", &streaming(3)), Timestamp(6));
+        let second = ConsumerState::open(Some(first), &opening(b"second", &streaming(3)), &[], Timestamp(6));
         assert_eq!(
-            ConsumerState::open(Some(second.clone()), &opening(b"second", &streaming(3)), Timestamp(7)),
+            ConsumerState::open(Some(second.clone()), &opening(b"second", &streaming(3)), &[], Timestamp(7)),
             second
         );
         assert_eq!((second.epoch, second.created, second.done_ts()), (6, Timestamp(5), Ok(Timestamp(10))));
@@ -337,15 +326,15 @@ mod tests {
             ErrorKind::Denied
         );
         acknowledge(&second, 6, &streaming(11)).expect("the current epoch");
-        let reset = ConsumerOpening { reset: true, ..opening(b"third", &streaming(4)) };
-        let reset = ConsumerState::open(Some(second), &reset, Timestamp(6));
+        let reset = v1::OpenConsumer { reset: true, ..opening(b"third", &streaming(4)) };
+        let reset = ConsumerState::open(Some(second), &reset, &[], Timestamp(6));
         assert_eq!(
             (reset.epoch, reset.done_ts()),
             (7, Ok(Timestamp(4))),
             "the start cursor counts as acknowledged"
         );
         acknowledge(&reset, 7, &streaming(5)).expect("after the reset");
-        let again = ConsumerState::open(None, &opening(b"fourth", &streaming(1)), Timestamp(8));
+        let again = ConsumerState::open(None, &opening(b"fourth", &streaming(1)), &[], Timestamp(8));
         assert_eq!(again.epoch, 8, "a new consumer does not reuse epochs");
     }
 }

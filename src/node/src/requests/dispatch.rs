@@ -21,7 +21,7 @@ use kvorum_core::txn::TxnCommit;
 use kvorum_replica::changes::WaitContent;
 use kvorum_replica::replica::{Replica, read_timestamp};
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
-use kvorum_rpc::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest, WriteKind};
+use kvorum_rpc::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -79,8 +79,8 @@ impl Dispatcher {
     ) -> BoxFuture<'_, Result<Reply>> {
         use v1::backup_request::What;
         match request {
-            ValidatedRequest::Write { kind, operation } => {
-                Box::pin(async move { self.write(kind, &operation, id, deadline).await })
+            ValidatedRequest::Write(operation) => {
+                Box::pin(async move { self.write(&operation, id, deadline).await })
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
@@ -94,8 +94,8 @@ impl Dispatcher {
                     .map(Reply::Lock)
             }),
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
-            ValidatedRequest::Commit { id_unique, start_ts, part, sagas: operations } => {
-                let commit = TxnCommit { id: RequestId { seen_ts: start_ts, unique: id_unique }, part };
+            ValidatedRequest::Commit { id, part, sagas: operations } => {
+                let commit = TxnCommit { id, part };
                 if operations.is_empty() {
                     return Box::pin(self.commit(commit, TxnCommit::normalise, deadline));
                 }
@@ -125,20 +125,15 @@ impl Dispatcher {
         }
     }
 
-    async fn write(
-        &self,
-        kind: WriteKind,
-        operation: &Operation,
-        id: Option<RequestId>,
-        deadline: Instant,
-    ) -> Result<Reply> {
+    async fn write(&self, operation: &Operation, id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
         let replica = self.replica_for(&operation.keys())?;
         if let Operation::Batch { conditions, then, otherwise } = operation
             && operation.is_read_only()
         {
             let (_guard, reads) =
                 (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
-            return convert::write_reply(kind, Box::pin(reads.batch(conditions, then, otherwise)).await?);
+            let outcome = Box::pin(reads.batch(conditions, then, otherwise)).await?;
+            return convert::write_reply(operation, outcome);
         }
         self.node.rows.router.check_space(|| needs_of_command(operation)).await?;
         let id = match id {
@@ -153,7 +148,7 @@ impl Dispatcher {
         } else {
             replica.execute(id, operation, deadline).await?
         };
-        convert::write_reply(kind, outcome)
+        convert::write_reply(operation, outcome)
     }
 
     /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.

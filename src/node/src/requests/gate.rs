@@ -83,7 +83,7 @@ impl RequestGate {
         mut request: Box<Request>,
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
-        let kind = RequestKind::of(&request).name;
+        let kind = RequestKind::of(&request).name();
         let feature = self.dispatcher.features.of_request(&request);
         let action = request_kind::administrative_action(&request)
             .or_else(|| feature?.administrative_action(&request));
@@ -171,7 +171,7 @@ impl RequestGate {
     }
 
     /// Returns the span of a request. It is disabled unless the caller traces the request, or it is sampled here.
-    fn span(&self, request: &Request, kind: &RequestKind, is_wait: bool) -> Span {
+    fn span(&self, request: &Request, kind: RequestKind, is_wait: bool) -> Span {
         if !trace::is_enabled() {
             return Span::none();
         }
@@ -180,7 +180,7 @@ impl RequestGate {
         {
             return Span::none();
         }
-        let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name, otel.kind = "server");
+        let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name(), otel.kind = "server");
         trace::set_parent(&span, parent);
         span
     }
@@ -188,12 +188,12 @@ impl RequestGate {
     fn log_slow(
         &self,
         caller: &Caller,
-        kind: &RequestKind,
+        kind: RequestKind,
         took: Duration,
         waits: &WaitTimes,
         error: Option<&Error>,
     ) {
-        metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name).increment(1);
+        metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name()).increment(1);
         let mut logged_at = self.slow_logged_at.lock();
         if logged_at.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
             return;
@@ -202,7 +202,7 @@ impl RequestGate {
         drop(logged_at);
         let (reason, reason_time) = waits.main_reason(took);
         tracing::warn!(
-            kind = kind.name,
+            kind = kind.name(),
             user = caller.principal.name(),
             took_ms = took.as_millis() as u64,
             reason,

@@ -37,7 +37,7 @@ pub fn chosen_timestamp(request: &ValidatedRequest) -> Option<Timestamp> {
         ValidatedRequest::Get { at, .. } | ValidatedRequest::GetMany { at, .. } => *at,
         ValidatedRequest::ScanPage(scan) => scan.at,
         ValidatedRequest::ChangesPage(query) => ReadAt::Snapshot(query.after),
-        ValidatedRequest::Commit { start_ts, part, .. } if part.has_reads() => ReadAt::Snapshot(*start_ts),
+        ValidatedRequest::Commit { id, part, .. } if part.has_reads() => ReadAt::Snapshot(id.seen_ts),
         ValidatedRequest::Backup(v1::backup_request::What::Read(read)) => {
             ReadAt::Snapshot(Timestamp(read.at_ts))
         }

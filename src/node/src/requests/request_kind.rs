@@ -10,80 +10,73 @@ use kvorum_rpc::v1::{backup_request, consumer_request};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind};
 
-/// A kind of request, with its metrics.
-pub struct RequestKind {
-    pub name: &'static str,
-    /// The number of successful requests, and their durations.
-    metrics: OnceLock<(metrics::Counter, metrics::Histogram)>,
+kvorum_types::named_enum! {
+    /// The names appear in metrics, traces and logs.
+    #[derive(Clone, Copy)]
+    pub enum RequestKind {
+        Wait = "wait",
+        Put = "put",
+        Get = "get",
+        GetMany = "get_many",
+        Delete = "delete",
+        CompareAndSwap = "compare_and_swap",
+        Add = "add",
+        Batch = "batch",
+        Scan = "scan",
+        Commit = "commit",
+        Changes = "changes",
+        Consumer = "consumer",
+        Index = "index",
+        Saga = "saga",
+        Backup = "backup",
+        Lease = "lease",
+        Timestamp = "timestamp",
+        Empty = "empty",
+    }
 }
 
-impl RequestKind {
-    /// The names of all kinds.
-    pub const NAMES: &[&str] = &[
-        "wait",
-        "put",
-        "get",
-        "get_many",
-        "delete",
-        "compare_and_swap",
-        "add",
-        "batch",
-        "scan",
-        "commit",
-        "changes",
-        "consumer",
-        "index",
-        "saga",
-        "backup",
-        "lease",
-        "timestamp",
-        "empty",
-    ];
+/// For each kind, the number of successful requests, and their durations.
+static METRICS: [OnceLock<(metrics::Counter, metrics::Histogram)>; RequestKind::ALL.len()] =
+    [const { OnceLock::new() }; RequestKind::ALL.len()];
 
+impl RequestKind {
     /// Returns all outcomes that [`record`](Self::record) counts.
     pub fn outcomes() -> impl Iterator<Item = &'static str> {
         ErrorKind::ALL.into_iter().map(ErrorKind::name).chain(["ok", "overloaded"])
     }
 
-    pub fn of(request: &Request) -> &'static Self {
-        macro_rules! kind {
-            ($name:literal) => {{
-                static KIND: RequestKind = RequestKind { name: $name, metrics: OnceLock::new() };
-                &KIND
-            }};
-        }
+    pub fn of(request: &Request) -> Self {
         match request {
-            _ if is_wait(request) => kind!("wait"),
-            Request::Put(_) => kind!("put"),
-            Request::Get(_) => kind!("get"),
-            Request::GetMany(_) => kind!("get_many"),
-            Request::Delete(_) => kind!("delete"),
-            Request::CompareAndSwap(_) => kind!("compare_and_swap"),
-            Request::Add(_) => kind!("add"),
-            Request::Batch(_) => kind!("batch"),
-            Request::ScanPage(_) => kind!("scan"),
-            Request::Commit(_) => kind!("commit"),
-            Request::ChangesPage(_) => kind!("changes"),
-            Request::Consumer(_) => kind!("consumer"),
-            Request::Backup(_) => kind!("backup"),
-            Request::Timestamp(_) => kind!("timestamp"),
-            Request::Empty(_) => kind!("empty"),
+            _ if is_wait(request) => Self::Wait,
+            Request::Put(_) => Self::Put,
+            Request::Get(_) => Self::Get,
+            Request::GetMany(_) => Self::GetMany,
+            Request::Delete(_) => Self::Delete,
+            Request::CompareAndSwap(_) => Self::CompareAndSwap,
+            Request::Add(_) => Self::Add,
+            Request::Batch(_) => Self::Batch,
+            Request::ScanPage(_) => Self::Scan,
+            Request::Commit(_) => Self::Commit,
+            Request::ChangesPage(_) => Self::Changes,
+            Request::Consumer(_) => Self::Consumer,
+            Request::Backup(_) => Self::Backup,
+            Request::Timestamp(_) => Self::Timestamp,
+            Request::Empty(_) => Self::Empty,
             _ => match feature::of_request(request) {
-                Some(feature::INDEX) => kind!("index"),
-                Some(feature::LEASE) => kind!("lease"),
-                Some(feature::SAGA) => kind!("saga"),
-                _ => kind!("wait"),
+                Some(feature::INDEX) => Self::Index,
+                Some(feature::LEASE) => Self::Lease,
+                Some(feature::SAGA) => Self::Saga,
+                _ => Self::Wait,
             },
         }
     }
 
     /// Counts a finished request. Redirects and rejections because of overload are not part of the durations.
-    pub fn record(&self, took: Duration, error: Option<&Error>) {
+    pub fn record(self, took: Duration, error: Option<&Error>) {
         let requests =
-            |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name, "outcome" => outcome);
-        let (successes, durations) = self.metrics.get_or_init(|| {
-            assert!(Self::NAMES.contains(&self.name), "add {} to the names", self.name);
-            (requests("ok"), metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name))
+            |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name(), "outcome" => outcome);
+        let (successes, durations) = METRICS[self as usize].get_or_init(|| {
+            (requests("ok"), metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()))
         });
         match error {
             None => successes.increment(1),

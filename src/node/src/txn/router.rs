@@ -193,7 +193,8 @@ async fn send(member: &Member, node: NodeId, call: TxnMessage, timeout: Duration
         return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
     }
     let _timer = WaitTimer::start(WaitCause::OtherNode);
-    call.request.call().send(member.host(), node, &(trace::current(), call), timeout).await?.into_result()
+    let reply = call.request.call().send(member.host(), node, &(trace::current(), call), timeout).await?;
+    reply.map_err(|(kind, message, moved)| Error { moved, ..Error::new(kind, message) })
 }
 
 /// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information

@@ -104,21 +104,8 @@ impl TxnRequest {
     }
 }
 
-/// The reply to a request. After `Failed`, the request may or may not have taken effect.
-#[derive(Serialize, Deserialize)]
-pub enum ReplyEnvelope {
-    TxnReply(TxnReply),
-    Failed { kind: ErrorKind, message: String, moved: Option<Box<Moved>> },
-}
-
-impl ReplyEnvelope {
-    pub fn into_result(self) -> Result<TxnReply> {
-        match self {
-            Self::TxnReply(answer) => Ok(answer),
-            Self::Failed { kind, message, moved } => Err(Error { moved, ..Error::new(kind, message) }),
-        }
-    }
-}
+/// The reply to a request, or the fields of its error. After an error, the request may or may not have taken effect.
+type ReplyEnvelope = Result<TxnReply, (ErrorKind, String, Option<Box<Moved>>)>;
 
 /// Answers a request from another node. All errors are part of the reply.
 pub async fn answer(
@@ -131,10 +118,8 @@ pub async fn answer(
         span
     });
     let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
-    Ok(match serve(&replicas, call, deadline).instrument(span).await {
-        Ok(answer) => ReplyEnvelope::TxnReply(answer),
-        Err(error) => ReplyEnvelope::Failed { kind: error.kind, message: error.message, moved: error.moved },
-    })
+    let reply = serve(&replicas, call, deadline).instrument(span).await;
+    Ok(reply.map_err(|error| (error.kind, error.message, error.moved)))
 }
 
 /// Returns the span in which a shard executes a request.

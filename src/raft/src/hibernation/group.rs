@@ -1,5 +1,7 @@
 //! Hibernation of a single replica.
 
+use std::sync::atomic::Ordering;
+
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Duration;
@@ -13,6 +15,8 @@ use kvorum_types::NodeId;
 
 /// A group hibernates only if it was not used in the background for `hibernate_after / BACKGROUND_SHARE`.
 const BACKGROUND_SHARE: u32 = 10;
+/// If more replicas than this are awake on a node, they hibernate sooner.
+const MANY_AWAKE: usize = 50;
 
 impl Group {
     /// Whether the replica hibernates: it sends and expects no heartbeats until the group is used again.
@@ -30,9 +34,11 @@ impl Group {
         self.activity.used.elapsed() < self.hibernate_after() / 2
     }
 
-    /// The time after which the group hibernates if no client uses it.
+    /// The time after which the group hibernates if no client uses it. It is shorter if many replicas are awake,
+    /// for example after a client has scanned all shards. This limits the CPU time for heartbeats.
     fn hibernate_after(&self) -> Duration {
-        self.env.hibernation.hibernate_after(self.env.timing.hibernate_after)
+        let awake = self.env.hibernation.awake.load(Ordering::Relaxed).max(MANY_AWAKE);
+        self.env.timing.hibernate_after.mul_f64(MANY_AWAKE as f64 / awake as f64)
     }
 
     fn min_background_idle(&self) -> Duration {
@@ -128,7 +134,7 @@ impl Group {
         }
         let core = self.core();
         let (idle, others) = self.idle_state()?;
-        let is_ready = core.active_transfers.load(std::sync::atomic::Ordering::SeqCst) == 0
+        let is_ready = core.active_transfers.load(Ordering::SeqCst) == 0
             && self.state().counts.locks == 0
             && others.iter().all(|node| self.env.transport.is_connected(*node));
         (is_ready && self.hibernate(&core, HibernatingRole::Leader, idle_time)).then_some((idle, others))

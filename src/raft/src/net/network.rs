@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use super::append_stream::{AppendResult, send_within, stream_appends, unreachable};
 use super::send_times::LogPositions;
 use super::snapshot_transfer::SnapshotSender;
-use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
+use crate::transport::{CallError, FrameKind, PeerLink, Transport};
 use crate::{LogId, SnapshotData, TypeConfig};
 use kvorum_types::codec;
 use kvorum_types::{NodeId, ShardId};
@@ -139,15 +139,10 @@ impl PeerNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        async_stream::stream! {
+        async_stream::try_stream! {
             let Some(first) = input.next().await else { return };
-            let call = match self.open_append(option.soft_ttl()).await {
-                Ok(call) => call,
-                Err(error) => {
-                    yield Err(error);
-                    return;
-                }
-            };
+            let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
+            let call = send_within(option.soft_ttl(), connection.open_append(self.local.group.0)).await?;
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
             let (positions, large_appends) = (self.local.positions.clone(), self.link.large_appends.clone());
@@ -155,6 +150,7 @@ impl PeerNetwork {
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;
+                let answer = answer?;
                 yield answer;
             }
         }
@@ -170,11 +166,6 @@ impl PeerNetwork {
         if self.last_conflict.replace(*missing) == Some(*missing) {
             tokio::time::sleep(delay).await;
         }
-    }
-
-    async fn open_append(&self, timeout: Duration) -> Result<AppendCall, RPCError<TypeConfig>> {
-        let connection = self.link.connection(timeout).await.map_err(unreachable)?;
-        send_within(timeout, connection.open_append(self.local.group.0)).await
     }
 }
 

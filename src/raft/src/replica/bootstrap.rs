@@ -29,36 +29,27 @@ use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_storage::mvcc::ShardExtent;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
 
-/// Creates this node's replica of a new group and syncs it to disk. Every node must pass the same
-/// `descriptor`, whose replicas become the members of the group. This node must not have any rows in the
-/// descriptor's key range yet. If the replica exists, returns `false` and changes nothing.
+/// Creates this node's replicas of new groups with one synced write. Every node must pass the same descriptor for
+/// a group. The descriptor's replicas become the members. This node must not have any rows in the group's key range
+/// yet. Existing replicas are not changed. Returns whether any replica was created.
 ///
 /// # Errors
 ///
-/// `Invalid` if the descriptor has no replicas or uses [`NODE_GROUP`] as its id. Errors of the engine.
-pub fn create_group(engine: &dyn Engine, descriptor: &ShardDescriptor) -> Result<bool> {
-    Ok(create_groups(engine, std::slice::from_ref(descriptor))? > 0)
-}
-
-/// Like [`create_group`], but creates several replicas with one write. Returns how many were created.
-///
-/// # Errors
-///
-/// The same as for [`create_group`]. After an error, no replica was created.
-pub fn create_groups(engine: &dyn Engine, descriptors: &[ShardDescriptor]) -> Result<usize> {
+/// `Invalid` if a descriptor has no replicas or uses [`NODE_GROUP`] as its id. Errors of the engine. After an
+/// error, no replica was created.
+pub fn create_groups(engine: &dyn Engine, descriptors: &[ShardDescriptor]) -> Result<bool> {
     let mut batch = WriteBatch::new();
-    let mut created = 0;
     for descriptor in descriptors {
         check_descriptor(descriptor)?;
         if !exists(engine, descriptor.id)? {
             put_group(&mut batch, ShardState::new(descriptor.clone()));
-            created += 1;
         }
     }
-    if created > 0 {
-        engine.write(batch, Durability::Synced)?;
+    if batch.is_empty() {
+        return Ok(false);
     }
-    Ok(created)
+    engine.write(batch, Durability::Synced)?;
+    Ok(true)
 }
 
 fn check_descriptor(descriptor: &ShardDescriptor) -> Result<()> {

@@ -4,7 +4,6 @@ pub(super) mod absorbed;
 pub(super) mod bootstrap;
 pub(super) mod key_subscribers;
 mod needed_index;
-pub(super) mod new_shards;
 pub(super) mod records;
 pub(super) mod removed_replicas;
 pub(super) mod reserved_ranges;

@@ -54,7 +54,7 @@ pub(crate) fn delete_unshared_journals(
     extent: &ShardExtent,
     replaced: Option<ShardId>,
 ) -> Result<()> {
-    let _deleting = lock.begin_journal_deletion();
+    let _deleting = lock.deleting_journals.lock();
     let view = engine.view();
     let others = extents_except(view.as_ref(), replaced)?;
     let mut batch = WriteBatch::new();

@@ -145,7 +145,7 @@ impl SnapshotSource {
     ) -> Result<()> {
         // Pause garbage collection until all rows are sent. Compaction ignores open views, so it could
         // otherwise delete rows that the receiver needs.
-        let _kept = self.engine.pause_gc();
+        let _kept = self.engine.gc().pause();
         let view = self.engine.view();
         if records::has(&*view, self.group, RecordKind::Installing)? {
             return Err(Error::unavailable(format!(
@@ -425,5 +425,5 @@ pub fn recover(engine: &dyn Engine) -> Result<()> {
         reached("install_resumed");
         finish_install(engine, group)?;
     }
-    engine.discard_staged_except(&[])
+    engine.discard_all_staged()
 }

@@ -17,7 +17,6 @@ use super::absorbed::{AbsorbedReplicas, ReplicaFence};
 use super::bootstrap;
 use super::key_subscribers::{KeyChange, KeySubscribers};
 use super::needed_index::NeededIndex;
-use super::new_shards::{NewShard, NewShards};
 use super::records::{self, AppliedRecord, SnapshotMeta, SnapshotRecord, StoredMembership};
 use super::reserved_ranges::ReservedRanges;
 use super::row_deletion::delete_unshared_journals;
@@ -236,10 +235,19 @@ fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
     ApplyProgress { index: applied.index(), closed: applied.state.closed }
 }
 
+/// A shard that was split off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NewShard {
+    pub id: ShardId,
+    /// The shard that was split.
+    pub parent: ShardId,
+}
+
 /// Coordinates the replicas of a node, whose rows are in the same engine.
 #[derive(Default)]
 pub(crate) struct RowCoordination {
-    pub new_shards: NewShards,
+    /// The shards that were split off, and whose Raft groups have not been started yet.
+    pub new_shards: watch::Sender<Vec<NewShard>>,
     pub absorbed: AbsorbedReplicas,
     pub write_lock: RowWriteLock,
     pub reserved_ranges: Arc<ReservedRanges>,
@@ -316,14 +324,14 @@ impl ReplicaStateMachine {
         }
         applied.state = Arc::new(state);
         applied.put(&mut batch);
-        let splitting = (!new_shards.is_empty()).then(|| self.rows.write_lock.begin_split());
+        let splitting = (!new_shards.is_empty()).then(|| self.rows.write_lock.splitting.lock());
         let new_shards = self.put_new_shards(&mut batch, new_shards)?;
         self.absorb(&mut batch, &absorbed)?;
         let changes = self.replica.subscribers.changes(&batch);
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
         let Some(permission) = self.fence.enter() else { return Ok(()) };
-        let applying = self.rows.write_lock.begin_apply();
+        let applying = self.rows.write_lock.applying.read();
         let announced = self.replica.deleted_spans.begin_write(&batch, &applied.state.descriptor.range);
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.
@@ -421,7 +429,7 @@ impl ReplicaStateMachine {
         };
         received.check(self.replica.group, meta)?;
         let _reserved = received.reserved.take();
-        let _installing = self.rows.write_lock.begin_install().await;
+        let _installing = self.rows.write_lock.installing.read().await;
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
         let previous = replica.state().extent();

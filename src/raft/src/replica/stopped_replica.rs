@@ -1,9 +1,10 @@
 //! Reads a replica of a stopped node without changing it. Its most recent rows are only in the log.
 
-use crate::keys::{self, RecordKind};
+use super::records;
+use crate::keys::RecordKind;
 use crate::{AppliedRecord, LogId, SegmentLog};
 use kvorum_core::shard::{OwnershipProof, RangeCopy, ShardState};
-use kvorum_storage::engine::{BatchEntry, Family, Overlay, View, WriteBatch, WrittenRows};
+use kvorum_storage::engine::{BatchEntry, Overlay, View, WriteBatch, WrittenRows};
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
 
 /// A replica as if it had applied its whole log.
@@ -29,7 +30,7 @@ impl StoppedReplica {
     ///
     /// `Corrupt` if an entry or record is damaged, or if entries between the store and the log are missing.
     pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
-        let has = |kind| view.get(Family::Group, &keys::record(shard, kind)).map(|record| record.is_some());
+        let has = |kind| records::has(view, shard, kind);
         let (is_installing, has_diverged) = (has(RecordKind::Installing)?, has(RecordKind::Diverged)?);
         let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
             return Ok(None);

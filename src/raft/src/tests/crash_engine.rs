@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use kvorum_storage::engine::{
-    Durability, Engine, EngineStats, Family, GcPause, GcPolicy, MemoryEngine, StagedName, Staging, View,
+    Durability, Engine, EngineStats, Family, GcState, MemoryEngine, StagedName, Staging, View, ViewReach,
     WriteBatch,
 };
 use kvorum_types::{Error, KeyRange, Result};
@@ -216,8 +216,8 @@ impl SegmentFile for CrashSegment {
 }
 
 impl Engine for CrashEngine {
-    fn view(&self) -> Box<dyn View + '_> {
-        self.inner.view()
+    fn view_of(&self, reach: ViewReach) -> Box<dyn View + '_> {
+        self.inner.view_of(reach)
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
@@ -249,16 +249,12 @@ impl Engine for CrashEngine {
         Ok(())
     }
 
-    fn discard_staged_except(&self, keep: &[StagedName]) -> Result<()> {
-        self.inner.discard_staged_except(keep)
+    fn discard_all_staged(&self) -> Result<()> {
+        self.inner.discard_all_staged()
     }
 
-    fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>) {
-        self.inner.set_gc_policy(policy);
-    }
-
-    fn pause_gc(&self) -> GcPause {
-        self.inner.pause_gc()
+    fn gc(&self) -> &GcState {
+        self.inner.gc()
     }
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {

@@ -17,7 +17,7 @@ use super::crash_engine::{CrashEngine, Lost, acknowledged, rebuild};
 use super::{apply, descriptor, put_entry, rows, shared, writer_on};
 use crate::{
     AppliedRecord, LeaderId, LogEntry, LogId, LogStore, ReplicaStateMachine, SegmentDirectory, TypeConfig,
-    Vote, create_group, recover,
+    Vote, create_groups, recover,
 };
 use kvorum_storage::engine::{Durability, Engine, Family, KeyValue, WriteBatch};
 use kvorum_types::{NodeId, ShardDescriptor};
@@ -139,7 +139,7 @@ impl Node {
         let writer = writer_on(engine.log());
         let (mut stores, mut machines) = (Vec::new(), Vec::new());
         for descriptor in descriptors() {
-            assert!(create_group(shared.as_ref(), &descriptor).expect("creates"));
+            assert!(create_groups(shared.as_ref(), std::slice::from_ref(&descriptor)).expect("creates"));
         }
         let created = engine.journal().len();
         for descriptor in descriptors() {

@@ -9,7 +9,7 @@ use super::crash_engine::{CrashEngine, Event, Lost, acknowledged, rebuild};
 use super::{apply, descriptor, new_writer, put_entry, rows, shared};
 use crate::{
     AppliedRecord, ReplicaStateMachine, SnapshotData, SnapshotPart, SnapshotReceiver, create_empty_replica,
-    create_group, list_groups, recover,
+    create_groups, list_groups, recover,
 };
 use kvorum_storage::engine::{
     Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, WriteBatch,
@@ -25,7 +25,7 @@ fn open(engine: &Arc<dyn Engine>) -> ReplicaStateMachine {
 }
 
 async fn replica(engine: &Arc<dyn Engine>, last: u64) -> ReplicaStateMachine {
-    create_group(engine.as_ref(), &descriptor(1, "a", "m")).expect("creates");
+    create_groups(engine.as_ref(), &[descriptor(1, "a", "m")]).expect("creates");
     let mut machine = open(engine);
     apply(&mut machine, (2..=last).map(entry).collect()).await;
     machine
@@ -152,7 +152,7 @@ async fn an_empty_replica_on_disk_installs_a_snapshot_durably() {
         || shared(RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens"));
     let target = open_disk();
     assert!(create_empty_replica(target.as_ref(), ShardId(1), &KeyRange::all(), true).expect("creates"));
-    assert!(!create_group(target.as_ref(), &descriptor(1, "a", "m")).expect("is there already"));
+    assert!(!create_groups(target.as_ref(), &[descriptor(1, "a", "m")]).expect("is there already"));
     let mut machine = open(&target);
     assert_eq!(machine.replica().applied().last_log_id, None);
     for _ in 0..2 {
@@ -282,7 +282,7 @@ async fn compaction_removes_no_rows_from_a_snapshot_in_transfer() {
     let whole = parts(&mut machine).await;
     let snapshot = machine.get_current_snapshot().await.expect("reads").expect("was built");
     let SnapshotData::Source(source) = snapshot.snapshot else { panic!("a replica sends a source") };
-    engine.set_gc_policy(Arc::new(DropAll));
+    engine.gc().set_policy(Arc::new(DropAll));
     let mut sent = Vec::new();
     source
         .stream(None, async |part| {

@@ -11,7 +11,7 @@ use super::crash_engine::{CrashEngine, FAILED_SYNC};
 use super::{log_id, new_writer, put_entry, shared, writer_on};
 use crate::support::byte_semaphore::ByteSemaphore;
 use crate::{
-    LogEntry, LogStore, LogWriter, MemorySegments, SegmentDirectory, TypeConfig, Vote, create_group,
+    LogEntry, LogStore, LogWriter, MemorySegments, SegmentDirectory, TypeConfig, Vote, create_groups,
 };
 use kvorum_raft_log::LogChange;
 use kvorum_raft_log::entry::counted_bytes;
@@ -183,7 +183,7 @@ async fn gaps_are_detected() {
 async fn the_log_of_a_new_group_starts_after_its_initial_position() {
     let disk = Disk::new();
     let engine = disk.engine.clone();
-    assert!(create_group(engine.as_ref(), &super::descriptor(4, "a", "m")).expect("creates"));
+    assert!(create_groups(engine.as_ref(), &[super::descriptor(4, "a", "m")]).expect("creates"));
     let mut store = disk.open(4, 0);
     let state = store.get_log_state().await.expect("reads");
     assert_eq!(state.last_purged_log_id, state.last_log_id);
@@ -191,11 +191,11 @@ async fn the_log_of_a_new_group_starts_after_its_initial_position() {
     assert_eq!(store.get_log_reader().await.read_vote().await.expect("reads"), None, "no vote is written");
     let vote = Vote::new(3, NodeId(2));
     store.save_vote(&vote).await.expect("saves");
-    assert!(!create_group(engine.as_ref(), &super::descriptor(4, "a", "z")).expect("is there already"));
+    assert!(!create_groups(engine.as_ref(), &[super::descriptor(4, "a", "z")]).expect("is there already"));
     assert_eq!(disk.open(4, 0).get_log_reader().await.read_vote().await.expect("reads"), Some(vote));
     let mut nobody = super::descriptor(5, "a", "m");
     nobody.replicas.clear();
-    assert_eq!(create_group(engine.as_ref(), &nobody).expect_err("no replicas").kind, ErrorKind::Invalid);
+    assert_eq!(create_groups(engine.as_ref(), &[nobody]).expect_err("no replicas").kind, ErrorKind::Invalid);
 }
 
 #[tokio::test]

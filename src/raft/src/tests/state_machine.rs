@@ -7,13 +7,13 @@ use openraft::impls::EntryPayload;
 use openraft::storage::RaftStateMachine;
 
 use super::{apply, descriptor, log_id, new_writer, put_entry, shared};
-use crate::{LogEntry, Payload, ReplicaStateMachine, create_group, task};
+use crate::{LogEntry, Payload, ReplicaStateMachine, create_groups, task};
 use kvorum_core::shard;
 use kvorum_storage::engine::{Engine, MemoryEngine};
 use kvorum_types::{NodeId, ShardId, Timestamp};
 
 fn machine(engine: &std::sync::Arc<dyn Engine>) -> ReplicaStateMachine {
-    create_group(engine.as_ref(), &descriptor(1, "a", "m")).expect("creates");
+    create_groups(engine.as_ref(), &[descriptor(1, "a", "m")]).expect("creates");
     let writer = new_writer();
     ReplicaStateMachine::open(engine.clone(), writer, ShardId(1)).expect("opens")
 }

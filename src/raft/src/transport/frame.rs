@@ -7,7 +7,7 @@ use kvorum_rpc::v1;
 use kvorum_types::{Error, ErrorKind, LeaderHint, Moved, NodeId};
 
 /// The kind of a frame. The numbers are part of the network protocol.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
 pub enum FrameKind {
     /// One `AppendEntriesRequest`, answered with an `AppendEntriesResponse`. Used for heartbeats.
     Append = 1,
@@ -37,28 +37,13 @@ pub enum FrameKind {
 }
 
 impl FrameKind {
-    const ALL: [Self; 12] = [
-        Self::Append,
-        Self::AppendOpen,
-        Self::AppendItem,
-        Self::AppendReply,
-        Self::AppendClose,
-        Self::Vote,
-        Self::PreVote,
-        Self::TransferLeader,
-        Self::Call,
-        Self::Reply,
-        Self::Hibernation,
-        Self::Pulse,
-    ];
-
     /// Returns the kind of a frame.
     ///
     /// # Errors
     ///
     /// `Invalid` for an unknown kind.
     pub fn of(frame: &Frame) -> Result<Self, Error> {
-        Self::ALL.into_iter().find(|kind| *kind as u32 == frame.kind).ok_or_else(|| {
+        Self::try_from(frame.kind.cast_signed()).map_err(|_| {
             Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 12", frame.kind))
         })
     }
@@ -118,7 +103,8 @@ mod tests {
 
     #[test]
     fn kinds_have_unique_numbers_and_unknown_ones_are_rejected() {
-        for (number, kind) in (1..).zip(FrameKind::ALL) {
+        for number in 1..=12 {
+            let kind = FrameKind::of(&Frame { kind: number, ..Frame::default() }).expect("known");
             assert_eq!(kind as u32, number);
             assert_eq!(FrameKind::of(&frame(1, kind, 0, Bytes::new())), Ok(kind));
         }

@@ -43,7 +43,7 @@ use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_raft::{ByteSemaphore, Group};
 use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, limits};
-use queue::QueuedCommand;
+use queue::{CommandCaller, QueuedCommand};
 use searches::{SearchTurn, ShardSearches};
 use task::SequencerTask;
 
@@ -158,7 +158,8 @@ impl Sequencer {
             ShardCommand { id, timestamp: Timestamp::ZERO, operation: operation.clone(), budget, search };
         let (result, receiver) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
-        room.send(QueuedCommand::new(command, deadline, result, claimed.clone(), rows));
+        let caller = CommandCaller { deadline, result, claimed: claimed.clone(), _rows: rows };
+        room.send(QueuedCommand { command: Box::new(command), caller });
         match timeout_at(deadline, receiver).await {
             Ok(Ok(result)) => result,
             _ if !claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),

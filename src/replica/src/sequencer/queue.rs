@@ -29,25 +29,13 @@ pub struct QueuedCommand {
 
 /// The caller that waits for the result of a command.
 pub struct CommandCaller {
-    deadline: Instant,
-    result: oneshot::Sender<Result<CommandResult>>,
+    pub deadline: Instant,
+    pub result: oneshot::Sender<Result<CommandResult>>,
     /// Set by the sequencer when it adds the command to a batch, or by the caller when it gives up. The
     /// command is executed only if the sequencer sets the flag first.
-    claimed: Arc<AtomicBool>,
+    pub claimed: Arc<AtomicBool>,
     /// The command's part of the node's allowance for rows.
-    _rows: Option<OwnedSemaphorePermit>,
-}
-
-impl QueuedCommand {
-    pub fn new(
-        command: ShardCommand,
-        deadline: Instant,
-        result: oneshot::Sender<Result<CommandResult>>,
-        claimed: Arc<AtomicBool>,
-        rows: Option<OwnedSemaphorePermit>,
-    ) -> Self {
-        Self { command: Box::new(command), caller: CommandCaller { deadline, result, claimed, _rows: rows } }
-    }
+    pub _rows: Option<OwnedSemaphorePermit>,
 }
 
 impl CommandCaller {
@@ -149,13 +137,8 @@ mod tests {
             let command = ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
             let (result, receiver) = oneshot::channel();
             let deadline = now + Duration::from_secs(1);
-            waiting.push(QueuedCommand::new(
-                ShardCommand { budget, ..command },
-                deadline,
-                result,
-                Arc::default(),
-                None,
-            ));
+            let caller = CommandCaller { deadline, result, claimed: Arc::default(), _rows: None };
+            waiting.push(QueuedCommand { command: Box::new(ShardCommand { budget, ..command }), caller });
             receivers.push(receiver);
         }
         drop(receivers.remove(0));

@@ -27,9 +27,9 @@ pub use reply::{
     read_info_to_proto, record_from_proto, record_to_proto, row_from_proto, row_to_proto, write_reply,
 };
 pub use request::{
-    FeatureOperations, ScanQuery, ValidatedRequest, WriteKind, batch_from_proto, expect_from_proto,
-    expect_to_proto, header_of, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto,
-    validate_request, with_header,
+    FeatureOperations, ScanQuery, ValidatedRequest, batch_from_proto, expect_from_proto, expect_to_proto,
+    header_of, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto, validate_request,
+    with_header,
 };
 pub use saga::{failure_from_proto, failure_to_proto};
 

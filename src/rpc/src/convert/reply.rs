@@ -2,15 +2,14 @@
 
 use bytes::Bytes;
 
-use super::WriteKind;
 use super::error::{abort_to_error, error_from_proto, refusal_to_error};
 use super::printable;
 use crate::v1;
 use crate::v1::session_reply::Reply;
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::{
-    BatchResult, Error, NodeId, Outcome, ReadInfo, ReadLevel, Record, Refusal, ReplicaRole, Result,
-    Timestamp, TxnOutcome,
+    BatchResult, Error, NodeId, Operation, Outcome, ReadInfo, ReadLevel, Record, Refusal, ReplicaRole,
+    Result, Timestamp, TxnOutcome,
 };
 
 pub fn record_to_proto(record: Record) -> v1::Record {
@@ -113,30 +112,31 @@ pub fn read_info_from_proto(read_info: &v1::ReadInfo) -> Option<ReadInfo> {
 }
 
 /// Converts the outcome of a write. Returns an error if the write was refused.
-pub fn write_reply(kind: WriteKind, outcome: Outcome) -> Result<Reply> {
+pub fn write_reply(operation: &Operation, outcome: Outcome) -> Result<Reply> {
     let swap =
         |swapped, at: Timestamp| v1::CompareAndSwapReply { swapped, commit_ts: at.0, ..Default::default() };
-    Ok(match (kind, outcome) {
-        (WriteKind::Put, Outcome::Put { commit_ts, version, create_ts }) => {
+    Ok(match (operation, outcome) {
+        (Operation::Put { .. }, Outcome::Put { commit_ts, version, create_ts }) => {
             Reply::Put(v1::PutReply { commit_ts: commit_ts.0, version, create_ts: create_ts.0 })
         }
-        (WriteKind::Delete, Outcome::Deleted { commit_ts, existed }) => {
+        (Operation::Delete { .. }, Outcome::Deleted { commit_ts, existed }) => {
             Reply::Delete(v1::DeleteReply { commit_ts: commit_ts.0, existed })
         }
-        (WriteKind::CompareAndSwap, Outcome::Put { commit_ts, version, create_ts: Timestamp(create_ts) }) => {
+        (Operation::CompareAndSwap { .. }, Outcome::Put { commit_ts, version, create_ts }) => {
+            let create_ts = create_ts.0;
             Reply::CompareAndSwap(v1::CompareAndSwapReply { version, create_ts, ..swap(true, commit_ts) })
         }
-        (WriteKind::CompareAndSwap, Outcome::Deleted { commit_ts, .. }) => {
+        (Operation::CompareAndSwap { .. }, Outcome::Deleted { commit_ts, .. }) => {
             Reply::CompareAndSwap(swap(true, commit_ts))
         }
-        (WriteKind::CompareAndSwap, Outcome::NotMatched { commit_ts, current }) => {
+        (Operation::CompareAndSwap { .. }, Outcome::NotMatched { commit_ts, current }) => {
             let current = current.map(record_to_proto);
             Reply::CompareAndSwap(v1::CompareAndSwapReply { current, ..swap(false, commit_ts) })
         }
-        (WriteKind::Add, Outcome::Added { commit_ts, value }) => {
+        (Operation::Add { .. }, Outcome::Added { commit_ts, value }) => {
             Reply::Add(v1::AddReply { commit_ts: commit_ts.0, value })
         }
-        (WriteKind::Batch, Outcome::Batch { commit_ts, succeeded, results }) => {
+        (Operation::Batch { .. }, Outcome::Batch { commit_ts, succeeded, results }) => {
             let results = results.into_iter().map(result_to_proto).collect();
             Reply::Batch(v1::BatchReply { succeeded, commit_ts: commit_ts.0, results })
         }

@@ -12,23 +12,10 @@ use kvorum_types::{
     Timestamp, TxnPart, TxnWrite,
 };
 
-/// The kind of a write request. It determines the type of the reply.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WriteKind {
-    Put,
-    Delete,
-    CompareAndSwap,
-    Add,
-    Batch,
-}
-
 /// A validated request. Keys include their keyspace byte.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ValidatedRequest {
-    Write {
-        kind: WriteKind,
-        operation: Operation,
-    },
+    Write(Operation),
     Get {
         key: Bytes,
         at: ReadAt,
@@ -41,12 +28,11 @@ pub enum ValidatedRequest {
     },
     /// Reads rows for a backup, or restores rows.
     Backup(v1::backup_request::What),
-    /// Commits a transaction. The id of the transaction consists of `start_ts` and `id_unique`.
+    /// Commits a transaction.
     Commit {
-        /// The random part of the request id. Generated if the request has no id.
-        id_unique: u128,
-        /// The timestamp of all reads. It is not 0, but may be in the future.
-        start_ts: Timestamp,
+        /// The id of the transaction: see [`validate::commit_id`]. Its `seen_ts` is the timestamp of all reads,
+        /// which is not 0, but may be in the future.
+        id: RequestId,
         /// The reads and writes, sorted and without duplicates, and the merged ranges. If there are no
         /// writes, `sagas` is not empty.
         part: TxnPart,
@@ -152,21 +138,20 @@ pub fn header_of(request: &Request) -> Result<RequestOptions> {
 
 /// Validates a request, except its header: see [`header_of`].
 pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
-    let write = |kind, operation| ValidatedRequest::Write { kind, operation };
     let checked_key = |key: &[u8]| validate::key(key).map(|()| user_key(key));
     Ok(match request {
         Request::Put(put) => {
             validate::entry(&put.key, &put.value)?;
-            write(WriteKind::Put, Operation::Put { key: user_key(&put.key), value: put.value })
+            ValidatedRequest::Write(Operation::Put { key: user_key(&put.key), value: put.value })
         }
         Request::Delete(delete) => {
-            write(WriteKind::Delete, Operation::Delete { key: checked_key(&delete.key)? })
+            ValidatedRequest::Write(Operation::Delete { key: checked_key(&delete.key)? })
         }
-        Request::CompareAndSwap(swap) => write(WriteKind::CompareAndSwap, compare_and_swap(swap)?),
+        Request::CompareAndSwap(swap) => ValidatedRequest::Write(compare_and_swap(swap)?),
         Request::Add(add) => {
-            write(WriteKind::Add, Operation::Add { key: checked_key(&add.key)?, delta: add.delta })
+            ValidatedRequest::Write(Operation::Add { key: checked_key(&add.key)?, delta: add.delta })
         }
-        Request::Batch(batch) => write(WriteKind::Batch, batch_from_proto(batch)?),
+        Request::Batch(batch) => ValidatedRequest::Write(batch_from_proto(batch)?),
         Request::Get(get) => ValidatedRequest::Get {
             key: checked_key(&get.key)?,
             at: validate::read_at(get.at_ts, get.max_staleness_ms)?,
@@ -316,8 +301,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         workflows: commit.workflow_operations,
     };
     Ok(ValidatedRequest::Commit {
-        id_unique: id.unique,
-        start_ts,
+        id,
         part: TxnPart { reads, ranges, writes, deletions, conditions, can_lock: commit.can_lock },
         sagas,
     })

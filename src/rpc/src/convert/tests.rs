@@ -85,7 +85,15 @@ fn result() -> impl Strategy<Value = BatchResult> {
     ]
 }
 
-fn outcome() -> impl Strategy<Value = (WriteKind, Outcome)> {
+fn empty_put() -> Operation {
+    Operation::Put { key: Bytes::new(), value: Bytes::new() }
+}
+
+fn empty_swap() -> Operation {
+    Operation::CompareAndSwap { key: Bytes::new(), expect: Expect::Absent, value: None }
+}
+
+fn outcome() -> impl Strategy<Value = (Operation, Outcome)> {
     let put = || {
         (ts(), 1..u64::MAX, ts()).prop_map(|(commit_ts, version, create_ts)| Outcome::Put {
             commit_ts,
@@ -94,21 +102,22 @@ fn outcome() -> impl Strategy<Value = (WriteKind, Outcome)> {
         })
     };
     prop_oneof![
-        put().prop_map(|outcome| (WriteKind::Put, outcome)),
-        put().prop_map(|outcome| (WriteKind::CompareAndSwap, outcome)),
-        (ts(), any::<bool>())
-            .prop_map(|(commit_ts, existed)| (WriteKind::Delete, Outcome::Deleted { commit_ts, existed })),
-        ts().prop_map(|commit_ts| {
-            (WriteKind::CompareAndSwap, Outcome::Deleted { commit_ts, existed: true })
-        }),
-        (ts(), proptest::option::of(record())).prop_map(|(commit_ts, current)| {
-            (WriteKind::CompareAndSwap, Outcome::NotMatched { commit_ts, current })
-        }),
-        (ts(), any::<i64>())
-            .prop_map(|(commit_ts, value)| (WriteKind::Add, Outcome::Added { commit_ts, value })),
+        put().prop_map(|outcome| (empty_put(), outcome)),
+        put().prop_map(|outcome| (empty_swap(), outcome)),
+        (ts(), any::<bool>()).prop_map(|(commit_ts, existed)| (
+            Operation::Delete { key: Bytes::new() },
+            Outcome::Deleted { commit_ts, existed }
+        )),
+        ts().prop_map(|commit_ts| (empty_swap(), Outcome::Deleted { commit_ts, existed: true })),
+        (ts(), proptest::option::of(record()))
+            .prop_map(|(commit_ts, current)| (empty_swap(), Outcome::NotMatched { commit_ts, current })),
+        (ts(), any::<i64>()).prop_map(|(commit_ts, value)| (
+            Operation::Add { key: Bytes::new(), delta: 1 },
+            Outcome::Added { commit_ts, value }
+        )),
         (ts(), any::<bool>(), proptest::collection::vec(result(), 0..4)).prop_map(
             |(commit_ts, succeeded, results)| (
-                WriteKind::Batch,
+                Operation::Batch { conditions: Vec::new(), then: Vec::new(), otherwise: Vec::new() },
                 Outcome::Batch { commit_ts, succeeded, results }
             )
         ),
@@ -150,7 +159,7 @@ proptest! {
         commit.writes.reverse();
         let back = validate_request(Request::Commit(commit)).expect("valid");
         let sagas = FeatureOperations::default();
-        prop_assert_eq!(back, ValidatedRequest::Commit { id_unique: unique, start_ts: start, part, sagas });
+        prop_assert_eq!(back, ValidatedRequest::Commit { id, part, sagas });
     }
 
     #[test]
@@ -160,14 +169,14 @@ proptest! {
         let request = operation_to_proto(operation.clone(), header).expect("only user keys");
         prop_assert_eq!(header_of(&request).expect("valid").id, Some(id));
         match validate_request(request).expect("valid") {
-            ValidatedRequest::Write { operation: back, .. } => prop_assert_eq!(back, operation),
+            ValidatedRequest::Write(back) => prop_assert_eq!(back, operation),
             other => prop_assert!(false, "{other:?}"),
         }
     }
 
     #[test]
-    fn outcomes_round_trip((kind, outcome) in outcome()) {
-        let reply = write_reply(kind, outcome.clone()).expect("the reply has the right type");
+    fn outcomes_round_trip((operation, outcome) in outcome()) {
+        let reply = write_reply(&operation, outcome.clone()).expect("the reply has the right type");
         prop_assert_eq!(outcome_from_reply(reply).expect("the reply of a write"), outcome);
     }
 
@@ -201,10 +210,10 @@ fn refusals_contain_the_user_key_and_have_the_right_kind() {
         (Refusal::StaleTimestamp { closed: Timestamp(9) }, ErrorKind::Unavailable),
     ] {
         assert_eq!(refusal_to_error(&refusal).kind, kind);
-        let reply = write_reply(WriteKind::Put, Outcome::Refused(refusal));
+        let reply = write_reply(&empty_put(), Outcome::Refused(refusal));
         assert_eq!(reply.expect_err("refused").kind, kind);
     }
-    let mixed = write_reply(WriteKind::Put, Outcome::Added { commit_ts: Timestamp(1), value: 1 });
+    let mixed = write_reply(&empty_put(), Outcome::Added { commit_ts: Timestamp(1), value: 1 });
     assert_eq!(mixed.expect_err("an id used twice").kind, ErrorKind::Invalid);
 }
 
@@ -332,7 +341,7 @@ fn the_id_of_a_commit_contains_its_start_timestamp() {
         validate_request(Request::Commit(commit))
     };
     let unique_of = |call| match call {
-        Ok(ValidatedRequest::Commit { id_unique, start_ts: Timestamp(9), .. }) => id_unique,
+        Ok(ValidatedRequest::Commit { id: RequestId { seen_ts: Timestamp(9), unique }, .. }) => unique,
         other => panic!("{other:?}"),
     };
     let id = |seen| Some(request_id_to_proto(RequestId { seen_ts: Timestamp(seen), unique: 3 }));
@@ -378,7 +387,7 @@ fn the_system_keyspace_is_not_accessible() {
     // No user key can refer to the system keyspace.
     let delete = v1::DeleteRequest { header: None, key: Bytes::from_static(TIMESTAMP_CEILING) };
     match validate_request(Request::Delete(delete)).expect("any bytes are a key") {
-        ValidatedRequest::Write { operation, .. } => {
+        ValidatedRequest::Write(operation) => {
             assert_eq!(operation.keys()[0][0], kvorum_types::codec::keyspace::USER)
         }
         other => panic!("{other:?}"),

@@ -70,7 +70,7 @@ pub async fn count_ahead(node: &FeatureContext) {
     loop {
         timer.tick().await;
         let mut previous = std::mem::take(&mut histories);
-        for replica in node.rows.replicas_in(&keys) {
+        for replica in node.rows.replicas().overlapping(&keys) {
             let state = replica.group().state();
             let id = (state.descriptor.id, state.range_since);
             let history = histories.entry(id).or_insert(previous.remove(&id).unwrap_or_default());

@@ -18,7 +18,7 @@ pub fn register() {
     for &(name, help) in NAMED_COUNTERS {
         metrics::describe_counter!(name, help);
     }
-    for &kind in RequestKind::NAMES {
+    for kind in RequestKind::ALL.map(RequestKind::name) {
         drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
     }
     drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
@@ -49,7 +49,7 @@ pub fn describe_gauges() {
 
 /// Returns all combinations of labels that a counter can have.
 fn label_sets(counter: &str) -> Vec<Vec<Label>> {
-    let kinds = RequestKind::NAMES.iter().map(|&kind| Label::new("kind", kind));
+    let kinds = RequestKind::ALL.into_iter().map(|kind| Label::new("kind", kind.name()));
     match counter {
         "kvorum_requests_total" => kinds
             .flat_map(|kind| {

@@ -29,7 +29,8 @@ struct GcStateInner {
 }
 
 impl GcState {
-    pub fn set(&self, policy: Arc<dyn GcPolicy>) {
+    /// Sets the policy that determines which rows compaction may delete. Without a policy, all rows are kept.
+    pub fn set_policy(&self, policy: Arc<dyn GcPolicy>) {
         self.0.lock().policy = Some(policy);
     }
 
@@ -46,15 +47,15 @@ impl GcState {
         self.0.lock().pauses == 0
     }
 
-    /// Prevents new compactions from deleting rows until the returned guard is dropped.
+    /// Prevents new compactions from deleting rows until the guard is dropped. Compactions in progress continue to
+    /// delete rows. Use this for long reads of a whole view, and call it before creating the view.
     pub fn pause(&self) -> GcPause {
         self.0.lock().pauses += 1;
         GcPause(self.clone())
     }
 }
 
-/// A guard that prevents new compactions from deleting rows until it is dropped. See
-/// [`Engine::pause_gc`](super::Engine::pause_gc).
+/// A guard that prevents new compactions from deleting rows until it is dropped. See [`GcState::pause`].
 #[must_use = "garbage collection is paused only while this is held"]
 pub struct GcPause(GcState);
 

@@ -10,8 +10,8 @@ use parking_lot::{Mutex, RwLock};
 
 use super::gc::GcState;
 use super::{
-    BatchEntry, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, KeyValue, RowIter, StagedName,
-    Staging, View, WriteBatch,
+    BatchEntry, Durability, Engine, EngineStats, Family, KeyValue, RowIter, StagedName, Staging, View,
+    ViewReach, WriteBatch,
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -55,7 +55,7 @@ fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
 
 #[derive(Default)]
 struct FinishedStagings {
-    finished: BTreeMap<StagedName, Vec<(Family, Bytes, Bytes)>>,
+    finished: BTreeMap<StagedName, Tables>,
     next: u64,
 }
 
@@ -75,7 +75,7 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
-    fn view(&self) -> Box<dyn View + '_> {
+    fn view_of(&self, _reach: ViewReach) -> Box<dyn View + '_> {
         Box::new(self.tables.read().clone())
     }
 
@@ -95,11 +95,7 @@ impl Engine for MemoryEngine {
     }
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
-        Ok(Box::new(MemoryStaging {
-            rows: Vec::new(),
-            last_keys: BTreeMap::new(),
-            staged: self.staged.clone(),
-        }))
+        Ok(Box::new(MemoryStaging { rows: Tables::default(), staged: self.staged.clone() }))
     }
 
     fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
@@ -111,8 +107,8 @@ impl Engine for MemoryEngine {
         for (family, range) in replaced {
             remove_range(tables.table_mut(*family), range);
         }
-        for (family, key, value) in rows {
-            tables.table_mut(family).insert(key, value);
+        for family in Family::ALL {
+            tables.table_mut(family).extend(rows.table(family).clone());
         }
         Ok(())
     }
@@ -122,17 +118,13 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn discard_staged_except(&self, keep: &[StagedName]) -> Result<()> {
-        self.staged.lock().finished.retain(|name, _| keep.contains(name));
+    fn discard_all_staged(&self) -> Result<()> {
+        self.staged.lock().finished.clear();
         Ok(())
     }
 
-    fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>) {
-        self.gc.set(policy);
-    }
-
-    fn pause_gc(&self) -> GcPause {
-        self.gc.pause()
+    fn gc(&self) -> &GcState {
+        &self.gc
     }
 
     /// Deletes all rows of the range, as if each row were stored in its own file.
@@ -191,20 +183,17 @@ impl View for Tables {
 }
 
 struct MemoryStaging {
-    rows: Vec<(Family, Bytes, Bytes)>,
-    last_keys: BTreeMap<Family, Bytes>,
+    rows: Tables,
     staged: Arc<Mutex<FinishedStagings>>,
 }
 
 impl Staging for MemoryStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
-        let key = Bytes::copy_from_slice(key);
-        if let Some(last) = self.last_keys.insert(family, key.clone())
-            && last >= key
-        {
-            return Err(super::out_of_order(family, &key));
+        let table = self.rows.table_mut(family);
+        if table.last_key_value().is_some_and(|(last, _)| &last[..] >= key) {
+            return Err(super::out_of_order(family, key));
         }
-        self.rows.push((family, key, Bytes::copy_from_slice(value)));
+        table.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         Ok(())
     }
 

@@ -135,12 +135,12 @@ pub type CorruptionHandler = Box<dyn Fn(Error) -> Error + Send + Sync>;
 /// An ordered key-value store with atomic batches.
 pub trait Engine: Send + Sync + 'static {
     /// Returns a view of everything written so far.
-    fn view(&self) -> Box<dyn View + '_>;
+    fn view(&self) -> Box<dyn View + '_> {
+        self.view_of(ViewReach::Disk)
+    }
 
     /// Like [`view`](Self::view), but can be limited to the rows in memory.
-    fn view_of(&self, _reach: ViewReach) -> Box<dyn View + '_> {
-        self.view()
-    }
+    fn view_of(&self, reach: ViewReach) -> Box<dyn View + '_>;
 
     /// Whether a small buffered write would return without waiting for the disk, unless it deletes ranges.
     fn has_room(&self) -> bool {
@@ -162,21 +162,15 @@ pub trait Engine: Send + Sync + 'static {
     /// Discards staged rows. Does nothing if they don't exist.
     fn discard_staged(&self, staged: &str) -> Result<()>;
 
-    /// Discards all staged rows, finished or not, except those in `keep`. Call this at startup, before
-    /// staging new rows.
-    fn discard_staged_except(&self, keep: &[StagedName]) -> Result<()>;
+    /// Discards all staged rows, finished or not. Call this at startup, before staging new rows.
+    fn discard_all_staged(&self) -> Result<()>;
 
-    /// Sets the policy that determines which rows compaction may delete. Without a policy, all rows are kept.
-    fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>);
+    /// Returns the state that determines which rows compaction may delete.
+    fn gc(&self) -> &GcState;
 
     /// Sets the function that is called when a read finds a damaged file. The read fails with the error that the
     /// function returns. Only the first call has an effect.
     fn on_corruption(&self, _handler: CorruptionHandler) {}
-
-    /// Prevents new compactions from deleting rows until the guard is dropped. Compactions in progress
-    /// continue to delete rows. Use this for long reads of a whole view, and call it before creating the
-    /// view.
-    fn pause_gc(&self) -> GcPause;
 
     /// Immediately deletes every file that contains only rows of the given range. Rows in other files are
     /// kept. The deleted rows also disappear from open views, so call this only if no view needs them any

@@ -254,10 +254,16 @@ impl ConsumerModel {
         let before = self.merger.ranges().to_vec();
         let overlaps: Vec<&RangeProgress> =
             before.iter().filter(|progress| progress.range.intersect(&range).is_some()).collect();
-        let late = overlaps.iter().filter(|progress| progress.position < after).count();
         let new = overlaps.iter().any(|part| after <= part.position && part.position < through);
-        let accepted = self.merger.accept(page).unwrap_or_else(|error| panic!("{error}: {shown}"));
-        assert_eq!((accepted.advanced, accepted.gaps.len()), (new, late), "the result is correct: {shown}");
+        let advanced = self.merger.accept(page).unwrap_or_else(|error| panic!("{error}: {shown}"));
+        assert_eq!(advanced, new, "the result is correct: {shown}");
+        let requests = self.merger.next_requests(usize::MAX);
+        for late in overlaps.iter().filter(|progress| progress.position < after) {
+            let fills_gap = |request: &ChangelogRequest| {
+                request.after == late.position && request.range.covers(&late.range)
+            };
+            assert!(requests.iter().any(fills_gap), "the missing changes are requested: {shown}");
+        }
     }
 
     fn next(&mut self, most: usize) {

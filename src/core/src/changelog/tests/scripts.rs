@@ -132,8 +132,7 @@ fn show_page(page: &ChangelogPage) -> String {
 }
 
 fn show_request(request: &ChangelogRequest) -> String {
-    let epoch = request.epoch.map_or("any".into(), |epoch| epoch.to_string());
-    format!("{} after {} epoch {epoch}", show_range(&request.range), request.after)
+    format!("{} after {}", show_range(&request.range), request.after)
 }
 
 fn show_state(cursor: &Cursor) -> String {
@@ -232,14 +231,8 @@ impl ChangelogScript {
         let mut out = format!("{}\n", show_page(&page));
         let before = self.merger.clone();
         match self.merger.accept(page) {
-            Ok(accepted) => {
-                if !accepted.advanced {
-                    writeln!(out, "nothing new")?;
-                }
-                for gap in &accepted.gaps {
-                    writeln!(out, "gap: {}", show_request(gap))?;
-                }
-            }
+            Ok(true) => {}
+            Ok(false) => writeln!(out, "nothing new")?,
             Err(error) => {
                 assert_eq!(before.ranges(), self.merger.ranges(), "the page was ignored");
                 writeln!(out, "{}: {error}", error.kind)?;

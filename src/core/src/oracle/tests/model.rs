@@ -54,10 +54,10 @@ proptest! {
                 OracleEvent::Allocate(count) => {
                     let before = oracle.clone();
                     match oracle.allocate(now, count) {
-                        Ok(block) if block.count > 0 => {
-                            prop_assert_eq!(block.count, count);
-                            prop_assert!(last.is_none_or(|last| block.first > last));
-                            let end = block.first.plus(block.count - 1);
+                        Ok(first) if count > 0 => {
+                            prop_assert!(last.is_none_or(|last| first > last));
+                            let end = first.plus(count - 1);
+                            prop_assert_eq!(oracle.last(), end);
                             prop_assert!(end <= replicated && end < Timestamp::MAX);
                             last = Some(end);
                         }

@@ -53,10 +53,10 @@ impl Runner for OracleScript {
             "allocate" => {
                 let count = args.next_pos().ok_or("no count")?.parse()?;
                 match self.oracle.allocate(now(&mut args)?, count) {
-                    Ok(block) => {
-                        write!(out, "{} from {}", block.count, show(block.first))?;
-                        if let Some(last) = block.timestamps().last() {
-                            write!(out, " to {}", show(last))?;
+                    Ok(first) => {
+                        write!(out, "{count} from {}", show(first))?;
+                        if count > 0 {
+                            write!(out, " to {}", show(self.oracle.last()))?;
                         }
                     }
                     Err(need) => write!(out, "needs a ceiling of {}", show(need.at_least))?,

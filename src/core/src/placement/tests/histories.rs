@@ -50,7 +50,8 @@ fn picture() -> impl Strategy<Value = ClusterPicture> {
                 .map(|(id, (zone, store_bytes))| PlacementNode {
                     zone,
                     store_bytes,
-                    ..PlacementNode::new(NodeId(id))
+                    id: NodeId(id),
+                    ..PlacementNode::default()
                 })
                 .collect();
             let ids = nodes.iter().map(|node| node.id).cycle();

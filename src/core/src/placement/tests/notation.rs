@@ -9,7 +9,7 @@ use kvorum_types::{ClusterVersion, NodeId, ShardId};
 fn node(text: &str) -> PlacementNode {
     let mut words = text.split_whitespace();
     let id = NodeId(words.next().expect("an id").parse().expect("a number"));
-    let mut node = PlacementNode::new(id);
+    let mut node = PlacementNode { id, ..PlacementNode::default() };
     for word in words {
         match word.split_once('=') {
             Some(("zone", zone)) => node.zone = zone.to_owned(),

@@ -301,7 +301,7 @@ fn policies_are_checked_and_stored() {
 #[test]
 fn after_a_failure_other_shards_and_other_nodes_come_first() {
     // Node 3 is lost, and nodes 4 and 5 are free.
-    let node = |id, state| PlacementNode { state, ..PlacementNode::new(NodeId(id)) };
+    let node = |id, state| PlacementNode { state, id: NodeId(id), ..PlacementNode::default() };
     let mut nodes: Vec<PlacementNode> = (1..=5).map(|id| node(id, OperatorState::Active)).collect();
     nodes[2] = node(3, OperatorState::Lost);
     let shard = |failed| PlacementShard {

@@ -286,7 +286,7 @@ fn a_put_does_not_read_the_locks_of_other_keys() {
 #[test]
 fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
     use crate::changelog::{ChangelogMerger, ChangelogPage};
-    use crate::shard::{ChangesRequest, changes_page};
+    use crate::shard::{ChangesOutline, ChangesRequest};
 
     const KEYS: usize = 2 * limits::MAX_TXN_KEYS + 500;
     let (mut leader, range) = (TestLeader::new(), KeyRange::prefix("k"));
@@ -328,7 +328,9 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
                 max_rows: 100,
                 max_before_bytes: 0,
             };
-            let page = changes_page(&*leader.engine.view(), &leader.state, &request).expect("reads");
+            let view = leader.engine.view();
+            let outline = ChangesOutline::new(&*view, &leader.state, &request).expect("reads");
+            let page = outline.read_values(&*view, &request).expect("reads");
             let range = KeyRange::new(next.range.start, page.rest.or(next.range.end));
             let (after, through, transactions) = (next.after, page.through, page.transactions);
             merger

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::shard::{self, ChangesPage, ChangesRequest};
+use crate::shard::{self, ChangesOutline, ChangesPage, ChangesRequest};
 use kvorum_storage::engine::{Durability, Family, View};
 use kvorum_storage::mvcc::{GcWatermarks, ShardRows};
 use kvorum_types::{BeforeImage, Change, Changes, Direction, Expect, codec};
@@ -97,7 +97,7 @@ impl ChangelogModel {
     fn new() -> Self {
         let engine = MemoryEngine::new();
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
-        engine.set_gc_policy(gc_watermarks.clone());
+        engine.gc().set_policy(gc_watermarks.clone());
         let (current, committed) = (BTreeMap::new(), BTreeMap::new());
         Self {
             engine,
@@ -350,7 +350,8 @@ impl ChangelogModel {
         };
         let view = self.engine.view();
         let state = ShardState { counts, ..self.state.clone() };
-        let page = shard::changes_page(view.as_ref(), &state, &request).expect("reads");
+        let outline = ChangesOutline::new(view.as_ref(), &state, &request).expect("reads");
+        let page = outline.read_values(view.as_ref(), &request).expect("reads");
         let reached = self.resolved_in(range).min(closed).max(begin);
         assert_eq!(page.through, reached, "a later lock does not affect the earlier closed timestamp");
         assert_eq!(page.transactions, self.expected(range, begin, reached));
@@ -363,7 +364,8 @@ impl ChangelogModel {
     }
 
     fn page(&self, view: &dyn View, request: &ChangesRequest) -> ChangesPage {
-        shard::changes_page(view, &self.state, request).expect("reads")
+        let outline = ChangesOutline::new(view, &self.state, request).expect("reads");
+        outline.read_values(view, request).expect("reads")
     }
 
     fn expected(&self, range: &KeyRange, after: Timestamp, through: Timestamp) -> Vec<Changes> {

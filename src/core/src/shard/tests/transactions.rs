@@ -44,7 +44,7 @@ impl TxnScript {
     fn new() -> Self {
         let engines = Engines::new(kvorum_test_support::other_engine());
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
-        engines.on_each(|engine| engine.set_gc_policy(gc_watermarks.clone()));
+        engines.on_each(|engine| engine.gc().set_policy(gc_watermarks.clone()));
         Self {
             engines,
             states: vec![new_state()],

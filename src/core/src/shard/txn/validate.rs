@@ -70,13 +70,13 @@ fn find_abort_reason(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result
     }
     let (view, meter) = (context.view(), context.meter);
     let step = match context.search {
-        Some(search) => search.result(),
-        None => Some(search_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows)?),
+        Some(search) => search.progress(),
+        None => search_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows)?,
     };
     match step {
-        Some(SearchStep::Changed(change)) => Ok(Some(change)),
-        Some(SearchStep::Unchanged) => Ok(None),
-        Some(SearchStep::Paused(_)) | None => Err(meter.interrupt(Interruption::NeedsSearch)),
+        SearchStep::Changed(change) => Ok(Some(change)),
+        SearchStep::Unchanged => Ok(None),
+        SearchStep::Paused(_) => Err(meter.interrupt(Interruption::NeedsSearch)),
     }
 }
 

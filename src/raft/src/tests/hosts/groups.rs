@@ -18,8 +18,11 @@ async fn proposals_are_applied_in_order_on_all_replicas() {
     cluster.converge().await;
     assert_eq!(group.state().closed, Timestamp(300));
     let status = group.status();
-    assert_eq!((status.role, status.leader, status.voters.len()), (Role::Leader, Some(group.node()), 3));
-    assert!(status.log_bytes > 300 * 100, "{status:?}");
+    assert_eq!(
+        (status.role, status.leader, group.members().voters.len()),
+        (Role::Leader, Some(group.node()), 3)
+    );
+    assert!(group.log_bytes() > 300 * 100, "{status:?}");
     cluster.stop().await;
 }
 

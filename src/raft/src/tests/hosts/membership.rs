@@ -202,7 +202,7 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
     };
     let first = ShardDescriptor { id: SHARD, range: KeyRange::new("", Some("m".into())), ..other.clone() };
     for shard in [&first, &other] {
-        assert!(crate::create_group(&engine, shard).expect("creates"));
+        assert!(crate::create_groups(&engine, std::slice::from_ref(shard)).expect("creates"));
     }
     let mut batch = kvorum_storage::engine::WriteBatch::new();
     for (shard, key) in [(SHARD, "a"), (other.id, "z")] {

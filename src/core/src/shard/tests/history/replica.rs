@@ -39,7 +39,7 @@ impl ModelReplica {
             gc_watermarks.publish(state.descriptor.id, state.retention());
         }
         assert!(gc_watermarks.filter_for(kvorum_storage::engine::Family::Lock).is_none());
-        self.engine.set_gc_policy(gc_watermarks);
+        self.engine.gc().set_policy(gc_watermarks);
         self.engine.compact_all().expect("compacts");
     }
 
