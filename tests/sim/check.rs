@@ -100,7 +100,7 @@ impl<'s> CommittedVersions<'s> {
         for seen in &operation.seen {
             match seen {
                 Observation::Key { key, record } => {
-                    let expected = self.at(key, ts).and_then(Version::record);
+                    let expected = self.at(key, ts).cloned().and_then(Version::into_record);
                     if *record != expected {
                         return Err(format!(
                             "{what}: {key:?} at {ts} returned {record:?}, expected {expected:?}"
@@ -122,7 +122,7 @@ impl<'s> CommittedVersions<'s> {
 
     fn rows(&self, range: &KeyRange, ts: Timestamp) -> Vec<(Bytes, kvorum_types::Record)> {
         let keys = self.versions.keys().filter(|key| range.contains(key));
-        keys.filter_map(|key| Some((key.clone(), self.at(key, ts)?.record()?))).collect()
+        keys.filter_map(|key| Some((key.clone(), self.at(key, ts)?.clone().into_record()?))).collect()
     }
 
     /// Checks that all writes of a transaction took effect with the correct values.
@@ -160,7 +160,7 @@ impl<'s> CommittedVersions<'s> {
     fn check_single(&self, entry: &OperationRecord, committed: Option<Timestamp>) -> Check {
         let Some(operation) = &entry.operation else { return Ok(()) };
         let key = operation.keys()[0];
-        let before = |ts: Timestamp| self.at(key, ts.prev()).and_then(Version::record);
+        let before = |ts: Timestamp| self.at(key, ts.prev()).cloned().and_then(Version::into_record);
         let reported = match &entry.outcome {
             None => return Ok(()),
             Some(Outcome::NotMatched { commit_ts, current }) => {

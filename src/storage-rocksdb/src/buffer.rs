@@ -36,8 +36,9 @@ const LANES: usize = FAMILIES + KEYSPACES;
 const ROW_OVERHEAD_BYTES: usize = 48;
 /// The memory for a segment, or for a key in one index.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
-/// Once an index is built, a scan holds its lock for at most this many keys at a time.
-const MAX_SCAN_STEP: usize = 256;
+/// Once an index is built, a scan holds its lock for at most this many keys at a time. A scan that ends early wastes the
+/// rest of its step.
+const MAX_SCAN_STEP: usize = 32;
 
 /// The number of segments in each lane of a buffer. Reads ignore later segments.
 pub(super) type BufferPosition = [usize; LANES];
@@ -154,10 +155,7 @@ impl WriteBuffer {
             self.index(lane, end, true).scan_step(&mut rest, direction, step, end)
         });
         // Callers may keep the rows for a long time, so they must not refer to a segment.
-        steps.flatten().map(|(key, value)| match value {
-            Some(value) => (Bytes::copy_from_slice(&key), Some(Bytes::copy_from_slice(&value))),
-            None => (key, None),
-        })
+        steps.flatten().map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
     }
 
     /// Returns an index of at least `end` segments.
@@ -252,10 +250,12 @@ impl BufferIndex {
             Direction::Reverse => (keys.rev().take(count).collect(), &mut rest.1),
         };
         *bound = Bound::Excluded(Bytes::clone(keys.last()?));
-        let rows = keys.into_iter().filter_map(|key| {
-            let (segment, value) = self.visible(key, end)?;
-            Some((key.clone(), value.map(|value| segment.slice_ref(value))))
-        });
+        // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
+        let mut found = Vec::with_capacity(keys.len());
+        found.extend(keys.into_iter().filter_map(|key| Some((key, self.visible(key, end)?))));
+        let rows = found
+            .into_iter()
+            .map(|(key, (segment, value))| (key.clone(), value.map(|value| segment.slice_ref(value))));
         Some(rows.collect())
     }
 }

@@ -134,7 +134,7 @@ impl SurvivingData {
                 page.next = Some(key);
                 return Ok(ControlFlow::Break(()));
             }
-            if let Some(record) = version.record() {
+            if let Some(record) = version.into_record() {
                 size_bytes += ROW_OVERHEAD_BYTES + key.len() + record.value.len();
                 page.rows.push(backup::row(key, record)?);
             }

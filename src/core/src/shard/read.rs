@@ -135,7 +135,7 @@ pub fn read_key(
         held => held,
     };
     let effect = held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved));
-    let read = effect.read(row, |row| Ok(row.load(view, key)?.record()))?;
+    let read = effect.read(row, |row| Ok(row.load(view, key)?.into_record()))?;
     Ok(read.map_or_else(|lock| ReadAttempt::Locked(vec![lock]), ReadAttempt::Read))
 }
 
@@ -168,7 +168,7 @@ impl LockEffect {
             Self::Unresolved(lock) => Err(lock),
             // The staged value will replace `row`: no other version can be written while the key is locked.
             Self::Committed { txn, commit_ts, value, metadata } => {
-                Ok(metadata.version(row.as_ref(), commit_ts, txn, value).record())
+                Ok(metadata.version(row.as_ref(), commit_ts, txn, value).into_record())
             }
         })
     }
@@ -289,7 +289,11 @@ pub(super) fn scan_page_examining(
         }
         examined += 1;
         let load = |row: VersionRow| {
-            Ok(if request.keys_only { row.record_without_value() } else { row.load(view, &key)?.record() })
+            Ok(if request.keys_only {
+                row.record_without_value()
+            } else {
+                row.load(view, &key)?.into_record()
+            })
         };
         match effect.read(row, load)? {
             Ok(Some(mut record)) => {

@@ -121,7 +121,7 @@ fn not_matched(
 ) -> Result<Outcome> {
     let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
     context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
-    let current = row.load(context.view(), key)?.record().map(|record| Record { lease: 0, ..record });
+    let current = row.load(context.view(), key)?.into_record().map(|record| Record { lease: 0, ..record });
     Ok(Outcome::NotMatched { commit_ts, current })
 }
 

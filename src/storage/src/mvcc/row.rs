@@ -106,9 +106,9 @@ impl Version {
     }
 
     /// Returns the record for clients, or `None` for a tombstone.
-    pub fn record(&self) -> Option<Record> {
-        self.value.as_ref().map(|value| Record {
-            value: value.clone(),
+    pub fn into_record(self) -> Option<Record> {
+        self.value.map(|value| Record {
+            value,
             commit_ts: self.original_ts.unwrap_or(self.commit_ts),
             create_ts: self.create_ts,
             version: self.number,
@@ -244,7 +244,7 @@ impl VersionRow {
 
     /// Returns the record with an empty value, or `None` for a tombstone.
     pub fn record_without_value(&self) -> Option<Record> {
-        self.version.with_value(self.version.value.as_ref().map(|_| Bytes::new())).record()
+        self.version.with_value(self.version.value.as_ref().map(|_| Bytes::new())).into_record()
     }
 
     /// Returns the value if it is in the row.

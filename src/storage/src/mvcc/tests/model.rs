@@ -88,7 +88,7 @@ fn model_scan(model: &Model, range: &KeyRange, direction: Direction, ts: Timesta
 }
 
 fn record_of(view: &dyn View, key: &[u8], row: mvcc::VersionRow) -> Option<Record> {
-    row.load(view, key).expect("reads").record()
+    row.load(view, key).expect("reads").into_record()
 }
 
 fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &KeyRange) {
