@@ -157,7 +157,7 @@ async fn execute(
             system.put_and_add(own, counter, value(random)).await?
         }
         BenchOperation::Increment(locking) => system.increment("increment", locking).await?,
-        BenchOperation::EmptyCall => system.list_alarms(client).await.map(|()| 1)?,
+        BenchOperation::EmptyCall => system.defragment(client).await.map(|()| 1)?,
         BenchOperation::Ycsb(workload) => workload.execute(system, client, &shared.inserts, random).await?,
         BenchOperation::Mixed => match random.random_range(0..10) {
             0..5 => return get(system, client, turn, key(number), Consistency::Linearizable).await,

@@ -93,7 +93,7 @@ pub enum BenchOperation {
     Import,
     /// 50 % gets, 40 % puts, and 10 % transactions that write two keys.
     Mixed,
-    /// Lists the alarms through etcd's API. kvorum replies at once, so this shows the highest rate of gRPC calls.
+    /// Calls `Defragment` of etcd's API. kvorum does nothing, so this shows the highest rate of gRPC calls.
     EmptyCall,
     Ycsb(YcsbWorkload),
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use kvorum::client::{ReadAt, ReadPolicy, ScanOptions};
 use kvorum::types::NodeId;
 
@@ -209,10 +209,10 @@ impl System {
         if found > 0 { Ok(()) } else { Err("a range is empty, although its keys were written".into()) }
     }
 
-    pub async fn list_alarms(&self, client: usize) -> Result<()> {
-        let Self::Etcd(clients, _) = self else { return Err("only etcd's API has alarms".into()) };
+    pub async fn defragment(&self, client: usize) -> Result<()> {
+        let Self::Etcd(clients, _) = self else { return Err("only etcd's API can defragment".into()) };
         let mut client = clients[client % clients.len()].maintenance_client();
-        client.alarm(AlarmAction::Get, AlarmType::None, None).await?;
+        client.defragment().await?;
         Ok(())
     }
 

@@ -57,7 +57,7 @@ async fn take_turns(
         for load in loads {
             eprintln!("round {round} of {}: {}", options.rounds(), load.name());
             for cluster in clusters {
-                // etcd replicates the request that serves as an empty call.
+                // For etcd, this call is not empty.
                 if load.operation == EmptyCall && cluster.name == "etcd" {
                     continue;
                 }

@@ -82,7 +82,7 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
     })
 }
 
-/// Does nothing, because RocksDB frees unused space in the background.
+/// Does nothing, because RocksDB frees unused space in the background. The benchmark uses this as an empty call.
 pub async fn defragment(call: &EtcdCall, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: call.recent_header() })
 }
