@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
+use kvorum_rpc::convert::{error_from_proto, error_to_proto};
 use kvorum_rpc::internal::v1::Frame;
-use kvorum_rpc::v1;
-use kvorum_types::{Error, ErrorKind, LeaderHint, Moved, NodeId};
+use kvorum_types::Error;
 
 /// The kind of a frame. The numbers are part of the network protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
@@ -56,7 +56,7 @@ pub fn frame(call: u64, kind: FrameKind, group: u64, body: Bytes) -> Frame {
 pub fn reply(call: u64, kind: FrameKind, result: Result<Bytes, Error>) -> Frame {
     match result {
         Ok(body) => frame(call, kind, 0, body),
-        Err(error) => Frame { error: Some(error_to_proto(error)), ..frame(call, kind, 0, Bytes::new()) },
+        Err(error) => Frame { error: Some(error_to_proto(&error)), ..frame(call, kind, 0, Bytes::new()) },
     }
 }
 
@@ -72,34 +72,10 @@ pub fn frame_bytes(frame: &Frame) -> usize {
     frame.body.len() + 32
 }
 
-fn error_to_proto(error: Error) -> v1::Error {
-    let moved = error.moved.and_then(|moved| moved.leader).map(|leader| v1::Moved {
-        shard: None,
-        leader_node: leader.node.0,
-        leader_grpc_addr: leader.grpc_addr,
-    });
-    v1::Error {
-        kind: error.kind.name().to_string(),
-        message: error.message,
-        moved: moved.map(Box::new),
-        ..Default::default()
-    }
-}
-
-fn error_from_proto(error: v1::Error) -> Error {
-    // A newer version may send a kind of error that this version does not know. It is reported as
-    // `Unavailable`.
-    let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Unavailable);
-    let moved = error.moved.map(|moved| {
-        let leader = LeaderHint { node: NodeId(moved.leader_node), grpc_addr: moved.leader_grpc_addr };
-        Box::new(Moved { shard: None, leader: (moved.leader_node != 0).then_some(leader) })
-    });
-    Error { moved, ..Error::new(kind, error.message) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_types::{ErrorKind, LeaderHint, Moved, NodeId};
 
     #[test]
     fn kinds_have_unique_numbers_and_unknown_ones_are_rejected() {
@@ -113,9 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn errors_keep_their_kind_and_leader_hint() {
+    fn errors_keep_their_details() {
         for kind in ErrorKind::ALL {
-            let sent = Error::new(kind, "why");
+            let sent =
+                Error { overloaded: true, disk_full: true, retry_after_ms: 7, ..Error::new(kind, "why") };
             assert_eq!(reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))), Err(sent));
         }
         let leader = LeaderHint { node: NodeId(3), grpc_addr: "a:1".into() };
