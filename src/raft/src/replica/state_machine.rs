@@ -58,9 +58,9 @@ pub struct ReplicaData {
     engine: SharedEngine,
     applied: RwLock<Arc<AppliedRecord>>,
     progress: watch::Sender<ApplyProgress>,
-    /// Incremented before and after a snapshot is installed, so it is odd while rows are being replaced. Also
-    /// odd after the replica was removed.
+    /// Incremented before and after a snapshot is installed, so it is odd while rows are being replaced.
     installs: AtomicU64,
+    is_closed: AtomicBool,
     has_snapshot: AtomicBool,
     has_diverged: AtomicBool,
     /// The CPU time for evaluating commands and applying log entries since the replica was opened.
@@ -84,6 +84,7 @@ impl ReplicaData {
             applied: RwLock::new(applied),
             progress,
             installs: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
             has_snapshot: AtomicBool::new(snapshot.is_some()),
             has_diverged: AtomicBool::new(diverged.is_some()),
             write_timer: WriteTimer::default(),
@@ -127,7 +128,8 @@ impl ReplicaData {
         }
         let before = self.installs.load(Ordering::Acquire);
         let view = self.deleted_spans.view(&*self.engine, reach);
-        if before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before {
+        let is_complete = before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before;
+        if is_complete && !self.is_closed.load(Ordering::Acquire) {
             return Ok(view);
         }
         Err(Error::unavailable(format!(
@@ -193,8 +195,7 @@ impl ReplicaData {
     /// Makes [`view`](Self::view) fail from now on. Call this before deleting the replica's rows: otherwise,
     /// a read could conclude that they never existed.
     pub(crate) fn close(&self) {
-        // An odd number means that the rows can't be read.
-        self.installs.fetch_or(1, Ordering::AcqRel);
+        self.is_closed.store(true, Ordering::Release);
     }
 
     pub fn watch(&self) -> watch::Receiver<ApplyProgress> {

@@ -13,7 +13,7 @@ use kvorum_storage::engine::{
 };
 use kvorum_types::{Error, KeyRange, Result};
 
-use crate::{MemorySegments, SegmentDirectory, SegmentFile};
+use crate::{MemorySegments, ReplicaData, SegmentDirectory, SegmentFile};
 
 pub(super) const FAILED_SYNC: &str = "sync failed by a test";
 
@@ -50,6 +50,8 @@ pub(super) struct CrashEngine {
     journal: Arc<Mutex<Vec<Event>>>,
     gate: Arc<SyncGate>,
     fails_next_sync: Arc<AtomicBool>,
+    /// The replica to close in the middle of the next installation.
+    pub(super) closed_by_install: Arc<Mutex<Option<Arc<ReplicaData>>>>,
 }
 
 /// Blocks callers of [`wait`](Self::wait) while the gate is closed.
@@ -237,6 +239,9 @@ impl Engine for CrashEngine {
 
     fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
         let mut journal = self.journal.lock();
+        if let Some(replica) = self.closed_by_install.lock().take() {
+            replica.close();
+        }
         self.inner.install(staged, replaced)?;
         journal.push(Event::Install(staged.to_string(), replaced.to_vec()));
         Ok(())

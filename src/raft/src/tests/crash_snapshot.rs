@@ -143,6 +143,17 @@ async fn an_interrupted_installation_leaves_the_old_or_the_new_replica() {
 }
 
 #[tokio::test]
+async fn a_replica_that_is_closed_during_an_installation_stays_closed() {
+    let parts = parts(&mut replica(&shared(MemoryEngine::new()), 60).await).await;
+    let engine = CrashEngine::default();
+    let target = shared(engine.clone());
+    let mut machine = replica(&target, 20).await;
+    *engine.closed_by_install.lock() = Some(machine.replica());
+    install(&mut machine, &target, &parts).await;
+    assert_eq!(machine.replica().view().err().map(|error| error.kind), Some(ErrorKind::Unavailable));
+}
+
+#[tokio::test]
 async fn an_empty_replica_on_disk_installs_a_snapshot_durably() {
     let source = shared(MemoryEngine::new());
     let mut sender = replica(&source, 200).await;
