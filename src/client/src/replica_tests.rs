@@ -53,6 +53,20 @@ async fn reads_move_on_from_a_replica_that_does_not_reply() {
 }
 
 #[tokio::test]
+async fn a_read_that_every_replica_rejects_backs_off() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await.with_deadline(Duration::from_secs(1));
+    cluster
+        .state
+        .lock()
+        .always
+        .extend((1..=3).map(|node| (NodeId(node), NodeFault::Reply(ErrorKind::Conflict))));
+    client.get("b").await.expect_err("every attempt fails");
+    let requests: usize = cluster.state.lock().requests.values().sum();
+    assert!(requests < 30, "{requests} requests");
+}
+
+#[tokio::test]
 async fn hedged_reads_use_the_first_reply() {
     let cluster = FakeCluster::start().await;
     let hedge_after = HedgeAfter::Fixed(Duration::from_millis(20));

@@ -195,8 +195,8 @@ impl ConnectionState {
                 self.record_failure(target, &failure, &mut tried);
             }
             // After a failed read, try another replica immediately. But wait after an overload, because the
-            // other replicas may soon be overloaded too.
-            let has_other_replica = tried.len() < chosen.replicas && !is_overload;
+            // other replicas may soon be overloaded too. Count the attempts, because `tried` doesn't always grow.
+            let has_other_replica = (made as usize) < chosen.replicas && !is_overload;
             match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
                 RetryDecision::After(_) if has_other_replica => {}
