@@ -239,7 +239,7 @@ impl<P: Projection> ProjectionTask<P> {
     fn record_success(&mut self, events: usize) {
         self.last_checkpoint = Instant::now();
         self.backoff.reset();
-        self.batch_events = (self.batch_events * 2).min(self.limits.events);
+        self.batch_events = self.batch_events.saturating_mul(2).min(self.limits.events);
         let mut status = self.shared.lock();
         status.events += events as u64;
         status.commits += 1;

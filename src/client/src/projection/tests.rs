@@ -404,3 +404,12 @@ async fn waiting_callers_get_the_error_that_stopped_the_projection() {
     assert!(running.lag().await.expect("asked").is_some());
     running.stop().await;
 }
+
+#[tokio::test]
+async fn the_number_of_events_in_a_batch_can_be_unlimited() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    let sum = Sum { client: Some(client.clone()), ..Sum::default() };
+    let (mut task, _watermark) = new_task(open_writer(&client, sum).await, usize::MAX);
+    assert_eq!(task.process_queue(&[wrote(10, 1), wrote(11, 2)]).await, Ok(BatchStatus::Committed(2)));
+}

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use tokio_util::sync::CancellationToken;
+
 use crate::Client;
-use crate::fake::{FakeCluster, shard};
+use crate::fake::{FakeCluster, NodeFault, shard};
 use kvorum_rpc::v1::saga_reply::What as Reply;
 use kvorum_rpc::v1::{SagaTask, SagaTasks, SagaView};
 use kvorum_types::{ErrorKind, codec::keyspace};
@@ -67,4 +69,16 @@ async fn a_poll_with_one_reply_returns_no_tasks_instead_of_an_error() {
     let (none, one) = (SagaTasks::default(), SagaTasks { tasks: vec![task.clone()], has_tasks: true });
     let (_cluster, client) = cluster([none, one.clone(), one].map(Reply::Tasks)).await;
     assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(vec![task]));
+}
+
+#[tokio::test]
+async fn a_worker_whose_polls_are_denied_returns_the_error() {
+    let (cluster, client) = cluster([]).await;
+    cluster.inject_always(NodeFault::Reply(ErrorKind::Denied));
+    let stop = CancellationToken::new();
+    for concurrency in [1, 64, usize::MAX] {
+        let worker = client.sagas().worker("trip").concurrency(concurrency);
+        assert_eq!(worker.run(stop.clone()).await.expect_err("denied").kind, ErrorKind::Denied);
+        assert!(!stop.is_cancelled(), "other workers may share the token");
+    }
 }

@@ -1,8 +1,8 @@
 //! Saga workers: poll tasks from a queue, execute them, and report their results.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use super::task::Task;
 use crate::{Client, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
-use kvorum_routing::calls::task_queue::{POLL_WAIT, new_poll, sendable_output};
+use kvorum_routing::calls::task_queue::{POLL_WAIT, is_permanent, new_poll, sendable_output};
 use kvorum_routing::request::expect_reply;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
@@ -122,7 +122,7 @@ impl SagaWorker {
 
     /// Sets the maximum number of tasks executed concurrently. Defaults to 64.
     pub fn concurrency(self, concurrency: usize) -> Self {
-        Self { concurrency: concurrency.max(1), ..self }
+        Self { concurrency: concurrency.clamp(1, Semaphore::MAX_PERMITS), ..self }
     }
 
     /// Sets how long [`run`](Self::run) waits for running tasks after it was stopped. Defaults to 10 s.
@@ -166,7 +166,9 @@ impl SagaWorker {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the name of the queue or the worker is invalid. Connection errors are retried.
+    /// `Invalid` if the name of the queue or the worker is invalid. `Denied` if the credentials are rejected,
+    /// or don't allow polling the queue; the worker first waits for its running tasks. Temporary errors are
+    /// retried.
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
         kvorum_definitions::saga::check_name("the queue", &self.queue)?;
         if self.name.len() > limits::MAX_SAGA_ID_BYTES {
@@ -182,7 +184,8 @@ impl SagaWorker {
             slots_per_shard: AtomicUsize::new(1),
             worker: self,
             tracker: TaskTracker::new(),
-            stop,
+            stop: stop.child_token(),
+            error: OnceLock::new(),
             abort: CancellationToken::new(),
         });
         running.poll_all().await;
@@ -192,7 +195,7 @@ impl SagaWorker {
             // Wait until the aborted tasks have reported their failure.
             let _ = timeout(REPORT_TIMEOUT, running.tracker.wait()).await;
         }
-        Ok(())
+        running.error.get().cloned().map_or(Ok(()), Err)
     }
 }
 
@@ -205,6 +208,8 @@ struct RunningWorker {
     tracker: TaskTracker,
     /// Stops the worker from accepting more tasks.
     stop: CancellationToken,
+    /// The permanent error that has stopped the worker.
+    error: OnceLock<Error>,
     /// Aborts the running tasks, which are then reported as failed.
     abort: CancellationToken,
 }
@@ -237,7 +242,7 @@ impl RunningWorker {
                         });
                     }
                 }
-                Err(error) => tracing::debug!(%error, "cannot list the shards with sagas; retrying"),
+                Err(error) => self.pause_or_stop(error).await,
             }
             if self.stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
                 break;
@@ -267,7 +272,7 @@ impl RunningWorker {
         while let Some(slot) = self.free_slots(self.slots_per_shard.load(Ordering::Relaxed)).await {
             match self.poll_shard(&shard_key, slot.num_permits()).await {
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
-                Err(error) => self.pause(&error).await,
+                Err(error) => self.pause_or_stop(error).await,
             }
         }
     }
@@ -281,16 +286,24 @@ impl RunningWorker {
                 Ok(tasks) if tasks.is_empty() => {
                     let wait = client.connection.wait_for_saga_tasks(queue, name, POLL_WAIT);
                     if let Some(Err(error)) = self.stop.run_until_cancelled(wait).await {
-                        self.pause(&error).await;
+                        self.pause_or_stop(error).await;
                     }
                 }
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
-                Err(error) => self.pause(&error).await,
+                Err(error) => self.pause_or_stop(error).await,
             }
         }
     }
 
-    async fn pause(&self, error: &Error) {
+    /// Pauses after a temporary error, and stops the worker after a permanent one.
+    async fn pause_or_stop(&self, error: Error) {
+        if is_permanent(&error) {
+            if self.error.set(error.clone()).is_ok() {
+                tracing::error!(queue = self.worker.queue, %error, "cannot poll saga tasks; stopping");
+            }
+            self.stop.cancel();
+            return;
+        }
         tracing::debug!(queue = self.worker.queue, %error, "cannot poll saga tasks; retrying");
         sleep(Backoff::REQUEST.steady_delay()).await;
     }

@@ -24,7 +24,7 @@ pub const POLL_WAIT: Duration = Duration::from_secs(10);
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether polling again would fail with the same error.
-fn is_permanent(error: &Error) -> bool {
+pub fn is_permanent(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied)
 }
 
