@@ -27,7 +27,9 @@ pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Resu
             Some(Ok(bytes)) => bytes,
             Some(Err(reason)) if is_first => break reason,
             None if is_first => return Ok(None),
-            Some(Err(_)) | None => break row.unclosed_quote(),
+            // The reader has discarded a line that is too long. Substitute another one, which is reported later.
+            Some(Err(_)) => (" ".repeat(MAX_LINE_BYTES) + "\n").into_bytes(),
+            None => break row.unclosed_quote(),
         };
         let content = trim_line_break(&bytes);
         if is_first && content.is_empty() {
@@ -177,6 +179,14 @@ mod tests {
             read_row(&mut input, b',').expect("readable").expect("a row").expect("valid"),
             row(2, &["x"])
         );
+    }
+
+    #[test]
+    fn a_long_line_after_an_unclosed_quote_is_reported() {
+        let rows = read(format!("1,\"Bob\n2,Ann\n{}\n4,Sue\n", "x".repeat(MAX_LINE_BYTES + 9)), b',');
+        assert!(rows[2].as_ref().expect_err("too long").reason.contains("longer than"));
+        let rows: Vec<_> = rows.into_iter().map(|row| row.map_err(|bad| bad.line)).collect();
+        assert_eq!(rows, [Err(1), Ok(row(2, &["2", "Ann"])), Err(3), Ok(row(4, &["4", "Sue"]))]);
     }
 
     #[test]
