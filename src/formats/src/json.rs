@@ -7,6 +7,8 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+use kvorum_types::json::parse_json;
+
 /// The fields of a row in the output of `export` and `scan --output json`.
 const EXPORTED_FIELDS: [&str; 9] =
     ["key", "key_hex", "key_tuple", "value", "value_hex", "commit_ts", "create_ts", "version", "lease"];
@@ -61,7 +63,7 @@ pub fn key(object: &str, field: &str) -> Result<String, String> {
 /// Returns the key and the value of a row in the format of `export`.
 pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
     let object: Map<String, Value> =
-        serde_json::from_str(object).map_err(|error| format!("invalid JSON: {error}"))?;
+        parse_json(object.as_bytes()).map_err(|error| format!("invalid JSON: {error}"))?;
     if let Some(name) = object.keys().find(|name| !EXPORTED_FIELDS.contains(&name.as_str())) {
         return Err(format!(
             "the object has the field {name:?}, which exported rows don't have: for other objects, name the \
@@ -252,6 +254,12 @@ mod tests {
         assert!(exported_row(r#"{"key":"a","value":"b","phone":"c"}"#).expect_err("lost").contains("phone"));
         assert!(exported_row(r#"{"key":"a","key_hex":"61","value":"b"}"#).is_err());
         assert!(exported_row(r#"{"key":"a","value":7}"#).expect_err("a number").contains("--key"));
+    }
+
+    #[test]
+    fn reserved_names_in_an_exported_row_are_rejected() {
+        let row = r#"{"key":"a","value":"b","version":{"$serde_json_example":1}}"#;
+        assert!(exported_row(row).expect_err("a reserved name").contains("reserved"));
     }
 
     #[test]

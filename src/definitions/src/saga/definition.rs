@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::spec::{CompensationOrder, SagaSpec, StageSpec, Step, TaskSpec};
 use super::{RetryPolicy, Timeouts};
+use kvorum_types::json::parse_json;
 use kvorum_types::{Error, Result, limits};
 
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
@@ -143,7 +144,7 @@ impl Definition {
                 limits::MAX_SAGA_DEFINITION_BYTES
             )));
         }
-        let spec = serde_json::from_str::<SagaSpec>(json).map_err(|error| {
+        let spec = parse_json::<SagaSpec>(json.as_bytes()).map_err(|error| {
             Error::invalid(format!(
                 "invalid saga definition: {error}; docs/guides/sagas.md describes the fields"
             ))

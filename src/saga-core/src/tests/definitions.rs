@@ -181,6 +181,11 @@ fn invalid_json() {
 }
 
 #[test]
+fn reserved_names_are_rejected_before_parsing() {
+    assert!(parse_step(r#"{"$serde_json_example": 1}"#).contains("are reserved"));
+}
+
+#[test]
 fn json_contains_the_whole_definition() {
     let groups = [
         "timeout=500",
