@@ -1,6 +1,6 @@
 //! Tests the command line without a cluster: help, invalid input, exit codes, and the format of errors.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
@@ -169,6 +169,21 @@ fn a_missing_node_is_reported_as_unavailable() {
         assert_eq!(error["error"]["kind"], "unavailable", "{arguments:?}");
         assert!(error["error"]["message"].as_str().is_some_and(|message| !message.is_empty()));
     }
+}
+
+#[test]
+fn a_watched_status_prints_errors_as_json_until_the_pipe_is_closed() {
+    let mut child = kvorum()
+        .args(["--endpoints", &unused_address(), "--deadline", "100ms", "--output", "json"])
+        .args(["status", "--watch"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("the command runs");
+    let mut line = String::new();
+    BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("a line");
+    assert!(child.wait().expect("the command ends").success());
+    let error: serde_json::Value = serde_json::from_str(&line).expect("a JSON object");
+    assert_eq!(error["error"]["kind"], "unavailable");
 }
 
 #[test]

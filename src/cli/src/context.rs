@@ -107,12 +107,17 @@ impl CliContext {
         Ok(self)
     }
 
-    /// Prints `text` or `json`, depending on `--output`.
+    /// Returns `text` or `json`, depending on `--output`.
+    pub fn format(&self, text: impl Display, json: Value) -> String {
+        match self.output {
+            OutputFormat::Text => text.to_string(),
+            OutputFormat::Json => json.to_string(),
+        }
+    }
+
+    /// Prints `text` or `json` with [`print_line`].
     pub fn print(&self, text: impl Display, json: Value) -> Result<(), CliError> {
-        Ok(match self.output {
-            OutputFormat::Text => print_line(text),
-            OutputFormat::Json => print_line(json),
-        }?)
+        Ok(print_line(self.format(text, json))?)
     }
 
     /// Prints the result of a successful command.

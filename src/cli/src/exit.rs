@@ -1,12 +1,12 @@
 //! Exit codes, and errors on standard error.
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
 use crate::objects::ObjectExt;
-use crate::output::OutputFormat;
+use crate::output::{self, OutputFormat};
 use kvorum_types::Error;
 
 /// The exit code of a command that ran without an error.
@@ -24,7 +24,7 @@ pub enum CliError {
     #[from]
     Error(Error),
     /// The reader of standard output has closed the pipe, as in `kvorum scan | head`. Not reported; the exit
-    /// code is 0.
+    /// code is 0. So commands with remaining work or a negative answer must use [`output::print_line`].
     ClosedPipe,
 }
 
@@ -50,13 +50,12 @@ impl CliError {
             OutputFormat::Text => format!("error: {} ({})", error.message, error.kind),
             OutputFormat::Json => json!({ "error": to_json(&error) }).to_string(),
         };
-        // If standard error is closed, the exit code still reports the error.
-        let _ = writeln!(io::stderr(), "{text}");
+        output::note(text);
         ExitCode::from(error.kind.exit_code())
     }
 }
 
-fn to_json(error: &Error) -> Value {
+pub fn to_json(error: &Error) -> Value {
     let conflict = error.conflict.as_ref().map(|conflict| {
         json!({ "reason": conflict.reason.name() })
             .with_some_bytes("key", &conflict.key, false)

@@ -261,7 +261,7 @@ fn usage_error(error: &clap::Error) -> ExitCode {
     // If printing fails, there is nowhere to report it.
     let _ = error.print();
     if let Some(tip) = tip {
-        eprintln!("\n  tip: {tip}");
+        output::note(format!("\n  tip: {tip}"));
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }

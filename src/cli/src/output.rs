@@ -22,10 +22,24 @@ pub fn stdout() -> BufWriter<Stdout> {
     BufWriter::with_capacity(64 * 1024, io::stdout())
 }
 
+/// Prints a line. Ignores a closed pipe, so that the command finishes its work and keeps its exit code.
 pub fn print_line(text: impl Display) -> io::Result<()> {
+    match try_print_line(text) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result,
+    }
+}
+
+/// Like [`print_line`], but fails if the pipe is closed.
+pub fn try_print_line(text: impl Display) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}")?;
     out.flush()
+}
+
+/// Prints a line on standard error. Ignores errors, whereas `eprintln!` would panic.
+pub fn note(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Returns a table without borders, which `cut` and `awk` can process.

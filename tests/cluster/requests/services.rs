@@ -370,6 +370,7 @@ async fn the_command_line_works_end_to_end() {
         single_keys(&shell);
         scripts_are_transactions(&shell, dir.path());
         errors_have_exit_codes(&shell);
+        a_closed_pipe_keeps_the_exit_code(&shell, dir.path());
         exported_files_match_imported_files(&shell, dir.path());
         let checksums = shell.json(0, &["checksum"]);
         let shards = checksums["shards"].as_array().expect("a list");
@@ -468,6 +469,25 @@ fn errors_have_exit_codes(shell: &Shell) {
     assert_eq!(error(2, &["scan", "--start", "b", "--end", "a"]), "invalid");
     assert_eq!(error(2, &["get", "text", "--at", "9000000000000000000"]), "invalid");
     assert_eq!(error(7, &["--cluster-id", "0123456789abcdef0123456789abcdef", "get", "text"]), "denied");
+}
+
+fn a_closed_pipe_keeps_the_exit_code(shell: &Shell, dir: &Path) {
+    std::fs::write(dir.join("piped.csv"), "code,name\nbad\npiped,a\n").expect("written");
+    for (code, arguments) in [
+        (2, "import piped.csv --format csv --key code"),
+        (1, "get piped"),
+        (1, "--output json get piped"),
+        (1, "import piped.csv --format csv --key code --on-error skip"),
+        (1, "cas piped b --absent"),
+        (0, "delete piped"),
+    ] {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let mut command = kvorum();
+        command.args(["--endpoints", &shell.endpoints]).args(arguments.split(' ')).current_dir(dir);
+        command.stdout(writer.try_clone().expect("a copy")).stderr(writer);
+        assert_eq!(command.status().expect("the command runs").code(), Some(code), "{arguments}");
+    }
 }
 
 /// An export returns exactly the bytes that were imported.

@@ -50,9 +50,10 @@ pub struct Args {
 pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     args.into.as_deref().map_or(Ok(()), SurvivingData::check_target)?;
     let data = read(context, &args.data)?;
-    let shown = context.print(plan_text(&data), plan_json(&data));
+    let shown = output::try_print_line(context.format(plan_text(&data), plan_json(&data)));
     let Some(target) = args.into.as_ref().filter(|_| !args.dry_run) else {
-        return shown.map(|()| Exit::Success);
+        shown?;
+        return Ok(Exit::Success);
     };
     shown.map_err(|_| Error::unavailable("can't write the output. Nothing was done"))?;
     if !args.allow_missing {

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use crate::admin;
 use crate::cluster::{placement, problems};
 use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use crate::exit::{self, CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, or_dash, print_line};
+use crate::output::{self, OutputFormat, cells, or_dash};
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
 use kvorum_server::http::status_json;
@@ -40,7 +40,8 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if !args.watch {
-        return show(context, "").await;
+        let (is_healthy, text, json) = report(context).await?;
+        return context.answer(is_healthy, text, json);
     }
     let is_screen = context.output == OutputFormat::Text && std::io::stdout().is_terminal();
     let clear = if is_screen { CLEAR } else { "" };
@@ -48,10 +49,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let watching = async {
         loop {
             // The cluster may be unreachable for a moment, so continue after an error.
-            match show(context, clear).await {
-                Err(CliError::Error(error)) => print_line(format!("{clear}{}", error.message))?,
-                shown => last = shown?,
-            }
+            let (is_healthy, text, json) = report(context).await.unwrap_or_else(|error| {
+                (false, error.message.clone(), json!({ "error": exit::to_json(&error) }))
+            });
+            last = if is_healthy { Exit::Success } else { Exit::Negative };
+            output::try_print_line(context.format(format!("{clear}{text}"), json))?;
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     };
@@ -61,11 +63,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
 }
 
-/// Prints the status once, after `prefix`.
-async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
+/// Returns whether the cluster is healthy, and its status as text and as JSON.
+async fn report(context: &CliContext) -> Result<(bool, String, Value)> {
     let mut map = match admin::get_map(context).await {
         Ok(map) => map,
-        Err(error) if error.kind == ErrorKind::Denied => return Err(error.into()),
+        Err(error) if error.kind == ErrorKind::Denied => return Err(error),
         Err(error) => return report_without_map(context, error).await,
     };
     let statuses = admin::status_of_all(context, &map).await;
@@ -75,8 +77,8 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
     let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
     let (summary, details) = replication(&map, &statuses, placement::get_once(context).await.ok());
-    let text = format!("{prefix}{}{problems}{summary}", text(&map, &statuses));
-    context.answer(all_ready && all_have_leaders, text, json(&map, &statuses).with("replication", details))
+    let text = format!("{}{problems}{summary}", text(&map, &statuses));
+    Ok((all_ready && all_have_leaders, text, json(&map, &statuses).with("replication", details)))
 }
 
 /// Fails if all nodes have denied the request for their status.
@@ -138,9 +140,9 @@ pub(crate) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatu
     }
 }
 
-/// Shows the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet, or is in the wrong
+/// Reports the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet, or is in the wrong
 /// cluster. Otherwise, returns `map_error`, which says why the cluster map can't be read.
-async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Exit, CliError> {
+async fn report_without_map(context: &CliContext, map_error: Error) -> Result<(bool, String, Value)> {
     let mut table = output::table(&["NODE", "STATE"]);
     let mut nodes = Vec::new();
     let mut is_uninitialized = false;
@@ -161,10 +163,10 @@ async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Ex
         None if is_uninitialized => {
             "the cluster is not bootstrapped yet: run `kvorum cluster init`".to_owned()
         }
-        None => return Err(map_error.into()),
+        None => return Err(map_error),
     };
     let json = json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason });
-    context.answer(false, format!("{reason}\n\n{table}"), json)
+    Ok((false, format!("{reason}\n\n{table}"), json))
 }
 
 fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {

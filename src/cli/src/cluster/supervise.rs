@@ -3,7 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::future::pending;
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
 
-use crate::admin;
 use crate::context::CliContext;
 use crate::exit::file_error;
+use crate::{admin, output};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_types::{Error, Result};
@@ -79,7 +79,7 @@ impl NodeProcess {
             // which stops the nodes.
             .process_group(0)
             .kill_on_drop(true);
-        for name in ["ADVERTISE", "ZONE", "CONFIG", "OUTPUT", "ETCD", "TEMPORAL"] {
+        for name in ["ADVERTISE", "ZONE", "CONFIG", "OUTPUT", "ETCD", "TEMPORAL", "PROBES", "AUDIT_LOG"] {
             command.env_remove(format!("KVORUM_{name}"));
         }
         for (name, file) in
@@ -148,8 +148,7 @@ impl NodeProcess {
     }
 
     fn log(&self, message: &str) {
-        // Don't use `eprintln!`. It panics if standard error is closed, but the nodes must keep running.
-        let _ = writeln!(std::io::stderr(), "node {}: {message}", self.entry.id);
+        output::note(format!("node {}: {message}", self.entry.id));
     }
 
     /// Polls the status of the node until `is_ready` accepts it, and returns that status.
@@ -201,4 +200,19 @@ fn tail(path: &Path) -> std::io::Result<String> {
     let mut text = Vec::new();
     file.take(TAIL_BYTES).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).lines().tail(10).join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_do_not_inherit_ports_or_files() {
+        let entry = r#"{"id": 0, "pid": 0, "grpc": "a:1", "http": "a:2", "data": "data", "log": "log"}"#;
+        let node = NodeProcess::new(serde_json::from_str(entry).unwrap(), "a:1", None).unwrap();
+        for removed in ["KVORUM_ETCD", "KVORUM_TEMPORAL", "KVORUM_PROBES", "KVORUM_AUDIT_LOG"] {
+            let mut variables = node.command.as_std().get_envs();
+            assert!(variables.any(|(name, value)| name == removed && value.is_none()), "{removed}");
+        }
+    }
 }

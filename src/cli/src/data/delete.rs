@@ -1,7 +1,7 @@
 //! `kvorum delete`: delete a key, or all keys with a prefix.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
 use serde_json::json;
@@ -81,7 +81,7 @@ async fn delete_prefix(
             _ => format!("all {total} keys with the prefix {}", output::key(&prefix, context.hex)),
         };
         if !confirm::deletion(&which)? {
-            writeln!(io::stderr(), "nothing was deleted")?;
+            output::note("nothing was deleted");
             return Ok(Exit::Negative);
         }
     }

@@ -49,7 +49,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = args.reads.client(context).await?;
     let got = client.get_explained(key.clone(), at).await?;
     if args.explain && context.output == OutputFormat::Text {
-        explain(&got)?;
+        explain(&got);
     }
     match (context.output, &got.record) {
         (OutputFormat::Json, None) => print_line("null")?,
@@ -57,7 +57,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             let row = objects::row(&key, record, false, context.hex);
             print_line(row.with_some("served", args.explain.then(|| explain_json(&got))))?;
         }
-        (_, None) => writeln!(std::io::stderr(), "key not found: {}", output::key(&key, context.hex))?,
+        (_, None) => output::note(format!("key not found: {}", output::key(&key, context.hex))),
         (_, Some(record)) if context.hex => print_line(hex::encode(&record.value))?,
         (_, Some(record)) => print_raw(&record.value)?,
     }
@@ -65,10 +65,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 /// Prints how the read was served, on standard error.
-fn explain(got: &ReadResult) -> Result<(), CliError> {
-    let mut err = std::io::stderr();
+fn explain(got: &ReadResult) {
     for step in &got.route {
-        writeln!(err, "{step}")?;
+        output::note(step);
     }
     if let Some(served) = &got.read_info {
         let how = if served.asked_leader { ", after fetching the read index from the leader" } else { "" };
@@ -76,13 +75,11 @@ fn explain(got: &ReadResult) -> Result<(), CliError> {
             0 => String::new(),
             age_ms => format!(", at most {age_ms} ms old"),
         };
-        writeln!(
-            err,
+        output::note(format!(
             "served by node {} ({}){how}: {} at {}{age}",
             served.node, served.role, served.level, served.at_ts
-        )?;
+        ));
     }
-    Ok(())
 }
 
 fn explain_json(got: &ReadResult) -> Value {

@@ -88,7 +88,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
 }
 
 fn not_found(id: u64) -> Exit {
-    eprintln!("lease {id} does not exist, or has expired");
+    output::note(format!("lease {id} does not exist, or has expired"));
     Exit::Negative
 }
 

@@ -20,7 +20,6 @@ mod groups;
 mod temporal;
 mod window;
 
-use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
@@ -35,8 +34,8 @@ use tokio::task::{JoinError, JoinHandle, JoinSet};
 use crate::context::{self, CliContext};
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::progress;
 use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
+use crate::{output, progress};
 use groups::{Groups, MAX_GROUP_RECORDS, RUN_RECORDS};
 use kvorum_client::{Batch, BatchResult, Client};
 use kvorum_types::{Error, ErrorKind, Result, ShardId};
@@ -319,7 +318,7 @@ impl Import {
             BadLinePolicy::Skip => {
                 self.stats.bad_lines += 1;
                 let text = format!("skipped line {line} of {file}: {reason}");
-                self.progress.suspend(|| writeln!(std::io::stderr(), "{text}"))?;
+                self.progress.suspend(|| output::note(text));
                 Ok(())
             }
         }

@@ -6,7 +6,7 @@
 mod fake;
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
+use std::io::{Cursor, Write};
 
 use bytes::Bytes;
 use proptest::prelude::*;

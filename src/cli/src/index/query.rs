@@ -125,7 +125,7 @@ async fn print_pages(context: &CliContext, args: &Args, mut query: IndexQuery) -
         if args.explain && remaining == args.limit {
             for line in &page.explain {
                 match context.output {
-                    OutputFormat::Text => eprintln!("{line}"),
+                    OutputFormat::Text => output::note(line),
                     OutputFormat::Json => writeln!(out, "{}", json!({ "explain": line }))?,
                 }
             }
@@ -182,19 +182,22 @@ fn print_summary(context: &CliContext, name: &str, page: &QueryPage, explain: bo
     match context.output {
         OutputFormat::Text => {
             if let Some(halted) = &page.halted {
-                eprintln!("warning: results as of {}: index {name}: {halted}", page.watermark);
+                output::note(format!("warning: results as of {}: index {name}: {halted}", page.watermark));
             }
             if page.dead_letters > 0 {
-                eprintln!("warning: {}", dead_letters_text(name, page.dead_letters, first.as_ref()));
+                output::note(format!(
+                    "warning: {}",
+                    dead_letters_text(name, page.dead_letters, first.as_ref())
+                ));
             }
             if explain {
-                eprintln!(
+                output::note(format!(
                     "index version {}, watermark {}, read at {}",
                     page.version, page.watermark, page.read_ts
-                );
+                ));
             }
             if let Some(next) = next {
-                eprintln!("more results: --page-token {next}");
+                output::note(format!("more results: --page-token {next}"));
             }
         }
         OutputFormat::Json => {

@@ -1,7 +1,6 @@
 //! Reads keys and leases from a running etcd or from a snapshot file.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,8 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::connection::RunningEtcd;
-use crate::exit::CliError;
-use crate::progress;
+use crate::{output, progress};
 use kvorum_backup_format::etcd_snapshot::EtcdSnapshotFile;
 use kvorum_rpc::v1::BackupReply;
 use kvorum_rpc::validate;
@@ -25,7 +23,7 @@ pub enum EtcdSource {
 }
 
 impl EtcdSource {
-    pub fn open_file(path: &Path) -> Result<Self, CliError> {
+    pub fn open_file(path: &Path) -> Result<Self> {
         let bar = progress::bar(Some(1), progress::Unit::Bytes).with_message("verifying");
         let opened = EtcdSnapshotFile::open(path, &|done_bytes, total_bytes| {
             bar.set_length(total_bytes);
@@ -36,11 +34,7 @@ impl EtcdSource {
             Error::new(error.kind, format!("the file {} {error}. Nothing was written", path.display()))
         })?;
         if file.users > 0 {
-            writeln!(
-                std::io::stderr(),
-                "warning: the snapshot's users ({}) and roles are not copied",
-                file.users
-            )?;
+            output::note(format!("warning: the snapshot's users ({}) and roles are not copied", file.users));
         }
         Ok(Self::File(Arc::new(Mutex::new(file))))
     }
