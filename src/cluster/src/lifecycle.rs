@@ -343,7 +343,6 @@ impl NodeLifecycle {
                 .await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
-        rebuild::attach(&self.config, &self.store.engine, &running.member)?;
         self.member.send_replace(Some(running.clone()));
         running.start_features(&self.stopping);
         let (connector, join) = (self.security.connector.clone(), self.config.join.clone());

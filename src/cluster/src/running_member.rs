@@ -8,7 +8,7 @@ use crate::leadership_transfer;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim;
 use crate::maintenance::gc;
-use crate::membership::own_record;
+use crate::membership::{own_record, rebuild};
 use crate::placement::Placement;
 use crate::replica_manager::ReplicaManager;
 use crate::store::OpenStore;
@@ -120,7 +120,14 @@ impl RunningMember {
         // Measure the disk before the replicas receive entries.
         let monitor =
             if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
-        running.replicas.open_all().await?;
+        let opened = running.replicas.open_all().await;
+        if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &running.member)) {
+            // Otherwise, the host would keep running, and the next attempt would share the store with it.
+            if let Err(error) = running.shutdown().await {
+                tracing::warn!(%error, "can't flush the store after a failed start");
+            }
+            return Err(error);
+        }
         if let Some(monitor) = monitor {
             running.spawn(monitor.run(Arc::downgrade(&running.member)));
         }

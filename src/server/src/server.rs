@@ -244,6 +244,7 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
+    use kvorum_cluster::membership::bootstrap::BootstrapPlan;
 
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const SETTINGS_ACK: [u8; 2] = [4, 1];
@@ -283,5 +284,20 @@ mod tests {
             }
         };
         tokio::time::timeout(Duration::from_secs(60), closed).await.expect("the node closes the connection");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_that_fails_to_start_releases_the_store() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let config = NodeConfig { join: vec!["127.0.0.1:1".into()], ..NodeConfig::new(directory.path()) };
+        let core = open(config, "127.0.0.1:2".into(), FileBudget::raise_limit()).await.expect("waiting");
+        std::fs::write(directory.path().join("rebuild.json"), "damaged").expect("written");
+        let plan = BootstrapPlan::single(core.record());
+        let assignment = plan.own_assignment(core.record().store).expect("an assignment");
+
+        let error = core.adopt(assignment).await.expect_err("a damaged file");
+
+        assert!(error.message.contains("rebuild.json"), "{error}");
+        core.close().await.expect("nothing uses the store");
     }
 }

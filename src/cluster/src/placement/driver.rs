@@ -210,7 +210,9 @@ impl DriverRound<'_> {
         self.carry_out(&survey, decisions).await?;
         let interval =
             if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) };
-        self.keep_survey(survey, record);
+        let kept = self.keep_survey(survey, record);
+        // A removal may have been interrupted, or a delayed write may have registered the node again.
+        self.unregister_removed(&kept.record).await?;
         Ok(interval)
     }
 
@@ -303,12 +305,21 @@ impl DriverRound<'_> {
         };
         let record = self.change_record(&update).await?;
         for node in empty.into_iter().filter(|node| record.removed.contains(node)) {
-            self.member.write_system(Operation::Delete { key: keyspace::node_record(node) }).await?;
             // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
             // removal is complete without this call.
             let _ = calls::REPORT
                 .send(self.member.host(), node, &record.report_request(&[]), REPORT_TIMEOUT)
                 .await;
+        }
+        self.unregister_removed(&record).await
+    }
+
+    /// Deletes the registry records of all removed nodes.
+    async fn unregister_removed(&self, record: &PlacementRecord) -> Result<()> {
+        for node in cluster_map::registry(self.system.group())? {
+            if record.removed.contains(&node.id) {
+                self.member.write_system(Operation::Delete { key: keyspace::node_record(node.id) }).await?;
+            }
         }
         Ok(())
     }
