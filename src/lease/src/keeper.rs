@@ -139,7 +139,9 @@ impl KeeperCall<'_> {
             Some(request_id) => request_id,
             None => self.keeper.node.member.new_request_id().await?,
         };
-        if self.term.timers.lock().count() >= limits::MAX_LEASES {
+        let is_full = self.term.timers.lock().count() >= limits::MAX_LEASES;
+        // If the lease exists, this may be a retry, which must return the outcome of the first attempt.
+        if is_full && self.rows.read(self.id, ReadAt::Latest).await?.record.is_none() {
             return Err(Error::invalid(format!(
                 "the cluster already has {} leases, which is the limit. Nothing was done: revoke leases, or let several \
                  keys share one",
