@@ -71,9 +71,9 @@ impl Feature for WorkflowFeature {
         check.unrestricted()
     }
 
-    async fn call(&self, key: Bytes, body: Bytes, _deadline: Instant) -> Result<Bytes> {
+    async fn call(&self, key: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes> {
         let engine = self.host.engine_for(&key)?;
-        Ok(engine.serve(&body).await?.encode_to_vec().into())
+        Ok(engine.serve(&body, deadline).await?.encode_to_vec().into())
     }
 
     async fn authorize_commit(&self, check: RequestCheck<'_>, commit: &v1::CommitRequest) -> Result<()> {

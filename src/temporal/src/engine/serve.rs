@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use serde::Serialize;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::state::WorkflowEngine;
@@ -38,9 +38,16 @@ fn encode_proto(reply: ApiResult<impl Message>) -> ApiResult<Bytes> {
     encode(reply.map(Proto))
 }
 
-/// Serves a call that only reads, and can therefore end when its caller has gone.
-async fn read<T: Serialize>(limit: &WaitLimit, call: BoxFuture<'_, ApiResult<T>>) -> ApiResult<Bytes> {
-    encode(limit.cancelled.run_until_cancelled(call).await.ok_or_else(stopped)?)
+/// Serves a call that only reads, and can therefore end when its caller has gone. A caller on another node
+/// gives up at `deadline`, without cancelling the call.
+async fn read<T: Serialize>(
+    limit: &WaitLimit,
+    deadline: Instant,
+    call: BoxFuture<'_, ApiResult<T>>,
+) -> ApiResult<Bytes> {
+    let late = |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
+    let reply = timeout_at(deadline, limit.cancelled.run_until_cancelled(call)).await.map_err(late)?;
+    encode(reply.ok_or_else(stopped)?)
 }
 
 impl WorkflowEngine {
@@ -49,7 +56,7 @@ impl WorkflowEngine {
     /// # Errors
     ///
     /// `Unavailable` if the sender should retry, possibly at another leader. The reply contains all other errors.
-    pub async fn serve(self: Arc<Self>, call: &[u8]) -> Result<v1::WorkflowReply> {
+    pub async fn serve(self: Arc<Self>, call: &[u8], deadline: Instant) -> Result<v1::WorkflowReply> {
         let call = codec::decode_message(call, "the call").map_err(|_| {
             Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
         })?;
@@ -60,7 +67,7 @@ impl WorkflowEngine {
         let engine = self.clone();
         kvorum_durable::spawn(kvorum_memory::inherit(async move {
             let reply = match cancelled.run_until_cancelled(engine.driver.ready()).await {
-                Some(()) => engine.serve_call(call, cancelled).await,
+                Some(()) => engine.serve_call(call, deadline, cancelled).await,
                 None => Err(stopped().into()),
             };
             // The caller may have disconnected.
@@ -76,7 +83,12 @@ impl WorkflowEngine {
         Ok(v1::WorkflowReply { body: codec::encode_message(&reply).into(), first_partition, end_partition })
     }
 
-    async fn serve_call(&self, call: ShardCall, cancelled: CancellationToken) -> ApiResult<Bytes> {
+    async fn serve_call(
+        &self,
+        call: ShardCall,
+        deadline: Instant,
+        cancelled: CancellationToken,
+    ) -> ApiResult<Bytes> {
         if call.partition().is_some_and(|partition| !self.partitions.contains(&partition.into())) {
             return Err(stopped().into());
         }
@@ -100,20 +112,23 @@ impl WorkflowEngine {
             ShardCall::ReservePermits(rate) => encode(Ok(self.driver.buckets.reserve(&rate)?)),
             ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
             ShardCall::DescribeQueue(queue, has_figures) => {
-                read(&limit, Box::pin(self.describe_queue(&queue, has_figures))).await
+                read(&limit, deadline, Box::pin(self.describe_queue(&queue, has_figures))).await
             }
             ShardCall::Reroute(name, revision) => encode(Box::pin(self.reroute(&name, revision)).await),
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
             ShardCall::ListNamespaces(after, max_entries) => {
-                read(&limit, Box::pin(self.list_namespaces(&after, max_entries))).await
+                read(&limit, deadline, Box::pin(self.list_namespaces(&after, max_entries))).await
             }
-            ShardCall::List(partition, scan) => read(&limit, Box::pin(self.list(partition, &scan))).await,
+            ShardCall::List(partition, scan) => {
+                read(&limit, deadline, Box::pin(self.list(partition, &scan))).await
+            }
             ShardCall::CountRuns(partition, scan, at) => {
-                read(&limit, Box::pin(self.count_runs(partition, &scan, at))).await
+                read(&limit, deadline, Box::pin(self.count_runs(partition, &scan, at))).await
             }
             ShardCall::Endpoints(EndpointCall::List { from_id, max_entries }) => {
-                read(&limit, Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto))).await
+                read(&limit, deadline, Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto)))
+                    .await
             }
             ShardCall::Endpoints(EndpointCall::Find { id, name }) => {
                 encode(Ok(Box::pin(self.find_endpoint(&id, &name)).await?.map(Proto)))
@@ -270,5 +285,17 @@ impl WorkflowEngine {
             }
         }
         Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_waiting_read_ends_at_the_deadline() {
+        let limit = WaitLimit { until: Instant::now(), cancelled: CancellationToken::new() };
+        let reply = read::<()>(&limit, Instant::now(), Box::pin(std::future::pending())).await;
+        assert_eq!(reply.expect_err("too late").code, ApiCode::Unavailable);
     }
 }
