@@ -163,8 +163,10 @@ impl ScheduleRecord {
                 _ => self.counters.skipped += 1,
             }
         }
-        if let Some(action) = successor.filter(|action| action.is_manual || self.is_active()) {
-            self.plan(action, true);
+        match successor {
+            Some(action) if action.is_manual || self.is_active() => self.plan(action, true),
+            Some(_) => self.counters.dropped += 1,
+            None => {}
         }
     }
 

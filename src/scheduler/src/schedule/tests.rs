@@ -159,6 +159,18 @@ fn the_limit_of_actions_does_not_apply_to_triggers() {
 }
 
 #[test]
+fn a_buffered_action_counts_as_dropped_if_a_later_one_uses_up_the_limit() {
+    let mut record = create(AllowAll);
+    record.definition.state.limited_actions = true;
+    record.definition.state.remaining_actions = 1;
+    record.enqueue_due_times(10_000);
+    // An imported action has its own policy.
+    record.waiting[0].overlap_policy = BufferAll.into();
+    assert_eq!(run(&mut record, 20), ["00:20"]);
+    assert_eq!(info(&record).buffer_dropped, 1);
+}
+
+#[test]
 fn a_backfill_that_exceeds_the_buffer_runs_completely_and_in_order() {
     let mut record = create(Skip);
     let (start_time, end_time) = (timestamp(10_000), timestamp(12_000_000));
