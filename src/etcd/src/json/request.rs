@@ -47,6 +47,10 @@ pub fn requests(
         let mut memory = call.reservation(Purpose::Requests);
         let mut deadline = None;
         while let Some(data) = next_data(&mut body, deadline).await? {
+            if !needs_request && !method.is_client_streaming() {
+                // Discard the rest of the body. If it remained unread, the stream would be reset.
+                continue;
+            }
             memory.grow(2 * data.len()).or_status()?;
             buffer.extend(&data);
             while let Some(request) = buffer.next_object(max_bytes)? {
@@ -152,6 +156,10 @@ impl RequestBuffer {
 
 #[cfg(test)]
 mod tests {
+    use futures::TryStreamExt;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+
     use super::*;
     use crate::pb::PutRequest;
 
@@ -183,5 +191,19 @@ mod tests {
             puts.iter().map(|put| (&put.key[..], put.lease)).collect::<Vec<_>>(),
             [(&b"a"[..], 0), (b"b", 7)]
         );
+    }
+
+    #[tokio::test]
+    async fn data_after_the_only_request_is_ignored_wherever_the_body_is_divided() {
+        let json: &[u8] = br#"{"key":"YQ=="} {"key":"Yg=="} rest"#;
+        let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+        for chunk_bytes in 1..=json.len() {
+            let chunks =
+                json.chunks(chunk_bytes).map(Bytes::from_static).map(Frame::data).map(Ok::<_, Status>);
+            let body = Body::new(StreamBody::new(futures::stream::iter(chunks)));
+            let frames = requests(method("/etcdserverpb.KV/Put").expect("a method"), body, usize::MAX);
+            let frames: Vec<Bytes> = frames.try_collect().await.expect("valid");
+            assert_eq!(frames, [frame(&put.encode_to_vec())]);
+        }
     }
 }
