@@ -186,7 +186,7 @@ async fn work(shared: &Arc<WorkerContext>, kind: WorkerKind) {
             }
         },
     };
-    // A worker fails only if the name of its queue is invalid, or if it is denied access.
+    // A worker fails only if the name of its queue is invalid.
     assert!(worked.is_ok(), "{worked:?}");
 }
 

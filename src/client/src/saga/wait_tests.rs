@@ -72,13 +72,12 @@ async fn a_poll_with_one_reply_returns_no_tasks_instead_of_an_error() {
 }
 
 #[tokio::test]
-async fn a_worker_whose_polls_are_denied_returns_the_error() {
+async fn a_worker_whose_polls_are_denied_keeps_running() {
     let (cluster, client) = cluster([]).await;
     cluster.inject_always(NodeFault::Reply(ErrorKind::Denied));
     let stop = CancellationToken::new();
     for concurrency in [1, 64, usize::MAX] {
         let worker = client.sagas().worker("trip").concurrency(concurrency);
-        assert_eq!(worker.run(stop.clone()).await.expect_err("denied").kind, ErrorKind::Denied);
-        assert!(!stop.is_cancelled(), "other workers may share the token");
+        tokio::time::timeout(SHORT, worker.run(stop.clone())).await.expect_err("still running");
     }
 }

@@ -1,8 +1,8 @@
 //! Saga workers: poll tasks from a queue, execute them, and report their results.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,8 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the list of shards is refreshed.
 const SHARD_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a poll was refused. It also limits the rate of warnings.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
 type ActivityHandler = Box<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
 type TxnHandler = Box<dyn Fn(Task, Txn) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
@@ -166,9 +168,8 @@ impl SagaWorker {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the name of the queue or the worker is invalid. `Denied` if the credentials are rejected,
-    /// or don't allow polling the queue; the worker first waits for its running tasks. Temporary errors are
-    /// retried.
+    /// `Invalid` if the name of the queue or the worker is invalid. Failed polls are retried. If they are denied, the
+    /// worker also logs a warning, but continues, because the cause may be the certificate of a single node.
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
         kvorum_definitions::saga::check_name("the queue", &self.queue)?;
         if self.name.len() > limits::MAX_SAGA_ID_BYTES {
@@ -184,8 +185,7 @@ impl SagaWorker {
             slots_per_shard: AtomicUsize::new(1),
             worker: self,
             tracker: TaskTracker::new(),
-            stop: stop.child_token(),
-            error: OnceLock::new(),
+            stop,
             abort: CancellationToken::new(),
         });
         running.poll_all().await;
@@ -195,7 +195,7 @@ impl SagaWorker {
             // Wait until the aborted tasks have reported their failure.
             let _ = timeout(REPORT_TIMEOUT, running.tracker.wait()).await;
         }
-        running.error.get().cloned().map_or(Ok(()), Err)
+        Ok(())
     }
 }
 
@@ -208,8 +208,6 @@ struct RunningWorker {
     tracker: TaskTracker,
     /// Stops the worker from accepting more tasks.
     stop: CancellationToken,
-    /// The permanent error that has stopped the worker.
-    error: OnceLock<Error>,
     /// Aborts the running tasks, which are then reported as failed.
     abort: CancellationToken,
 }
@@ -242,7 +240,7 @@ impl RunningWorker {
                         });
                     }
                 }
-                Err(error) => self.pause_or_stop(error).await,
+                Err(error) => self.pause(&error).await,
             }
             if self.stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
                 break;
@@ -272,7 +270,7 @@ impl RunningWorker {
         while let Some(slot) = self.free_slots(self.slots_per_shard.load(Ordering::Relaxed)).await {
             match self.poll_shard(&shard_key, slot.num_permits()).await {
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
-                Err(error) => self.pause_or_stop(error).await,
+                Err(error) => self.pause(&error).await,
             }
         }
     }
@@ -286,26 +284,23 @@ impl RunningWorker {
                 Ok(tasks) if tasks.is_empty() => {
                     let wait = client.connection.wait_for_saga_tasks(queue, name, POLL_WAIT);
                     if let Some(Err(error)) = self.stop.run_until_cancelled(wait).await {
-                        self.pause_or_stop(error).await;
+                        self.pause(&error).await;
                     }
                 }
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
-                Err(error) => self.pause_or_stop(error).await,
+                Err(error) => self.pause(&error).await,
             }
         }
     }
 
-    /// Pauses after a temporary error, and stops the worker after a permanent one.
-    async fn pause_or_stop(&self, error: Error) {
-        if is_permanent(&error) {
-            if self.error.set(error.clone()).is_ok() {
-                tracing::error!(queue = self.worker.queue, %error, "cannot poll saga tasks; stopping");
-            }
-            self.stop.cancel();
-            return;
+    async fn pause(&self, error: &Error) {
+        if is_permanent(error) {
+            tracing::warn!(queue = self.worker.queue, %error, "a poll for saga tasks was refused; retrying");
+            self.stop.run_until_cancelled(sleep(REFUSAL_PAUSE)).await;
+        } else {
+            tracing::debug!(queue = self.worker.queue, %error, "cannot poll saga tasks; retrying");
+            sleep(Backoff::REQUEST.steady_delay()).await;
         }
-        tracing::debug!(queue = self.worker.queue, %error, "cannot poll saga tasks; retrying");
-        sleep(Backoff::REQUEST.steady_delay()).await;
     }
 
     async fn poll_shard(&self, shard_key: &Bytes, max: usize) -> Result<Vec<SagaTask>> {
