@@ -113,7 +113,7 @@ fn links_lead_to_existing_files_and_headings() {
 /// code, `cargo test` would run nothing and still succeed.
 #[test]
 fn tests_that_scripts_select_exist() {
-    let tests = sources("tests", "rs");
+    let tests: Vec<_> = ["tests", "src"].into_iter().flat_map(|folder| sources(folder, "rs")).collect();
     let mut missing = Vec::new();
     for path in ["scripts/test", "scripts/sim", ".config/nextest.toml"] {
         let text = read(path);
