@@ -79,8 +79,21 @@ mod tests {
 
     #[test]
     fn kinds_have_unique_numbers_and_unknown_ones_are_rejected() {
-        for number in 1..=12 {
-            let kind = FrameKind::of(&Frame { kind: number, ..Frame::default() }).expect("known");
+        let kinds = [
+            FrameKind::Append,
+            FrameKind::AppendOpen,
+            FrameKind::AppendItem,
+            FrameKind::AppendReply,
+            FrameKind::AppendClose,
+            FrameKind::Vote,
+            FrameKind::PreVote,
+            FrameKind::TransferLeader,
+            FrameKind::Call,
+            FrameKind::Reply,
+            FrameKind::Hibernation,
+            FrameKind::Pulse,
+        ];
+        for (number, kind) in (1..).zip(kinds) {
             assert_eq!(kind as u32, number);
             assert_eq!(FrameKind::of(&frame(1, kind, 0, Bytes::new())), Ok(kind));
         }
