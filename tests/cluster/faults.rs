@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, waitid};
+
 use crate::support::{Cluster, Process};
 
 impl Process {
@@ -10,6 +12,17 @@ impl Process {
     pub fn copy_data(&self, target: &Path) {
         assert!(!self.is_running(), "stop the node before you copy its data");
         copy_directory(&self.data, target);
+    }
+
+    /// Copies the data directory of a running node to `target`, as a snapshot of its disk would.
+    pub fn snapshot_data(&self, target: &Path) {
+        self.signal(Signal::STOP);
+        // Until all threads have stopped, they can still delete files.
+        let pid = Pid::from_raw(self.pid().cast_signed()).expect("not 0");
+        let events = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        assert!(waitid(WaitId::Pid(pid), events).expect("a child").is_some_and(|status| status.stopped()));
+        copy_directory(&self.data, target);
+        self.signal(Signal::CONT);
     }
 
     /// Replaces the data directory with a copy that [`copy_data`](Self::copy_data) made. The node must be stopped.

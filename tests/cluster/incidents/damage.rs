@@ -6,7 +6,6 @@ use kvorum::{Client, ErrorKind};
 use kvorum_core::health::ProblemKind;
 use kvorum_storage::engine::Engine;
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
-use rustix::process::Signal;
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
 use crate::support::{Cluster, Process, eventually};
@@ -83,11 +82,7 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     cluster.set_max_moves(8).await;
     let (client, copy) = (cluster.client().await, cluster.dir.path().join("copy"));
     let victim = (cluster.leader_of(b"key").await + 1) % 3;
-    cluster.nodes[victim].signal(Signal::STOP);
-    let copied =
-        std::process::Command::new("cp").arg("-r").args([&cluster.nodes[victim].data, &copy]).status();
-    assert!(copied.expect("cp runs").success());
-    cluster.nodes[victim].signal(Signal::CONT);
+    cluster.nodes[victim].snapshot_data(&copy);
     write_keys(&client, "key").await;
     cluster.assert_equal_replicas().await;
     cluster.kill(victim);
