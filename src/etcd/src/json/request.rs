@@ -45,10 +45,14 @@ pub fn requests(
         let (mut buffer, mut needs_request) = (RequestBuffer::default(), !method.is_client_streaming());
         // The memory for the buffer, which grows by doubling.
         let mut memory = call.reservation(Purpose::Requests);
-        let mut deadline = None;
+        let (mut deadline, mut discarded_bytes) = (None, 0);
         while let Some(data) = next_data(&mut body, deadline).await? {
             if !needs_request && !method.is_client_streaming() {
                 // Discard the rest of the body. If it remained unread, the stream would be reset.
+                discarded_bytes += data.len();
+                if discarded_bytes > max_bytes {
+                    break;
+                }
                 continue;
             }
             memory.grow(2 * data.len()).or_status()?;
@@ -205,5 +209,14 @@ mod tests {
             let frames: Vec<Bytes> = frames.try_collect().await.expect("valid");
             assert_eq!(frames, [frame(&put.encode_to_vec())]);
         }
+    }
+
+    #[tokio::test]
+    async fn data_after_the_only_request_is_read_only_up_to_the_limit() {
+        let chunks = ["{}", "12345", "67890"].map(|chunk| Ok(Frame::data(Bytes::from(chunk))));
+        let chunks = chunks.into_iter().chain([Err(Status::internal("read too far"))]);
+        let body = Body::new(StreamBody::new(futures::stream::iter(chunks)));
+        let frames = requests(method("/etcdserverpb.KV/Put").expect("a method"), body, 9);
+        assert_eq!(frames.try_collect::<Vec<_>>().await.expect("valid"), [frame(&[])]);
     }
 }
