@@ -27,10 +27,9 @@ use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp};
 
 /// The number of keys in a new span.
 pub const SPAN_KEYS: usize = 1024;
-/// The maximum number of spans that are scanned for one page.
-const MAX_SCANS: usize = 128;
-/// A scan that ends early, for example after many tombstones, counts as this number of scans.
-const LONG_SCAN_WEIGHT: usize = 32;
+/// The maximum number of keys that are scanned for one page. Even on a busy node, a page must be ready before the client
+/// abandons it and starts again at another replica.
+pub(super) const MAX_SCANNED_KEYS: usize = 16 * SPAN_KEYS;
 /// The maximum number of changes with which spans are corrected.
 const MAX_CHANGES: u64 = 200_000;
 /// The limit for the spans of a replica.
@@ -128,8 +127,8 @@ impl KeyCounter<'_> {
         let mut has_news = known.iter().any(|span| span.at != self.at);
         let mut known = self.correct(known)?.into_iter().peekable();
         let mut page = CountPage { next: Some(range.start.clone()), ..CountPage::default() };
-        let (mut spans, mut scans) = (Vec::new(), 0);
-        while let Some(start) = page.next.clone().filter(|_| scans < MAX_SCANS) {
+        let (mut spans, mut scanned_keys) = (Vec::new(), 0);
+        while let Some(start) = page.next.clone().filter(|_| scanned_keys < MAX_SCANNED_KEYS) {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
                 None => {
@@ -142,7 +141,9 @@ impl KeyCounter<'_> {
                         }
                     };
                     let (is_full, keys) = (found.next.is_some(), found.rows.len());
-                    scans += if is_full && keys < self.span_keys { LONG_SCAN_WEIGHT } else { 1 };
+                    // A scan that ends early, for example after many tombstones, has done the work of a whole page.
+                    let ended_early = is_full && keys < self.span_keys;
+                    scanned_keys += if ended_early { MAX_SCANNED_KEYS } else { self.span_keys };
                     // A few keys at the edge of the range must not replace the span that contains them.
                     let is_kept = is_full || (start != range.start && end != range.end);
                     has_news |= is_kept;

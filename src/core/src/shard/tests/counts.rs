@@ -6,6 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::{execute_one, new_state};
+use crate::shard::count::MAX_SCANNED_KEYS;
 use crate::shard::{
     CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, ShardState, TxnVisibility,
 };
@@ -119,6 +120,21 @@ fn a_count_reads_only_the_changes_unless_the_journal_was_truncated() {
         assert_eq!(shard.count_all(), (left, 0));
         assert_eq!(shard.read_rows.get() > 20, is_truncated, "{} rows", shard.read_rows.get());
     }
+}
+
+#[test]
+fn a_page_scans_a_limited_number_of_keys() {
+    let engine = MemoryEngine::new();
+    let view = engine.view();
+    let mut shard = CountedShard::new(view.as_ref());
+    for number in 0..MAX_SCANNED_KEYS + 10 {
+        let put = Operation::Put { key: format!("m{number}").into(), value: "v".into() };
+        shard.run(RequestId { seen_ts: shard.now, unique: 0 }, put);
+    }
+    let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);
+    assert_eq!(first.keys, MAX_SCANNED_KEYS as u64);
+    let rest = shard.count(&KeyRange::new(first.next.expect("a second page"), None), shard.now);
+    assert_eq!(rest, CountPage { keys: 10, ..CountPage::default() });
 }
 
 #[test]
