@@ -27,8 +27,8 @@ use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp};
 
 /// The number of keys in a new span.
 pub const SPAN_KEYS: usize = 1024;
-/// The maximum number of keys that are scanned for one page. Even on a busy node, a page must be ready before the client
-/// abandons it and starts again at another replica.
+/// The maximum number of keys that are scanned for one page, not including tombstones. If a page takes too long, the
+/// client abandons it and starts again at another replica.
 pub(super) const MAX_SCANNED_KEYS: usize = 16 * SPAN_KEYS;
 /// The maximum number of changes with which spans are corrected.
 const MAX_CHANGES: u64 = 200_000;

@@ -48,7 +48,7 @@ pub fn requests(
         let (mut deadline, mut discarded_bytes) = (None, 0);
         while let Some(data) = next_data(&mut body, deadline).await? {
             if !needs_request && !method.is_client_streaming() {
-                // Discard the rest of the body. If it remained unread, the stream would be reset.
+                // Unread data resets the stream, so discard the rest of the body, up to a limit.
                 discarded_bytes += data.len();
                 if discarded_bytes > max_bytes {
                     break;
