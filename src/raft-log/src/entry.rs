@@ -11,7 +11,7 @@ use kvorum_types::{Error, NodeId, Result};
 
 /// The term and node of a leader.
 pub type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
-pub type LogEntry = openraft::Entry<LeaderId, EntryPayload<Payload, NodeId, EmptyNode>>;
+pub type LogEntry = openraft::Entry<LeaderId, EntryPayload<Payload, Membership<NodeId, EmptyNode>>>;
 /// The index of an entry, with the term and node of the leader that created it.
 pub type LogId = openraft::LogId<LeaderId>;
 pub type Vote = openraft::Vote<LeaderId>;
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn entry(payload: EntryPayload<Payload, NodeId, EmptyNode>) -> LogEntry {
+    fn entry(payload: EntryPayload<Payload, Membership<NodeId, EmptyNode>>) -> LogEntry {
         let leader = LeaderId { term: 3, node_id: NodeId(2) };
         LogEntry { log_id: LogId::new(leader, 17), payload }
     }

@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::impls::{EmptyNode, EntryPayload};
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Instant, Membership, RaftMetrics};
+use openraft::{Instant, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
 use super::disk_room::DiskRoom;
@@ -26,20 +25,16 @@ use super::net::active_followers::ActiveFollowers;
 use super::net::network::NetworkFactory;
 use super::net::send_times::LogPositions;
 use super::net::snapshot_transfer::SnapshotSender;
-use super::replica::records::{self, AppliedRecord, ReplicaRecord};
+use super::replica::records::{self, ReplicaRecord};
 use super::replica::state_machine::{ReplicaData, ReplicaStateMachine, RowCoordination};
 use super::support::byte_semaphore::ByteSemaphore;
 use super::support::suspend_detector::SuspendDetector;
 use super::transport::Transport;
-use super::vote_guard::VoteGuard;
 use super::{LogId, Timing, TypeConfig};
 use crate::{Opaque, task};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
-
-/// How many bytes of log entries [`is_only_voter`] reads at a time.
-const SEARCH_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Resources shared by all groups of a node.
 pub(super) struct Env {
@@ -110,7 +105,6 @@ pub(super) struct RaftCore {
     pub log: Arc<Log>,
     /// See [`ReplicaRecord::is_first_on_node`](super::replica::records::ReplicaRecord::is_first_on_node).
     is_first_on_node: bool,
-    pub vote_guard: VoteGuard,
     /// The last entry that the log showed as committed when the core was started.
     pub committed_at_start: Option<LogId>,
     /// The number of leadership transfers in progress. The lease is trusted only if this is 0, because a
@@ -119,20 +113,18 @@ pub(super) struct RaftCore {
     pub active_transfers: AtomicUsize,
     /// Whether the replica sends heartbeats while it leads; see `hibernation::timers`.
     pub sends_heartbeats: AtomicBool,
-    /// Whether openraft's timer is running.
-    pub ticks: AtomicBool,
     /// Cancelled when the state machine has been dropped. Nothing writes the replica's rows after that.
     machine_dropped: CancellationToken,
 }
 
 impl RaftCore {
-    /// Opens the replica on disk and starts Raft on it. `tick` determines whether its timers run from the start.
+    /// Opens the replica on disk and starts Raft on it. `elect` determines whether its election timer runs from the start.
     ///
     /// # Errors
     ///
     /// Returns the log writer's error if the writer has failed. A failed writer never recovers, so no core
     /// can start until the node restarts.
-    pub fn start(env: &Arc<Env>, shard: ShardId, tick: bool) -> BoxFuture<'_, Result<Self>> {
+    pub fn start(env: &Arc<Env>, shard: ShardId, elect: bool) -> BoxFuture<'_, Result<Self>> {
         Box::pin(async move {
             // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
             // entry in the log as durable, so don't start unless a sync succeeds.
@@ -144,42 +136,25 @@ impl RaftCore {
                 let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
                 let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
                 let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
-                let only_voter = is_only_voter(env.node_id, &machine.replica().applied(), &log_store.log())?;
-                Ok((machine, log_store, only_voter, is_first_on_node))
+                Ok((machine, log_store, is_first_on_node))
             };
-            let (machine, log_store, only_voter, is_first_on_node) =
-                env.run_blocking("opening a replica", open).await?;
+            let (machine, log_store, is_first_on_node) = env.run_blocking("opening a replica", open).await?;
             let machine = machine.connect(&env.rows);
             let (replica, log) = (machine.replica(), log_store.log());
             log.cache_budget.get_or_init(|| env.log_caches.clone());
             log.large_applies.get_or_init(|| env.large_applies.clone());
             let machine_dropped = machine.dropped.clone();
-            let vote_guard = VoteGuard::new(
-                log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),
-                only_voter,
-                tokio::time::Instant::now(),
-                env.timing.election_max,
-            );
             let network = NetworkFactory {
                 transport: Arc::clone(&env.transport),
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
                 positions: log_positions(&log_store, &replica),
             };
-            let config = env.timing.raft_config(vote_guard.until.is_none(), tick)?;
+            let config = env.timing.raft_config(elect)?;
             let raft =
                 Raft::new(env.node_id, config, network, log_store, machine).await.map_err(|error| {
                     Error::unavailable(format!("can't start Raft for shard {shard}: {error}"))
                 })?;
-            if let Some(until) = vote_guard.until {
-                let (raft, closing) = (raft.clone(), env.closing.clone());
-                task::spawn(async move {
-                    tokio::select! {
-                        () = tokio::time::sleep_until(until) => raft.runtime_config().elect(true),
-                        () = closing.cancelled() => {}
-                    }
-                });
-            }
             let metrics = raft.metrics();
             Ok(Self {
                 raft: Opaque::new(raft),
@@ -187,11 +162,9 @@ impl RaftCore {
                 replica,
                 log,
                 is_first_on_node,
-                vote_guard,
                 committed_at_start: env.writer.segments.committed(shard),
                 active_transfers: AtomicUsize::new(0),
                 sends_heartbeats: AtomicBool::new(true),
-                ticks: AtomicBool::new(tick),
                 machine_dropped,
             })
         })
@@ -264,30 +237,5 @@ fn log_positions(log_store: &LogStore, replica: &Arc<ReplicaData>) -> LogPositio
         applied: replica.watch(),
         needed_index: replica.needed_index.watch(),
         followers: Arc::new(ActiveFollowers::new(voters)),
-    }
-}
-
-/// Returns whether this node is the only voter of the group.
-///
-/// Raft uses the last membership in its log, even before it is committed. If that entry is truncated, the
-/// previous membership is in effect again. So this node must be the only voter in the applied membership and
-/// in all later ones in the log.
-pub(super) fn is_only_voter(node_id: NodeId, applied: &AppliedRecord, log: &Log) -> Result<bool> {
-    let alone = |membership: &Membership<NodeId, EmptyNode>| membership.voter_ids().eq([node_id]);
-    if !alone(applied.membership.membership()) {
-        return Ok(false);
-    }
-    let mut next = applied.last_log_id.map_or(0, |log_id| log_id.index + 1);
-    loop {
-        let entries = log.read(next, u64::MAX, SEARCH_BYTES)?;
-        let Some(last) = entries.last() else { return Ok(true) };
-        next = last.log_id.index + 1;
-        for entry in &entries {
-            if let EntryPayload::Membership(membership) = &entry.payload
-                && !alone(membership)
-            {
-                return Ok(false);
-            }
-        }
     }
 }

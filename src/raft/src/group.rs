@@ -178,7 +178,7 @@ impl Group {
     ///
     /// Assume that a quorum has acknowledged messages that this leader *sent* no earlier than time t. When a
     /// replica of this quorum received its message, it promised not to vote for another candidate until
-    /// `election_max` has passed. The vote guard (`vote_guard`) keeps that promise across restarts. Any other
+    /// `election_max` has passed. After a restart, openraft renews that promise for a whole lease. Any other
     /// leader needs a vote from one of these replicas, so none can be elected before t + `election_max` on
     /// their clocks.
     ///
@@ -362,17 +362,10 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the replica is not running, or started so recently that it must not campaign yet.
+    /// `Unavailable` if the replica is not running.
     pub async fn elect(&self) -> Result<()> {
         self.wake();
-        let core = self.core();
-        if let Some(left) = core.vote_guard.remaining(tokio::time::Instant::now()) {
-            return Err(Error::unavailable(format!(
-                "shard {} on node {} was started recently and must not campaign for another {left:?}",
-                self.shard, self.env.node_id
-            )));
-        }
-        core.raft.trigger().elect(true).await.map_err(|error| self.stopped(error))
+        self.core().raft.trigger().elect(true).await.map_err(|error| self.stopped(error))
     }
 
     /// Campaigns in a newly created group until some replica leads. The first attempts can fail, because the

@@ -67,7 +67,7 @@ impl Host {
     pub fn start(config: HostConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
         Box::pin(async move {
             let HostConfig { engine, log, cluster, node, peers, timing, version, connector } = config;
-            timing.raft_config(true, true)?;
+            timing.raft_config(true)?;
             let node_id = node.id;
             let closing = CancellationToken::new();
             let opening = {

@@ -34,8 +34,6 @@
 //!
 //! - `core`: one running openraft instance.
 //! - `supervision`: restarts the openraft instance after a failure.
-//! - `vote_guard`: prevents a restarted replica from voting while an earlier leader's lease may still be
-//!   valid.
 //! - `aligned_timer`: timers for background tasks.
 //! - [`task`] and `opaque`: start tasks and hold large types in ways that compile quickly.
 //! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
@@ -77,7 +75,6 @@ mod tests;
 mod timing;
 mod transport;
 mod types;
-mod vote_guard;
 
 pub use group::Group;
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};

@@ -45,7 +45,7 @@ impl Group {
         let membership = metrics.membership_config.membership();
         GroupMembers {
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             is_joint: membership.get_joint_config().len() > 1,
             next_voters: membership.get_joint_config().last().into_iter().flatten().copied().collect(),
         }

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 
 use crate::core::{Env, RaftCore};
+use crate::net::append_stream::encode_response;
 use crate::transport::{FrameKind, HandlerError, HandlerResult};
 use crate::{Group, Opaque, TypeConfig};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
@@ -80,11 +81,6 @@ impl GroupRegistry {
     ///
     /// Some replicas without data don't vote; see [`RaftCore::can_vote`].
     ///
-    /// A replica that was started recently doesn't vote either, because it may have forgotten that it
-    /// promised its leader not to vote for another candidate; see [`crate::vote_guard`]. This does not apply
-    /// to leadership transfers: the leader has started these elections itself, and no longer serves reads
-    /// under its lease.
-    ///
     /// A hibernating replica doesn't vote for another leader while its leader is running.
     fn voting_core(&self, candidate: NodeId, group: u64, is_transfer: bool) -> Result<Arc<RaftCore>> {
         let replica = self.find(group)?;
@@ -98,13 +94,7 @@ impl GroupRegistry {
                 self.env.node_id
             )));
         }
-        match core.vote_guard.remaining(tokio::time::Instant::now()) {
-            Some(left) if !is_transfer => Err(Error::unavailable(format!(
-                "node {} was started recently and does not vote in shard {group} for another {left:?}",
-                self.env.node_id
-            ))),
-            _ => Ok(core),
-        }
+        Ok(core)
     }
 
     pub async fn handle(
@@ -123,18 +113,18 @@ impl GroupRegistry {
                 // still receive one that was meant for its predecessor.
                 let acknowledged = request.prev_log_id.filter(|_| group.has_data());
                 let answer = group.core().raft.append_entries(request).await.map_err(stopped)?;
-                if let (AppendEntriesResponse::Conflict, Some(acknowledged)) = (&answer, acknowledged) {
+                if let (Err(AppendError::Conflict { .. }), Some(acknowledged)) = (&answer, acknowledged) {
                     group.report_missing_entry(acknowledged);
                 }
                 group.env.check_quarantine()?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(answer, Err(AppendError::HigherVote(_))) {
                     group.receive_from_leader();
                 }
-                codec::encode_message(&answer)
+                encode_response(answer)
             }
             FrameKind::Vote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
-                let core = self.voting_core(from, group, request.leadership_transfer)?;
+                let core = self.voting_core(from, group, request.leadership_transfer_from.is_some())?;
                 codec::encode_message(&core.raft.vote(request).await.map_err(stopped)?)
             }
             FrameKind::PreVote => {

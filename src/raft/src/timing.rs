@@ -17,7 +17,7 @@ pub struct Timing {
     /// expire, then for a random time between `election_min` and `election_max`, and then campaigns.
     pub election_min: Duration,
     /// The longest election timeout. This is also the length of the leader's lease, and the time after a
-    /// restart during which a replica neither votes nor campaigns.
+    /// restart during which a follower neither votes nor campaigns.
     pub election_max: Duration,
     /// A leader that has lost its quorum alternately pauses and sends heartbeats, each for this duration.
     /// Must be at least twice `election_max`.
@@ -106,9 +106,8 @@ impl Timing {
         self.election_max / 20
     }
 
-    /// Returns openraft's configuration. `elect` determines whether the replica may campaign from the start, and
-    /// `tick` whether its timers run from the start.
-    pub(super) fn raft_config(&self, elect: bool, tick: bool) -> Result<Arc<Config>> {
+    /// Returns openraft's configuration. `elect` determines whether the replica may campaign from the start.
+    pub(super) fn raft_config(&self, elect: bool) -> Result<Arc<Config>> {
         let ms = |duration: Duration| duration.as_millis() as u64;
         let config = Config {
             cluster_name: "kvorum".to_string(),
@@ -124,10 +123,9 @@ impl Timing {
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
             enable_elect: elect,
-            enable_tick: tick,
+            // The node's timer triggers the heartbeats of all groups.
+            enable_tick: false,
             max_payload_entries: 1024,
-            // Append streams ask for an entry as soon as the log store has it.
-            broadcast_submitted_on_append: Some(true),
             api_channel_size: Some(4096),
             // The log is purged by size and age in this crate, not by openraft.
             snapshot_policy: SnapshotPolicy::Never,
@@ -149,11 +147,9 @@ mod tests {
 
     #[test]
     fn the_presets_are_valid_and_invalid_timing_is_rejected() {
-        Timing::default().raft_config(true, true).expect("default timing");
-        Timing::fast().raft_config(true, true).expect("fast timing");
+        Timing::default().raft_config(true).expect("default timing");
+        Timing::fast().raft_config(true).expect("fast timing");
         let wrong = Timing { election_min: Duration::from_millis(100), ..Timing::default() };
-        assert!(
-            wrong.raft_config(true, true).expect_err("too short").message.contains("invalid Raft timing")
-        );
+        assert!(wrong.raft_config(true).expect_err("too short").message.contains("invalid Raft timing"));
     }
 }

@@ -53,16 +53,9 @@ impl Group {
             return;
         }
         match self.env.hibernation.role(self.id()) {
-            Some(HibernatingRole::Leader) => self.wake(),
+            Some(HibernatingRole::Leader) | None => self.wake(),
             Some(HibernatingRole::Follower { .. }) => self.mark_active(),
-            None => self.wake_to_campaign(),
         }
-    }
-
-    /// Ends the hibernation of a replica that has no leader.
-    pub(super) fn wake_to_campaign(&self) {
-        self.wake();
-        self.core().set_tick(true);
     }
 
     /// Records that a background task uses the replica, and wakes the group if this replica leads it. Unlike
@@ -75,7 +68,7 @@ impl Group {
     }
 
     /// Ends the hibernation of this replica. If the replica leads its group, it sends heartbeats within a few
-    /// milliseconds, which wake the other replicas.
+    /// milliseconds, which wake the other replicas. A follower campaigns unless it has just heard from its leader.
     pub(crate) fn wake(&self) {
         if !self.is_hibernating() {
             return;
@@ -87,6 +80,7 @@ impl Group {
         }
         let role = table.remove(self.id());
         self.activity.set_woken();
+        self.core().set_election_timer(true);
         if role == Some(HibernatingRole::Leader) {
             // Even if only a background task has used the group, it must not hibernate again immediately.
             self.activity.used.set_now();
@@ -114,9 +108,10 @@ impl Group {
             && self.activity.used_in_background.elapsed() < self.min_background_idle();
         if self.activity.used.elapsed() < idle_time || is_used_by_leader {
             self.activity.set_woken();
+            core.set_election_timer(true);
             return false;
         }
-        core.set_tick(false);
+        core.set_election_timer(false);
         table.insert(self.id(), role);
         true
     }
@@ -149,7 +144,8 @@ impl Group {
         let leader = leading_token(&metrics)?.0;
         let last = metrics.last_applied?;
         let membership = metrics.membership_config.membership();
-        let is_stable = membership.get_joint_config().len() == 1 && membership.learner_ids().next().is_none();
+        let is_stable =
+            membership.get_joint_config().len() == 1 && membership.non_write_voter_ids().next().is_none();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let replication = metrics.replication.as_ref()?;
         let others = voters.iter().copied().filter(|node| *node != self.node());

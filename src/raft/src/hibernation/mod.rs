@@ -142,7 +142,7 @@ impl Group {
             }
             // If the replica is in the table, it was woken in the meantime and hibernates again.
             if self.is_hibernating() && self.env.hibernation.role(self.id()).is_none() {
-                self.wake_to_campaign();
+                self.wake();
             }
         });
     }

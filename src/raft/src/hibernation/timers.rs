@@ -1,8 +1,7 @@
 //! The heartbeats and election timers of replicas that are awake.
 //!
-//! openraft has a timer for each replica, which fires 20 times a second. With thousands of replicas, these
-//! timers would need a lot of CPU time, so each node has a single timer instead. When it fires, all leaders
-//! send a heartbeat. openraft's own timer runs only while a replica has no leader, and starts elections.
+//! Each node has a single timer for heartbeats. When it fires, all leaders send one, so the heartbeats of many groups
+//! share a message. Elections use openraft's own timer, which runs unless the replica hibernates.
 //!
 //! **Lost replies.** If followers received a leader's heartbeats, but all of their replies were lost, they
 //! would never elect another leader. So a leader without replies alternately pauses and sends heartbeats:
@@ -32,11 +31,9 @@ fn sends_heartbeats(silence: Duration, lease: Duration, probe_interval: Duration
 }
 
 impl RaftCore {
-    /// Turns openraft's timer on or off.
-    pub fn set_tick(&self, tick: bool) {
-        if self.ticks.swap(tick, Ordering::SeqCst) != tick {
-            self.raft.runtime_config().tick(tick);
-        }
+    /// Starts or stops the election timer. An election that is already due starts immediately.
+    pub fn set_election_timer(&self, is_running: bool) {
+        self.raft.runtime_config().elect(is_running);
     }
 
     /// Sends a heartbeat to all followers, unless the queue of the core is full.
@@ -65,10 +62,8 @@ impl Group {
         };
         let Some(acknowledged) = silence else {
             self.activity.quorum_check_start.set_now();
-            core.set_tick(self.activity.leader_message.elapsed() >= timing.election_max);
             return;
         };
-        core.set_tick(false);
         let checked = self.activity.quorum_check_start.elapsed();
         let silence = acknowledged.map_or(checked, |acknowledged| acknowledged.min(checked));
         let sends = sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);

@@ -1,32 +1,14 @@
 //! Pipelined append requests from a leader to one follower.
 //!
-//! openraft produces a stream of append requests and expects the responses in order. Two of its properties
-//! need care:
+//! openraft produces a stream of append requests and expects the responses in order. If the commit index advances and
+//! there are no new entries, it produces a request without entries (a commit-only request).
 //!
-//! - If the commit index advances and there are no new entries to send, openraft sends a request without
-//!   entries (a commit-only request).
-//! - openraft takes a response as an acknowledgement of *every* request up to the response's log id, even of
-//!   requests that were sent after the acknowledged one. The leader's lease starts when the newest
-//!   acknowledged request was sent.
-//!
-//! [`AppendWindow`] therefore does three things:
-//!
-//! - While the newest entry is unacknowledged, it takes the next request from openraft only if the log has further
-//!   entries. A commit-only request would delay the response to this entry (see below) by up to a round trip.
-//! - It holds a commit-only request [for a short time](super::send_times). Under write load, the next request with
-//!   entries also carries the commit index, which saves two messages per entry and follower.
-//! - It suppresses the response to an entry while a commit-only request for the same log id is held or in
-//!   flight. Otherwise openraft would take the response as an acknowledgement of the commit-only request,
-//!   too. The lease would then start with that request, although the follower may never have received it.
+//! [`AppendWindow`] holds such a request [for a short time](super::send_times). Under write load, the next request with
+//! entries also carries the commit index, which saves two messages per entry and follower:
 //!
 //! ```text
-//! sent               response   reported to openraft
-//! entry 7, entry 8
-//! commit 8 (held)
-//!                    7          yes: a request with entries follows
-//!                    8          no: the held request has the same log id
-//! entry 9                       (carries commit 8 and replaces the held request)
-//!                    9          yes
+//! from openraft   entry 7   commit 7   entry 8              commit 8
+//! sent            entry 7   (held)     entry 8, commit 7    (held) ... commit 8
 //! ```
 
 use std::collections::VecDeque;
@@ -37,7 +19,6 @@ use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::send_times::{LogPositions, SentEntries, SentPosition};
@@ -50,7 +31,7 @@ use kvorum_types::{NodeId, codec};
 /// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
 const WINDOW_BYTES: usize = 8 * 1024 * 1024;
 
-pub(crate) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(crate) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 struct InFlightRequest {
@@ -87,20 +68,13 @@ impl AppendWindow {
         self.in_flight.len() < transport::APPEND_WINDOW && self.in_flight_bytes < WINDOW_BYTES
     }
 
-    /// Returns the index that the log must reach before openraft is asked for another request, if any.
-    fn awaited_index(&self) -> Option<u64> {
-        Some(self.in_flight.back().filter(|newest| newest.entries > 0)?.last?.index + 1)
-    }
-
     /// Returns `request` if it must be sent now, and holds it otherwise. A previously held request is dropped
     /// in both cases, because `request` has at least the same commit index.
     fn offer(&mut self, request: AppendRequest) -> Option<AppendRequest> {
         // Don't hold any request until the follower has accepted one: openraft may use these requests to find
         // the last matching entry.
         let only_commits = self.matched && request.entries.is_empty() && request.prev_log_id.is_some();
-        // A held request suppresses the response to the last entry, which the commit of that entry may need.
-        let delays_commit = !self.in_flight.is_empty() && request.leader_commit != request.prev_log_id;
-        if only_commits && !delays_commit {
+        if only_commits {
             self.held = Some(request);
             return None;
         }
@@ -117,18 +91,10 @@ impl AppendWindow {
         self.sent = SentPosition { last_index, commit_index };
     }
 
-    /// Records a successful response to the oldest request. Returns whether to report the response to
-    /// openraft. This is false while a commit-only request for the same log id is held or in flight, because
-    /// openraft would take the response as an acknowledgement of that request, too.
-    fn record_acknowledged(&mut self) -> bool {
+    /// Records a successful response to the oldest request.
+    fn record_acknowledged(&mut self) {
         self.matched = true;
-        let Some(answered) = self.in_flight.pop_front() else { return true };
-        self.in_flight_bytes -= answered.size_bytes;
-        let later = match self.in_flight.front() {
-            Some(next) => (next.entries == 0).then_some(next.last),
-            None => self.held.as_ref().map(|held| held.prev_log_id),
-        };
-        later != Some(answered.last)
+        self.in_flight_bytes -= self.in_flight.pop_front().map_or(0, |answered| answered.size_bytes);
     }
 }
 
@@ -153,19 +119,6 @@ async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (Appe
     (request, permit)
 }
 
-/// Returns the next request, once the log has the entry at `awaited_index`. Cancel-safe.
-async fn next_request(
-    input: &mut (impl Stream<Item = AppendRequest> + Unpin),
-    last_index: &mut watch::Receiver<u64>,
-    awaited_index: Option<u64>,
-) -> Option<AppendRequest> {
-    if let Some(awaited) = awaited_index {
-        // An error means that the group has stopped, which also ends `input`.
-        let _ = last_index.wait_for(|last| *last >= awaited).await;
-    }
-    input.next().await
-}
-
 /// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
 /// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
 pub(crate) fn stream_appends<S>(
@@ -182,7 +135,7 @@ where
         let mut window = AppendWindow::default();
         let mut input_ended = false;
         let mut deadline = Instant::now() + stall;
-        let (mut held_since, mut last_index) = (Instant::now(), positions.last_index.clone());
+        let mut held_since = Instant::now();
         // Runs while the follower is spare.
         let mut batch = std::pin::pin!(Fuse::terminated());
         // Responses must be received while a large request waits, because they return the permits that it needs.
@@ -200,12 +153,12 @@ where
                     if let Some(limits) = acknowledged.and_then(|entries| positions.next_batch(follower, entries)) {
                         batch.set(positions.end_of_batch(limits, window.sent).fuse());
                     }
-                    if ended || window.record_acknowledged() {
-                        yield answer;
-                    }
                     if ended {
+                        yield answer;
                         return;
                     }
+                    window.record_acknowledged();
+                    yield answer;
                     continue;
                 }
                 () = &mut batch, if !batch.is_terminated() => None,
@@ -213,7 +166,7 @@ where
                     permit = Some(acquired);
                     Some(request)
                 }
-                request = next_request(&mut input, &mut last_index, window.awaited_index()), if takes_input => match request {
+                request = input.next(), if takes_input => match request {
                     Some(request) => {
                         let now = window.offer(request);
                         held_since = Instant::now();
@@ -258,9 +211,17 @@ pub(super) async fn send_within<T>(
     sent.map_err(|_| unreachable("the send queue is full"))?.map_err(unreachable)
 }
 
+/// Encodes a follower's response. A conflict loses its hint, so the leader uses a binary search for the last common entry.
+pub(crate) fn encode_response(response: openraft::raft::AppendResult<TypeConfig>) -> Vec<u8> {
+    let response: StreamAppendResult<TypeConfig> = response.map_err(Into::into);
+    codec::encode_message(&response)
+}
+
 fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
     let body = answer.map_err(unreachable)?;
-    codec::decode_message(&body, "an append response").map_err(unreachable)
+    let response: StreamAppendResult<TypeConfig> =
+        codec::decode_message(&body, "an append response").map_err(unreachable)?;
+    Ok(response.map_err(Into::into))
 }
 
 /// Converts an error to `Unreachable`, so that openraft waits before it retries. After a `Network` error it
@@ -304,24 +265,8 @@ mod tests {
     fn matched() -> AppendWindow {
         let mut window = AppendWindow::default();
         assert!(send(&mut window, request(0, 1, 0)));
-        assert!(window.record_acknowledged());
+        window.record_acknowledged();
         window
-    }
-
-    #[test]
-    fn only_new_entries_follow_an_unacknowledged_entry() {
-        let takes_request = |window: &AppendWindow, last_index: u64| {
-            let (_log, mut last_index) = watch::channel(last_index);
-            let mut input = futures::stream::iter([request(3, 0, 2)]);
-            next_request(&mut input, &mut last_index, window.awaited_index()).now_or_never().is_some()
-        };
-        let mut window = matched();
-        assert!(send(&mut window, request(1, 1, 1)) && send(&mut window, request(2, 1, 1)));
-        assert!(window.record_acknowledged());
-        assert!(!takes_request(&window, 3), "the commit of entry 2 would delay the response to entry 3");
-        assert!(takes_request(&window, 4));
-        assert!(window.record_acknowledged());
-        assert!(takes_request(&window, 3));
     }
 
     #[test]
@@ -348,50 +293,17 @@ mod tests {
         assert!(!send(&mut window, request(1, 0, 1)));
         assert!(send(&mut window, request(1, 1, 1)));
         assert!(window.held.is_none(), "the entries carry the commit");
-        assert!(window.record_acknowledged());
-    }
-
-    #[test]
-    fn a_response_is_suppressed_while_a_commit_for_the_same_entry_is_held() {
-        let mut window = matched();
-        assert!(send(&mut window, request(1, 1, 1)));
-        assert!(!send(&mut window, request(2, 0, 2)), "committed by the acknowledgement of another follower");
-        assert!(
-            !window.record_acknowledged(),
-            "openraft would take it as an acknowledgement of the held request too"
-        );
-        let held = window.held.take().expect("held");
-        window.record_sent(&held, 10, None);
-        assert!(window.record_acknowledged());
-    }
-
-    #[test]
-    fn an_earlier_commit_is_held_once_the_last_entry_is_acknowledged() {
-        let mut window = matched();
-        assert!(send(&mut window, request(1, 2, 1)));
-        assert!(window.record_acknowledged());
-        assert!(!send(&mut window, request(3, 0, 2)), "openraft has not processed the response yet");
-        assert!(!send(&mut window, request(3, 0, 3)));
-        assert_eq!(window.held.and_then(|held| held.leader_commit), Some(log_id(3)));
-    }
-
-    #[test]
-    fn a_commit_below_an_unacknowledged_entry_is_sent_at_once() {
-        let mut window = matched();
-        assert!(send(&mut window, request(1, 2, 1)));
-        assert!(send(&mut window, request(3, 0, 2)), "the last entry's commit may depend on its response");
-        assert!(!window.record_acknowledged());
-        assert!(window.record_acknowledged());
+        window.record_acknowledged();
         assert_eq!(window.in_flight_bytes, 0);
     }
 
     #[test]
-    fn a_response_followed_by_entries_is_reported() {
+    fn a_later_commit_replaces_the_held_one() {
         let mut window = matched();
-        assert!(send(&mut window, request(1, 1, 1)));
-        assert!(send(&mut window, request(2, 1, 1)));
+        assert!(send(&mut window, request(1, 2, 1)));
+        window.record_acknowledged();
+        assert!(!send(&mut window, request(3, 0, 2)), "openraft has not processed the response yet");
         assert!(!send(&mut window, request(3, 0, 3)));
-        assert!(window.record_acknowledged(), "the next in flight has a later log id");
-        assert!(!window.record_acknowledged());
+        assert_eq!(window.held.and_then(|held| held.leader_commit), Some(log_id(3)));
     }
 }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use parking_lot::Mutex;
 
+use super::append_stream::encode_response;
 use crate::registry::{GroupRegistry, request, stopped};
 use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError, HandlerResult};
 use crate::{LogId, TypeConfig, health, hibernation};
-use kvorum_types::codec;
 use kvorum_types::{Error, NodeId};
 
 impl FrameHandler for GroupRegistry {
@@ -69,10 +69,10 @@ impl FrameHandler for GroupRegistry {
         let answers = group.core().raft.stream_append(decoded).map(move |mut answer| {
             match (&mut answer, conflict.get()) {
                 (Ok(Ok(_)), _) => group.receive_from_leader(),
-                (Ok(Err(StreamAppendError::Conflict(id))), Some(probed)) => *id = *probed,
+                (Ok(Err(AppendError::Conflict { log_id, .. })), Some(probed)) => *log_id = *probed,
                 _ => {}
             }
-            answer.map(|result| Bytes::from(codec::encode_message(&result))).map_err(stopped)
+            answer.map(|result| Bytes::from(encode_response(result))).map_err(stopped)
         });
         let end = futures::stream::once(async move { failure.lock().take() })
             .filter_map(|error| futures::future::ready(error.map(Err)));

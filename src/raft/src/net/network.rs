@@ -13,7 +13,7 @@ use openraft::network::{
     stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
@@ -101,8 +101,10 @@ impl NetAppend<TypeConfig> for PeerNetwork {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(FrameKind::Append, &request, &option, RPCTypes::AppendEntries).await
+    ) -> AppendResult {
+        let response: StreamAppendResult<TypeConfig> =
+            self.call(FrameKind::Append, &request, &option, RPCTypes::AppendEntries).await?;
+        Ok(response.map_err(Into::into))
     }
 }
 
@@ -128,9 +130,8 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
 impl PeerNetwork {
     /// Waits for the first request, then opens an append stream and sends all requests through it.
     ///
-    /// The first request must be awaited even if the other node is down. openraft delays a retry by delaying
-    /// the first request of the new stream. If the stream failed without waiting for that request, openraft
-    /// would retry in a busy loop.
+    /// openraft also starts a stream if it has nothing to send. If this stream failed because the other node is down,
+    /// even a hibernating group would keep retrying.
     fn connect_and_append<'s, S>(
         &'s mut self,
         mut input: S,
@@ -159,7 +160,7 @@ impl PeerNetwork {
     /// If a follower has lost an acknowledged entry, openraft repeats the same request without a pause. It also sends
     /// no heartbeat while it gets responses, but only a heartbeat tells the follower about its loss.
     async fn delay_repeated_conflict(&mut self, answer: &AppendResult, delay: Duration) {
-        let Ok(Err(StreamAppendError::Conflict(missing))) = answer else {
+        let Ok(Err(AppendError::Conflict { log_id: missing, .. })) = answer else {
             self.last_conflict = None;
             return;
         };

@@ -16,8 +16,8 @@ use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, Shar
 pub use kvorum_raft_log::entry::Vote;
 
 /// A group's members, with the id of the entry that set them.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, EmptyNode>;
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, EmptyNode>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, openraft::Membership<NodeId, EmptyNode>>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, openraft::Membership<NodeId, EmptyNode>>;
 
 /// The applied position and state of a replica. Written in the same batch as the rows of each entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl AppliedRecord {
                 if is_joint {
                     kvorum_platform::reached("joint_voters_applied");
                 }
-                state.replicas_changing = is_joint || membership.learner_ids().next().is_some();
+                state.replicas_changing = is_joint || membership.non_write_voter_ids().next().is_some();
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(AppliedEntry::default())
             }

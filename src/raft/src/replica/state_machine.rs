@@ -41,7 +41,7 @@ const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
 /// A batch of this size is applied on a thread for blocking work.
 const BLOCKING_BYTES: u64 = 512 * 1024;
 
-pub type GroupSnapshot = openraft::Snapshot<LeaderId, NodeId, EmptyNode, SnapshotData>;
+pub type GroupSnapshot = openraft::Snapshot<LeaderId, openraft::Membership<NodeId, EmptyNode>, SnapshotData>;
 
 /// How far a replica has applied its log: the index of the last applied entry, and the timestamp of the last
 /// applied command. Both values only increase.

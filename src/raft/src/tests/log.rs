@@ -199,48 +199,6 @@ async fn the_log_of_a_new_group_starts_after_its_initial_position() {
 }
 
 #[tokio::test]
-async fn the_only_voter_must_be_alone_in_every_membership_that_may_be_in_effect() {
-    use std::collections::BTreeSet;
-
-    use openraft::Membership;
-    use openraft::impls::EntryPayload;
-
-    use crate::core::is_only_voter;
-    use crate::{AppliedRecord, StoredMembership};
-
-    let members = |voters: &[u64]| {
-        let voters: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
-        Membership::new_with_defaults(vec![voters], [])
-    };
-    // Each case: the applied membership, a later membership in the log (empty if there is none), and whether
-    // node 1 counts as the only voter.
-    let cases = [
-        (&[1][..], &[][..], true),
-        (&[1, 2, 3], &[], false),
-        (&[2], &[], false),
-        // The membership in the log is in effect even before it is committed.
-        (&[1], &[1, 2, 3], false),
-        // The membership in the log may be truncated later. The applied membership is then in effect again.
-        (&[1, 2, 3], &[1], false),
-        (&[1], &[1], true),
-    ];
-    for (applied, in_log, alone) in cases {
-        let engine = shared(MemoryEngine::new());
-        let mut store = LogStore::open(engine, new_writer(), ShardId(1), 1 << 20).expect("opens");
-        let mut entries = entries(1..40, 10);
-        if !in_log.is_empty() {
-            entries[30].payload = EntryPayload::Membership(members(in_log));
-        }
-        append(&mut store, entries).await.expect("appends");
-        let mut record = AppliedRecord::empty(ShardId(1));
-        record.last_log_id = Some(log_id(1, 5));
-        record.membership = StoredMembership::new(Some(log_id(1, 1)), members(applied));
-        let found = is_only_voter(NodeId(1), &record, &store.log()).expect("reads");
-        assert_eq!(found, alone, "{applied:?}, {in_log:?}");
-    }
-}
-
-#[tokio::test]
 async fn large_entries_of_all_groups_share_the_memory_for_applying() {
     let semaphore = ByteSemaphore::new(3 << 20);
     let mut readers = Vec::new();

@@ -50,6 +50,7 @@ async fn openrafts_suite_passes_on_disk() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run scripts/test --full"]
 async fn openrafts_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.expect("the suite passes");
 }

@@ -9,7 +9,7 @@ use kvorum_types::Error;
 /// The kind of a frame. The numbers are part of the network protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
 pub enum FrameKind {
-    /// One `AppendEntriesRequest`, answered with an `AppendEntriesResponse`. Used for heartbeats.
+    /// One `AppendEntriesRequest`, answered with a `StreamAppendResult`. Used for heartbeats.
     Append = 1,
     /// Opens a stream of append requests for a group. No body.
     AppendOpen = 2,

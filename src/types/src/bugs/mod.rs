@@ -87,8 +87,7 @@ bug_groups! {
     IN_DRIVERS {
         /// A replica acknowledges votes and log entries before they are synced.
         AcknowledgeBeforeSync,
-        /// A leader serves reads even if its lease has expired. A restarted replica votes immediately, even if a
-        /// lease that it granted before the restart is still valid.
+        /// A leader serves reads even if its lease has expired.
         LeaseReadWithoutGuards,
         /// A follower serves reads from its applied state without a read index.
         FollowerReadWithoutReadIndex,

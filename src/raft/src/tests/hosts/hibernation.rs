@@ -115,6 +115,22 @@ async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_election_timer_runs_unless_a_replica_hibernates() {
+    let (cluster, leader, _) = hibernating_cluster().await;
+    let all_timers_are = |is_running| {
+        let runs = |id: &NodeId| cluster.group(*id).core().raft.runtime_config().is_elect_enabled();
+        cluster.nodes.keys().all(|id| runs(id) == is_running)
+    };
+    eventually("all timers to stop", async || all_timers_are(false)).await;
+    eventually("all timers to run", async || {
+        leader.mark_used();
+        all_timers_are(true)
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_transfer_wakes_a_group() {
     let (cluster, leader, _) = hibernating_cluster().await;
     let next = followers(&cluster, &leader)[0];

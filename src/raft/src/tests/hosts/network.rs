@@ -7,7 +7,7 @@ use openraft::RaftNetworkFactory;
 use openraft::errors::RPCError;
 use openraft::impls::{EmptyNode, EntryPayload};
 use openraft::network::{NetStreamAppend, RPCOption};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use super::*;
 use crate::net::active_followers::ActiveFollowers;
@@ -74,8 +74,7 @@ async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
     cluster.stop().await;
 }
 
-/// openraft delays a retry by delaying the first request of the new stream. If a stream to an unreachable
-/// node failed before this request, openraft would retry in a busy loop.
+/// Otherwise, an idle group would keep retrying.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
     let cluster = Cluster::start(1, Timing::fast()).await;
@@ -128,7 +127,7 @@ async fn entries_are_deleted_only_when_others_replace_them() {
     append(10, first, &[2, 3, 4]).await.expect("appended");
 
     let answer = append(20, Some(id(20, 3)), &[4]).await;
-    assert!(matches!(answer, Err(StreamAppendError::Conflict(at)) if at == id(20, 3)), "{answer:?}");
+    assert!(matches!(answer, Err(AppendError::Conflict { log_id: at, .. }) if at == id(20, 3)), "{answer:?}");
     append(20, Some(id(10, 4)), &[]).await.expect("the probe has deleted nothing");
     append(20, Some(id(10, 2)), &[3]).await.expect("appended");
     append(20, Some(id(10, 4)), &[]).await.expect_err("the old entries are gone");
@@ -148,7 +147,7 @@ async fn only_a_repeated_conflict_is_delayed() {
         let option = RPCOption::new(Duration::from_secs(3600));
         let answers = sender.stream_append(futures::stream::iter([request]), option).await;
         let answer = answers.expect("a stream").next().await;
-        assert!(matches!(answer, Some(Ok(Err(StreamAppendError::Conflict(_))))), "{answer:?}");
+        assert!(matches!(answer, Some(Ok(Err(AppendError::Conflict { .. })))), "{answer:?}");
     };
     let (mut repeating, mut probing) = (sender_to(host, target).await, sender_to(host, target).await);
     conflict(&mut repeating, 100).await;

@@ -214,8 +214,7 @@ async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
-    // After a restart, the vote guard keeps a replica from voting until `election_max` has passed. With these
-    // long timeouts, neither the vote guard nor an election timeout expires during the test.
+    // With these timeouts, neither a lease nor an election timeout expires during the test.
     let patient = Timing {
         election_min: Duration::from_secs(100),
         election_max: Duration::from_secs(200),
@@ -229,10 +228,13 @@ async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
     cluster.converge().await;
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != group.node()).collect();
     let (restarted, asking) = (followers[0], followers[1]);
+    // Without the leader, no heartbeat renews the promise after the restart.
+    let leader = group.node();
+    drop(group);
+    cluster.stop_node(leader).await;
     cluster.stop_node(restarted).await;
     cluster.start_node(restarted).await;
     let replica = cluster.group(restarted);
-    assert!(replica.elect().await.expect_err("it must not campaign").message.contains("must not campaign"));
 
     let request = VoteRequest::new(
         openraft::Vote::new(token.term() + 10, asking),
@@ -241,20 +243,14 @@ async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
             log_id
         }),
     );
-    for kind in [FrameKind::Vote, FrameKind::PreVote] {
-        let answer = ask_vote(&cluster, asking, restarted, kind, &request).await;
-        match answer {
-            Err(CallError::Refused { error, .. }) => {
-                assert!(error.message.contains("does not vote"), "{error}");
-            }
-            other => panic!("the vote guard was not active: {other:?}"),
+    for (from, to) in [(asking, restarted), (restarted, asking)] {
+        for kind in [FrameKind::PreVote, FrameKind::Vote] {
+            let answer = ask_vote(&cluster, from, to, kind, &request).await.expect("answers");
+            let answer: openraft::raft::VoteResponse<crate::TypeConfig> =
+                codec::decode_message(&answer, "an answer").expect("decodes");
+            assert!(!answer.vote_granted, "node {to} has granted a {kind:?}");
         }
     }
-    // The other follower was not restarted. It replies, but refuses its vote during the leader's lease.
-    let answer = ask_vote(&cluster, restarted, asking, FrameKind::PreVote, &request).await.expect("answers");
-    let answer: openraft::raft::VoteResponse<crate::TypeConfig> =
-        codec::decode_message(&answer, "an answer").expect("decodes");
-    assert!(!answer.vote_granted);
     cluster.stop().await;
 }
 
