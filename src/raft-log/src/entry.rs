@@ -57,10 +57,12 @@ pub struct StoredEntry {
     pub end_position: u64,
 }
 
+/// The result of [`counted_bytes`] for an entry without a [`Payload`].
+pub const HEAD_BYTES: u64 = 32;
+
 /// Returns the approximate size of an entry on disk, from which [`StoredEntry::end_position`] is computed.
 /// The header is counted with a fixed size, so that the result is known before the entry is encoded.
 pub fn counted_bytes(entry: &LogEntry) -> u64 {
-    const HEAD_BYTES: u64 = 32;
     match &entry.payload {
         EntryPayload::Normal(payload) => HEAD_BYTES + payload.0.len() as u64,
         EntryPayload::Blank | EntryPayload::Membership(_) => HEAD_BYTES,

@@ -139,7 +139,7 @@ impl RaftCore {
                 Ok((machine, log_store, is_first_on_node))
             };
             let (machine, log_store, is_first_on_node) = env.run_blocking("opening a replica", open).await?;
-            let machine = machine.connect(&env.rows);
+            let machine = machine.connect(log_store.log(), &env.rows);
             let (replica, log) = (machine.replica(), log_store.log());
             log.cache_budget.get_or_init(|| env.log_caches.clone());
             log.large_applies.get_or_init(|| env.large_applies.clone());

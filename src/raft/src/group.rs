@@ -177,7 +177,7 @@ impl Group {
     /// # Why the lease is safe
     ///
     /// Assume that a quorum has acknowledged messages that this leader *sent* no earlier than time t. When a
-    /// replica of this quorum received its message, it promised not to vote for another candidate until
+    /// replica of this quorum received its message, it promised not to vote for another node until
     /// `election_max` has passed. After a restart, openraft renews that promise for a whole lease. Any other
     /// leader needs a vote from one of these replicas, so none can be elected before t + `election_max` on
     /// their clocks.

@@ -117,7 +117,9 @@ impl Group {
         };
         let answers_heartbeats = |node: &NodeId| {
             let sent = metrics.heartbeat.as_ref().and_then(|all| all.get(node)?.as_ref());
+            // The reply to a heartbeat doesn't wait for the follower's disk.
             sent.is_some_and(|sent| sent.elapsed() < limit)
+                && pulses.get(node).is_none_or(|pulse| pulse.stores_entries)
         };
         let expects_no_answers = self.is_hibernating() || self.activity.quorum_check_start.elapsed() < limit;
         let has_pulse = |node: &NodeId| pulses.get(node).is_some_and(|pulse| pulse.stores_entries);

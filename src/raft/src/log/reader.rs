@@ -5,16 +5,17 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use futures::Stream;
-use openraft::OptionalSend;
-use openraft::storage::RaftLogReader;
+use openraft::storage::{EntryResponder, RaftLogReader};
+use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 
 use super::cache::{LogCache, LogCacheBudget};
 use crate::TypeConfig;
 use crate::replica::records::{AppliedRecord, Vote};
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
-use kvorum_raft_log::entry::{self, LogEntry, LogId};
+use kvorum_raft_log::entry::{self, LogEntry, LogId, Payload};
 use kvorum_raft_log::{LogChange, LogSummary, SegmentLog};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
@@ -200,6 +201,45 @@ impl Log {
         Some(self.large_applies.get()?.acquire(size_bytes.min(MAX_READ_BYTES)).await)
     }
 
+    /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
+    fn placeholder(&self, index: u64) -> Result<LogEntry> {
+        let empty = EntryPayload::Normal(Payload(Bytes::new()));
+        // The positions usually show that the entry has a payload, so it need not be read.
+        if let Some(start) = index.checked_sub(1).and_then(|before| self.position(before))
+            && self.position(index) > Some(start + entry::HEAD_BYTES)
+            && let Some(log_id) = self.id_at(index)
+        {
+            return Ok(LogEntry { log_id, payload: empty });
+        }
+        let mut entry = self.read(index, index + 1, READ_BYTES)?.pop().ok_or_else(|| self.hole(index))?;
+        if matches!(entry.payload, EntryPayload::Normal(_)) {
+            entry.payload = empty;
+        }
+        Ok(entry)
+    }
+
+    /// Replaces consecutive placeholders with their entries. Reads more entries only as the stream is consumed, so that
+    /// a long range never has to fit in memory.
+    pub(crate) fn with_payloads(
+        &self,
+        placeholders: Vec<EntryResponder<TypeConfig>>,
+    ) -> impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Send {
+        async_stream::try_stream! {
+            let end = placeholders.last().map_or(0, |(last, _)| last.log_id.index + 1);
+            let (mut entries, mut permit) = (Vec::new().into_iter(), None);
+            for (LogEntry { log_id, .. }, responder) in placeholders {
+                if entries.len() == 0 {
+                    drop(permit.take());
+                    permit = self.reserve_for_apply(log_id.index, end).await;
+                    entries = self.read(log_id.index, end, READ_BYTES).map_err(io::Error::other)?.into_iter();
+                }
+                let entry = entries.next().filter(|entry| entry.log_id == log_id);
+                let entry = entry.ok_or_else(|| io::Error::other(self.hole(log_id.index)))?;
+                yield (entry, responder);
+            }
+        }
+    }
+
     pub(crate) fn flushed(&self, sequence: u64) {
         let cache = &mut self.state.lock().cache;
         cache.flushed(sequence);
@@ -308,8 +348,10 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.0.read(start, end, READ_BYTES).map_err(io::Error::other)
     }
 
-    /// Reads more entries only as the stream is consumed, so that a long range never has to fit in memory. The
-    /// state machine is the only consumer. It applies a large entry before it asks for the next one.
+    /// Returns placeholders: the entries with empty payloads, which can't be applied.
+    ///
+    /// openraft uses this stream only for the state machine, and collects all of it first. A replica's whole backlog
+    /// would then be in memory. So the state machine reads the payloads itself, with `Log::with_payloads`.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -317,18 +359,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let log = self.0.clone();
-        let (mut next, end) = bounds_of(&range);
-        async_stream::try_stream! {
-            while next < end {
-                let _permit = log.reserve_for_apply(next, end).await;
-                let entries = log.read(next, end, READ_BYTES).map_err(io::Error::other)?;
-                let Some(last) = entries.last() else { break };
-                next = last.log_id.index + 1;
-                for entry in entries {
-                    yield entry;
-                }
-            }
-        }
+        let (log, (start, end)) = (&self.0, bounds_of(&range));
+        let retained = log.bounds().map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));
+        futures::stream::iter(retained.map(|index| log.placeholder(index).map_err(io::Error::other)))
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::impls::EmptyNode;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -24,6 +24,7 @@ use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::write_timer::WriteTimer;
 use crate::keys::RecordKind;
+use crate::log::reader::Log;
 use crate::log::writer::LogWriter;
 use crate::task;
 use crate::{ApplyResponse, TypeConfig};
@@ -261,6 +262,8 @@ pub struct ReplicaStateMachine {
     rows: Arc<RowCoordination>,
     /// Closed when the left neighbour absorbs this replica.
     fence: Arc<ReplicaFence>,
+    /// The source of the payloads while Raft runs. Without it, the caller of `apply` provides complete entries.
+    log: Option<Arc<Log>>,
     /// Whether to reject entries that don't directly follow the last applied one.
     without_gaps: bool,
     /// Cancelled when the state machine and its clones are dropped. After that, nothing writes the replica's rows.
@@ -285,15 +288,21 @@ impl ReplicaStateMachine {
             writer,
             rows: Arc::default(),
             fence: Arc::default(),
+            log: None,
             without_gaps: true,
             _dropped_guard: Arc::new(dropped.clone().drop_guard()),
             dropped,
         })
     }
 
-    /// Connects the replica to the other replicas of its node.
-    pub(crate) fn connect(self, rows: &Arc<RowCoordination>) -> Self {
-        Self { rows: Arc::clone(rows), fence: rows.absorbed.fence(self.replica.group), ..self }
+    /// Connects the replica to its log, and to the other replicas of its node.
+    pub(crate) fn connect(self, log: Arc<Log>, rows: &Arc<RowCoordination>) -> Self {
+        Self {
+            log: Some(log),
+            rows: Arc::clone(rows),
+            fence: rows.absorbed.fence(self.replica.group),
+            ..self
+        }
     }
 
     /// Accepts gaps between entries, which openraft's test suite produces.
@@ -490,10 +499,14 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
         Ok((applied.last_log_id, applied.membership.clone()))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut entries = std::pin::pin!(match &self.log {
+            Some(log) => log.with_payloads(entries.try_collect().await?).left_stream().fuse(),
+            None => entries.right_stream().fuse(),
+        });
         while let Some(first) = entries.next().await {
             let first = first?;
             let mut bytes = counted_bytes(&first.0);

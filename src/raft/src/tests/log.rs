@@ -1,10 +1,10 @@
-//! Tests of the Raft log: syncs and failures of the log writer, reads, sizes, gaps, and memberships.
+//! Tests of the Raft log: syncs and failures of the log writer, reads, sizes and gaps.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::{FutureExt, TryStreamExt};
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use super::crash_engine::{CrashEngine, FAILED_SYNC};
@@ -129,7 +129,11 @@ async fn reads_for_replication_are_bounded_but_streams_are_not() {
         assert_eq!(one, all[29..]);
         let whole = reader.try_get_log_entries(2..).await.expect("reads");
         assert_eq!(whole, all[2..]);
-        let streamed: Vec<LogEntry> = reader.entries_stream(1..28).await.try_collect().await.expect("reads");
+        let (log, backlog) = (store.log(), placeholders(&mut reader, 1..28).await);
+        let backlog_bytes: u64 = backlog.iter().map(|(entry, _)| counted_bytes(entry)).sum();
+        assert!(backlog_bytes < 10_000, "openraft holds {backlog_bytes} bytes before it applies anything");
+        let streamed: Vec<LogEntry> =
+            log.with_payloads(backlog).map_ok(|(entry, _)| entry).try_collect().await.expect("reads");
         assert_eq!(streamed, all[1..28]);
         append(&mut store, entries(30..31, 3_000_000)).await.expect("is flushed");
         let large = reader.limited_get_log_entries(30, 31).await.expect("reads");
@@ -198,6 +202,14 @@ async fn the_log_of_a_new_group_starts_after_its_initial_position() {
     assert_eq!(create_groups(engine.as_ref(), &[nobody]).expect_err("no replicas").kind, ErrorKind::Invalid);
 }
 
+/// Reads a range as openraft does before it applies the entries.
+async fn placeholders(
+    reader: &mut impl RaftLogReader<TypeConfig>,
+    range: std::ops::Range<u64>,
+) -> Vec<EntryResponder<TypeConfig>> {
+    reader.entries_stream(range).await.map_ok(|entry| (entry, None)).try_collect().await.expect("reads")
+}
+
 #[tokio::test]
 async fn large_entries_of_all_groups_share_the_memory_for_applying() {
     let semaphore = ByteSemaphore::new(3 << 20);
@@ -210,7 +222,8 @@ async fn large_entries_of_all_groups_share_the_memory_for_applying() {
     }
     let mut streams = Vec::new();
     for reader in &mut readers {
-        streams.push(Box::pin(reader.entries_stream(0..1).await));
+        let backlog = placeholders(reader, 0..1).await;
+        streams.push(Box::pin(reader.0.with_payloads(backlog)));
     }
     let mut next =
         |at: usize| streams[at].try_next().now_or_never().map(|read| read.expect("read").is_some());
