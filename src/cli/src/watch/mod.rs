@@ -5,6 +5,7 @@ mod exec;
 mod print;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::str::FromStr;
@@ -390,7 +391,7 @@ impl Watcher<'_> {
         if self.is_file && self.exec.is_none() {
             // Sync the file first. Otherwise, a power failure could lose lines whose events have been
             // acknowledged.
-            rustix::fs::fdatasync(io::stdout()).map_err(io::Error::from)?;
+            File::from(io::stdout().as_fd().try_clone_to_owned()?).sync_data()?;
         }
         match consumer.acknowledge(&cursor).await {
             // Continue: the next acknowledgement also acknowledges these events.
