@@ -3,8 +3,12 @@ FROM rust:1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# For `kvorum --version`: --build-arg KVORUM_COMMIT="$(git rev-parse --short=8 HEAD)"
+ARG KVORUM_COMMIT=unknown
+# On arm64, support kernels with pages of up to 64 KiB.
+ENV AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --release --bin kvorum && install -s target/release/kvorum /usr/bin/kvorum
+    cargo build --locked --release --package kvorum --bin kvorum && install -s target/release/kvorum /usr/bin/kvorum
 
 FROM debian:bookworm-slim
 # The certificates are for backups to object storage.
