@@ -7,11 +7,9 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target_dir=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TARGET_DIR=$target_dir
 
-# The packages to build, test and lint: all except the protobuf generator and the benchmark.
-# All scripts except the demo use the same selection, so that they share one build of the dependencies.
+# The packages to build, test and lint. They share one build with a plain `cargo build`: see tests/workspace-hack.
 # shellcheck disable=SC2034 # Used by the scripts.
-workspace=(--workspace --exclude kvorum-bench --exclude kvorum-proto-generator
-  --features "kvorum-examples/embedded kvorum-examples/sqlite kvorum-examples/testing")
+workspace=(--workspace --all-features)
 
 # The path of the kvorum command that cargo builds.
 # shellcheck disable=SC2034 # Used by the scripts.
@@ -26,6 +24,37 @@ say() {
 fail() {
   printf 'error: %s\n' "$*" >&2
   exit 1
+}
+
+skipped=()
+# skip WHAT: records that something can't run on this machine, and why.
+skip() {
+  skipped+=("$1")
+  echo "skipped: $1"
+}
+
+# report_success WHAT: prints the last lines of a successful run, with everything that was skipped.
+report_success() {
+  if [ ${#skipped[@]} -eq 0 ]; then
+    say "All $1 passed in $SECONDS s"
+  else
+    say "The $1 that ran have passed in $SECONDS s. These were SKIPPED:"
+    printf '  %s\n' "${skipped[@]}"
+  fi
+}
+
+# Text that a program contains only if it has failpoints or injected bugs.
+test_hooks=(KVORUM_FAILPOINT KVORUM_DELAY KVORUM_PANIC_KEY KVORUM_IGNORE_REMOVALS "running with an injected bug")
+
+# check_release FILE: exits if this kvorum program has failpoints or injected bugs.
+check_release() {
+  local version hook
+  version=$(with_rocksdb "$1" --version)
+  if grep -E 'failpoints|injected-bugs' <<<"$version"; then fail "$1 is not a release: build it with scripts/release"; fi
+  for hook in "${test_hooks[@]}"; do
+    if grep -qF "$hook" "$1"; then fail "$1 is not a release, because it contains \"$hook\""; fi
+  done
+  echo "$1 has no failpoints and no injected bugs"
 }
 
 # measured_commit: prints the current commit. Fails if the code has uncommitted changes, because results would then be

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
 fn kvorum() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvorum"));
+    let mut command = Command::new(kvorum_test_support::build_dir().join("kvorum"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVORUM_")) {
         command.env_remove(name);
     }
@@ -29,6 +29,21 @@ fn rejected(arguments: &[&str]) -> String {
 fn unused_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.local_addr().expect("an address").to_string()
+}
+
+#[test]
+fn the_version_names_the_commit_and_the_features() {
+    let text = String::from_utf8(run(&["--version"]).stdout).expect("text");
+    let [version, commit, features] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
+    assert_eq!(version, concat!("kvorum ", env!("CARGO_PKG_VERSION")));
+    assert!(features.starts_with("features: etcd, temporal, console"), "{features}");
+    assert_eq!(features.ends_with("failpoints, injected-bugs"), kvorum_types::bugs::ARE_INCLUDED);
+
+    let head = Command::new("git").args(["rev-parse", "--short=8", "HEAD"]).output().ok();
+    let head = head.filter(|git| git.status.success()).map_or(b"unknown".to_vec(), |git| git.stdout);
+    let head = String::from_utf8(head).expect("text");
+    let expected = option_env!("KVORUM_COMMIT").unwrap_or(head.trim());
+    assert_eq!(commit.trim_end_matches("-modified"), format!("commit: {expected}"));
 }
 
 const COMMANDS: [&str; 25] = [

@@ -41,12 +41,22 @@ jobs:
           rustup component add rustfmt clippy
           echo "CARGO_TARGET_DIR=$PWD/target" >>"$GITHUB_ENV"
       - uses: Swatinem/rust-cache@v2
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny,cargo-nextest
       - name: Checks and tests
         if: env.FULL == 'false'
         run: .ci/run
-      - name: All tests
+      - name: Install micromamba, which installs Kubernetes, Vault, CoreDNS and MinIO
         if: env.FULL == 'true'
-        run: scripts/test --full
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+      - name: All checks and tests, with new seeds
+        if: env.FULL == 'true'
+        run: .ci/run --full
       - name: Keep the reports of the runs with faults
         if: failure()
         uses: actions/upload-artifact@v4

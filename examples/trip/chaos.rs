@@ -97,8 +97,8 @@ impl Processes {
             workers.push(ChildProcess::new(format!("worker-{number}"), &program, &config.dir, args));
         }
         if let Some(python) = &config.python {
-            let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/saga_worker.py");
-            let mut args = vec![script.display().to_string(), "--stop-on-stdin-eof".to_owned()];
+            let script = include_str!("../python/saga_worker.py");
+            let mut args = vec!["-c".to_owned(), script.to_owned(), "--stop-on-stdin-eof".to_owned()];
             args.extend(["--queue".to_owned(), RunNames::new(&config.run).mail_queue()]);
             args.extend(["--file".to_owned(), config.mail().display().to_string()]);
             args.extend(config.endpoints.clone());

@@ -75,9 +75,6 @@ struct Args {
     #[arg(long, value_name = "NAME,...", num_args = 0..=1, default_missing_value = "all",
         conflicts_with_all = ["workload", "nemesis", "all", "check", "list"])]
     bugs: Option<String>,
-    /// The kvorum executable with injected bugs, built with the feature sim-bugs
-    #[arg(long, value_name = "FILE", env = "KVORUM_BUGGY_BIN", default_value = "target/jepsen-bugs/kvorum")]
-    buggy_server: PathBuf,
     /// List workloads, faults and injected bugs, and show what is unavailable on this machine
     #[arg(long)]
     list: bool,
@@ -319,7 +316,6 @@ fn buggy_run(
 ) -> Result<TestRun> {
     let mut args = args.clone();
     args.nemesis = Some(hunt.nemeses.to_owned());
-    args.server = args.buggy_server.clone();
     // Remove the variable that selects a bug, because the user may have set it. A control run must not have
     // any bug.
     args.environment.retain(|(name, _)| name != BUG_VARIABLE);

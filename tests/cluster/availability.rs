@@ -33,6 +33,7 @@ async fn error_kind<T: std::fmt::Debug>(call: impl Future<Output = kvorum::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn calls_fail_without_a_quorum_and_succeed_after_it_returns() {
     let mut cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;

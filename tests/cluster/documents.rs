@@ -162,6 +162,7 @@ async fn the_commands_in_the_guide_print_what_it_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows() {
     let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| check(part(OPERATIONS, OPERATIONS_TESTED)))
@@ -176,6 +177,7 @@ async fn the_commands_for_users_and_backups_print_what_their_documents_show() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_commands_for_leases_and_etcd_print_what_their_documents_show() {
     let tools = crate::etcd::programs();
     let _machine = share_machine().await;

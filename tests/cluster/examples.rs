@@ -4,13 +4,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, share_machine};
+use kvorum_test_support::build_dir;
 
-pub fn build_dir() -> PathBuf {
-    let own = std::env::current_exe().expect("this program's path");
-    let deps = own.parent().expect("a directory");
-    deps.parent().expect("target/debug").to_owned()
-}
+use crate::support::{Cluster, share_machine};
 
 pub fn output(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?} can't be started: {error}"));
@@ -24,7 +20,7 @@ pub fn rust_example(name: &str) -> Command {
     assert!(
         path.exists(),
         "{} does not exist: `scripts/test` builds the examples; before `cargo test --test cluster`, run \
-         `cargo build --package kvorum-examples --examples --all-features`",
+         `cargo build --workspace --all-features --examples`",
         path.display()
     );
     Command::new(path)
@@ -98,7 +94,7 @@ async fn trips_are_consistent_while_processes_are_killed() {
     // The example starts its own nodes, so wait until no other test runs a cluster.
     let _machine = share_machine().await;
     let mut trip = trips(150);
-    trip.args(["--kill", "--kvorum", env!("CARGO_BIN_EXE_kvorum")]);
+    trip.args(["--kill", "--kvorum"]).arg(build_dir().join("kvorum"));
     let text = tokio::task::spawn_blocking(move || output(&mut trip)).await.expect("no panic");
     assert!(text.contains("\n150 trips in ") && text.ends_with("the audit passed\n"), "{text}");
     assert!(!text.contains(", 0 nodes"), "no node was killed: {text}");
@@ -140,6 +136,8 @@ pub fn python(requirements: &Path) -> PathBuf {
     lock.lock().expect("locked");
     let (venv, installed_marker) = (dir.join("venv"), dir.join("installed"));
     let python = venv.join("bin/python");
+    // The scripts of a virtual environment contain its path, so it can't be moved.
+    let required = format!("{}\n{required}", venv.display());
     if fs::read_to_string(&installed_marker).is_ok_and(|installed| installed == required) && python.exists() {
         return python;
     }

@@ -92,7 +92,8 @@ pub fn reserve_address() -> (String, UdpSocket) {
 /// Returns the `kvorum` command without settings from the environment. `KVORUM_TEST_BIN` selects another build.
 pub fn kvorum() -> Command {
     let program = std::env::var_os("KVORUM_TEST_BIN");
-    let mut command = Command::new(program.unwrap_or_else(|| env!("CARGO_BIN_EXE_kvorum").into()));
+    let mut command =
+        Command::new(program.unwrap_or_else(|| kvorum_test_support::build_dir().join("kvorum").into()));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVORUM_") && name != "KVORUM_LOG")
     {
         command.env_remove(name);

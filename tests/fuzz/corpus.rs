@@ -3,7 +3,7 @@
 #[test]
 fn no_input_of_the_corpus_makes_a_decoder_panic() {
     for (name, decode) in kvorum_fuzz::TARGETS {
-        let path = format!("{}/corpus/{name}.hex", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("corpus/{name}.hex");
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         let results: Vec<bool> =
             text.lines().map(|line| decode(&hex::decode(line).expect("hexadecimal"))).collect();

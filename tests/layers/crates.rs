@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::libraries::dependencies;
-use crate::{assert_none, read, root};
+use crate::{assert_none, read, root, sources};
 
 /// Crates that use no clocks, randomness, I/O or metrics.
 pub(crate) const PURE: [&str; 10] = [
@@ -84,6 +84,26 @@ fn crates_depend_only_on_crates_above_them_in_the_table() {
     assert_eq!(in_table, crates, "the table of crates and the crates in src differ");
     let check = |name: &String| violations(&rows, name, &read(&format!("src/{name}/Cargo.toml")));
     assert_none(&crates.iter().flat_map(check).collect::<Vec<_>>());
+}
+
+/// Otherwise, these tests would never run.
+#[test]
+fn crates_without_a_test_build_list_their_modules_with_tests() {
+    for name in crate_names() {
+        let manifest = read(&format!("src/{name}/Cargo.toml"));
+        if !manifest.contains("\ntest = false") {
+            continue;
+        }
+        for source in sources(&format!("src/{name}/src"), "rs") {
+            let has_tests =
+                ["#[test]", "#[tokio::test", "stored!("].iter().any(|mark| source.text.contains(mark));
+            let entry = format!("path = \"{}\"", source.path.replacen(&format!("src/{name}/"), "", 1));
+            assert!(
+                !has_tests || manifest.contains(&entry),
+                "the crate {name} needs a [[test]] with {entry}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -10,7 +10,9 @@ const MAX_LINES: usize = 600;
 /// without the extension.
 pub(crate) fn test_modules(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
-    for source in sources {
+    // Parsing is slow, and most files declare no module with its own file.
+    let declares_module = |line: &str| line.contains("mod ") && line.contains(';');
+    for source in sources.iter().filter(|source| source.text.lines().any(declares_module)) {
         let file = syn::parse_file(&source.text)
             .unwrap_or_else(|error| panic!("{} can't be parsed: {error}", source.path));
         let stem = source.path.trim_end_matches(".rs");

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the project's root. It is two levels above `src/types`, whose manifest contains this test.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the project's root")
+    Path::new("../..").canonicalize().expect("the project's root")
 }
 
 /// A file of the project. Its path is relative to the root.

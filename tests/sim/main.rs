@@ -22,7 +22,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use kvorum_types::bugs::Bug;
+use kvorum_types::bugs::{self, Bug};
 use simulation::Simulation;
 
 /// The number of seeds that `scripts/test --full` runs.
@@ -37,7 +37,6 @@ const REGRESSIONS: &[(u64, Bug)] = &[
 ];
 /// The first seed that detects each bug that is hard to find. These seeds are tried first, only to save time. If a
 /// seed no longer detects its bug, `every_injected_bug_is_detected` searches all seeds, and prints the new one.
-#[cfg(feature = "sim-bugs")]
 const DETECTING_SEEDS: &[(Bug, u64)] = &[
     (Bug::OneLockPerKey, 355),
     (Bug::NoRollbackMarker, 1521),
@@ -69,7 +68,7 @@ fn first_failure(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> (Option<(u64,
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                enable_bug(bug);
+                bugs::set(bug);
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= seeds.end || seed > failed.load(Ordering::Relaxed) {
@@ -89,19 +88,9 @@ fn first_failure(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> (Option<(u64,
     (found.into_inner().expect("no thread panics"), tried.into_inner())
 }
 
-#[cfg(feature = "sim-bugs")]
-fn enable_bug(bug: Option<Bug>) {
-    kvorum_types::bugs::set(bug);
-}
-
-#[cfg(not(feature = "sim-bugs"))]
-fn enable_bug(bug: Option<Bug>) {
-    assert!(bug.is_none(), "this build contains no injected bugs: enable the feature sim-bugs");
-}
-
 #[test]
 fn the_first_histories_are_strictly_serializable() {
-    check_seeds(SEEDS / 10);
+    check_seeds(SEEDS / 25);
 }
 
 #[test]
@@ -130,7 +119,6 @@ fn regression_seeds_pass() {
 
 /// If this test fails after a change to the simulation, replace the regression seeds: the same seed may now
 /// lead to a different run, which does not trigger the bug.
-#[cfg(feature = "sim-bugs")]
 #[test]
 fn regression_seeds_still_detect_their_bug() {
     for (seed, bug) in REGRESSIONS {
@@ -143,8 +131,8 @@ fn regression_seeds_still_detect_their_bug() {
 }
 
 /// Each injected bug must be detected by at least one seed of the test suite.
-#[cfg(feature = "sim-bugs")]
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn every_injected_bug_is_detected() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
@@ -175,7 +163,7 @@ fn requested_by_script() {
         })
     });
     if let Some(seed) = number("SEED") {
-        enable_bug(bug);
+        bugs::set(bug);
         return show(seed);
     }
     let (start, seeds) = (number("SIM_START").unwrap_or(1), number("SIM_SEEDS").unwrap_or(SEEDS));

@@ -285,9 +285,7 @@ mod tests {
         let path = home.path().join("log");
         fs::write(&path, b"what was written").unwrap();
         let reserve = ["-n", "-l", "1048576", &path.to_string_lossy()];
-        if let Err(reason) = run("fallocate", &reserve) {
-            return crate::skip_test(&reason.to_string());
-        }
+        run("fallocate", &reserve).unwrap();
         assert!(fs::metadata(&path).unwrap().blocks() * 512 >= 1 << 20);
         release_reserved(home.path()).unwrap();
         assert!(fs::metadata(&path).unwrap().blocks() * 512 <= BLOCK_BYTES);
@@ -295,17 +293,12 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_can_be_filled_completely_and_freed() {
-        let capabilities = crate::Capabilities::detect();
-        if let Err(reason) = capabilities.disks {
-            return crate::skip_test(&reason);
-        }
+    #[ignore = "needs root: run scripts/test"]
+    fn as_root_a_small_disk_can_be_filled_completely_and_freed() {
+        crate::Capabilities::detect().disks.unwrap();
         let home = tempfile::tempdir().unwrap();
         let disk =
-            match Disk::make(DiskKind::Small { mebibytes: 16 }, home.path(), 90, &CleanupManifest::none()) {
-                Ok(disk) => disk,
-                Err(error) => return crate::skip_test(&error.to_string()),
-            };
+            Disk::make(DiskKind::Small { mebibytes: 16 }, home.path(), 90, &CleanupManifest::none()).unwrap();
         fs::create_dir(disk.data()).unwrap();
         let file = disk.data().join("log");
         disk.fill().unwrap();

@@ -202,13 +202,3 @@ impl TestCluster {
         self.requests.write().await
     }
 }
-
-/// Reports that a test is skipped because it cannot run on this machine. Panics on CI (`CI=true`) if the user
-/// is root: root can run all tests, and CI must not skip any.
-#[cfg(test)]
-pub(crate) fn skip_test(reason: &str) {
-    let is_required =
-        rustix::process::geteuid().is_root() && std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!is_required, "this test must not be skipped here: {reason}");
-    eprintln!("skipped: {reason}");
-}

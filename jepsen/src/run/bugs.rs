@@ -1,6 +1,6 @@
 //! Bugs that can be injected into the server, and the runs that must find them.
 //!
-//! These runs prove that the tests are able to find bugs. A server built with the feature `sim-bugs` has the
+//! These runs prove that the tests are able to find bugs. A development build of the server has the
 //! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Three bugs have no
 //! such effect, so the monitors must find them. Other findings, such as replicas that differ, do
 //! not count. Control runs use the same server without a bug, and must be valid.

@@ -12,7 +12,7 @@ use kvorum_jepsen::check::{self, CheckOptions, CheckResult, Validity, WORKLOADS}
 use kvorum_jepsen::history::{History, edn, jsonl};
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/histories")
+    PathBuf::from("tests/histories")
 }
 
 /// Returns the name and history of each file of a workload.

@@ -172,9 +172,6 @@ impl Manifest {
 mod tests {
     #[test]
     fn the_format_is_unchanged() {
-        kvorum_test_support::formats::check_json::<super::Manifest>(
-            env!("CARGO_MANIFEST_DIR"),
-            "manifest-file",
-        );
+        kvorum_test_support::formats::check_json::<super::Manifest>("manifest-file");
     }
 }

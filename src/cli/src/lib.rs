@@ -24,14 +24,17 @@ mod records;
 mod saga;
 mod serve;
 mod txn;
+mod version;
 mod watch;
+
+pub use version::BuildInfo;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind as UsageKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tracing::{Instrument, Span};
 
 use context::CliContext;
@@ -152,8 +155,9 @@ enum Command {
 }
 
 /// Runs the command in the process's arguments, and returns its exit code.
-pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+pub fn main(build: BuildInfo) -> ExitCode {
+    let matches = Cli::command().version(&*build.describe().leak()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage_error(&error),
     };

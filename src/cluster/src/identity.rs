@@ -221,9 +221,6 @@ mod tests {
 
     #[test]
     fn the_format_is_unchanged() {
-        kvorum_test_support::formats::check_json::<super::IdentityFile>(
-            env!("CARGO_MANIFEST_DIR"),
-            "identity-file",
-        );
+        kvorum_test_support::formats::check_json::<super::IdentityFile>("identity-file");
     }
 }

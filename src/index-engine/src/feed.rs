@@ -55,6 +55,7 @@ pub struct ChangeFeeds {
 }
 
 impl ChangeFeeds {
+    /// Creates an empty set of feeds. The projectors' own subscriptions are charged to `account`.
     pub fn new(account: MemoryAccount) -> Self {
         Self { by_prefix: Mutex::default(), account }
     }
@@ -123,7 +124,7 @@ impl ChangeFeed {
 }
 
 /// Raises the timestamp that a task should reach. Wakes the task only if `ts` is later.
-pub(super) fn raise(target: &watch::Sender<Timestamp>, ts: Timestamp) {
+pub(crate) fn raise(target: &watch::Sender<Timestamp>, ts: Timestamp) {
     target.send_if_modified(|target| std::mem::replace(target, ts.max(*target)) < ts);
 }
 
@@ -195,7 +196,7 @@ fn position_of(delivery: &Delivery) -> Option<Timestamp> {
 }
 
 /// Returns the approximate size of an event in memory.
-pub(super) fn event_bytes(delivery: &Delivery) -> usize {
+pub(crate) fn event_bytes(delivery: &Delivery) -> usize {
     size_of::<Delivery>()
         + match &delivery.event {
             ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),

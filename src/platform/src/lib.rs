@@ -1,7 +1,7 @@
 //! The parts of the operating system that nodes and clients use: sockets, files, threads and the wall clock.
 //!
-//! A [`Simulator`] can replace them. Without the cargo feature `sim`, [`simulator`] is the constant `None`, so the
-//! compiler removes the other branch of each function.
+//! A [`Simulator`] can replace them. In a release build, or without the cargo feature `sim`, [`simulator`] is the
+//! constant `None`, so the compiler removes the other branch of each function.
 //!
 //! Monotonic clocks, timers and random numbers are not here: the simulation replaces them below the standard library.
 
@@ -20,6 +20,9 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 
 pub use thread::spawn_blocking;
+
+/// Whether this build contains failpoints. A release build has none.
+pub const HAS_FAILPOINTS: bool = cfg!(debug_assertions);
 
 /// A simulated operating system. Each method acts for the simulated process that is running.
 pub trait Simulator: Sync {
@@ -47,15 +50,16 @@ thread_local! {
 #[cfg(feature = "sim")]
 pub fn install(simulator: &'static dyn Simulator) {
     SIMULATOR.set(Some(simulator));
+    assert!(self::simulator().is_some(), "a release build can't be simulated: use the profile `optimised`");
 }
 
-#[cfg(feature = "sim")]
+#[cfg(all(feature = "sim", debug_assertions))]
 #[inline]
 pub fn simulator() -> Option<&'static dyn Simulator> {
     SIMULATOR.get()
 }
 
-#[cfg(not(feature = "sim"))]
+#[cfg(not(all(feature = "sim", debug_assertions)))]
 #[inline]
 pub fn simulator() -> Option<&'static dyn Simulator> {
     None
@@ -90,7 +94,7 @@ pub fn tunable(name: &'static str, default: u64) -> u64 {
 pub fn reached(marker: &'static str) {
     if let Some(simulator) = simulator() {
         simulator.reached(marker);
-    } else if cfg!(debug_assertions) {
+    } else if HAS_FAILPOINTS {
         abort_if_selected(marker);
     }
 }

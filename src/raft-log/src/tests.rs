@@ -361,7 +361,7 @@ fn the_format_of_records_is_unchanged() {
             .expect("encodes");
         (label, file)
     });
-    kvorum_test_support::formats::check_samples(env!("CARGO_MANIFEST_DIR"), "segment-records", &samples);
+    kvorum_test_support::formats::check_samples("segment-records", &samples);
 }
 
 #[test]

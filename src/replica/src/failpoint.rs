@@ -1,4 +1,4 @@
-//! Failpoints for tests, in builds with debug assertions.
+//! Failpoints for tests. A release build has none.
 //!
 //! - `KVORUM_FAILPOINT=NAME:N` aborts the process at a marker; see [`reached`].
 //! - `KVORUM_DELAY=primary:MS:PERCENT` delays randomly chosen commands of transactions; see [`delay`].
@@ -8,7 +8,7 @@
 use std::sync::OnceLock;
 
 use kvorum_core::txn::TxnAction;
-use kvorum_platform::reached;
+use kvorum_platform::{HAS_FAILPOINTS, reached};
 use kvorum_types::{Operation, TxnCommand};
 
 /// Aborts the process if the failpoint of `action` is selected. Transaction coordinators and recoveries must
@@ -33,16 +33,14 @@ pub fn before(action: &TxnAction) {
 }
 
 pub fn ignores_removals() -> bool {
-    cfg!(debug_assertions) && std::env::var_os("KVORUM_IGNORE_REMOVALS").is_some()
+    HAS_FAILPOINTS && std::env::var_os("KVORUM_IGNORE_REMOVALS").is_some()
 }
 
 /// Panics if an operation writes the selected key. The leader calls this when it has computed the rows of a command,
 /// to simulate a bug in its evaluation.
 pub fn after_evaluation(operation: &Operation) {
     static SUFFIX: OnceLock<Option<String>> = OnceLock::new();
-    if cfg!(debug_assertions)
-        && let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok())
-    {
+    if HAS_FAILPOINTS && let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok()) {
         let is_selected = operation.written_keys().iter().any(|key| key.ends_with(suffix.as_bytes()));
         assert!(!is_selected, "a command has reached the failpoint KVORUM_PANIC_KEY");
     }
@@ -51,10 +49,10 @@ pub fn after_evaluation(operation: &Operation) {
 /// Returns the delay to inject before an action, to simulate a process that is paused between two messages.
 ///
 /// `KVORUM_DELAY=primary:4500:5` applies to transactions over several shards. Of the commands that lock or
-/// commit the primary key, 5 % are delayed by 4.5 s. No other action can be delayed. This also works in an optimised simulation.
+/// commit the primary key, 5 % are delayed by 4.5 s. No other action can be delayed.
 pub fn delay(action: &TxnAction) -> Option<std::time::Duration> {
     static DELAY: OnceLock<Option<(std::time::Duration, f64)>> = OnceLock::new();
-    if !cfg!(debug_assertions) && kvorum_platform::simulator().is_none() {
+    if !HAS_FAILPOINTS {
         return None;
     }
     let TxnAction::Send {

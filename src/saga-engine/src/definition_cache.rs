@@ -76,6 +76,7 @@ impl CachedVersions {
     }
 }
 
+/// The definitions that this node has read from the catalogue.
 #[derive(Default)]
 pub struct DefinitionCache {
     versions: Mutex<CachedVersions>,

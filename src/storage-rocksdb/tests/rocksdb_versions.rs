@@ -82,14 +82,14 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn databases_of_other_rocksdb_versions_can_be_opened_and_written() {
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
+    let data = Path::new("tests/data");
     let directory = tempfile::tempdir().expect("a directory");
     if let Some(target) = std::env::var_os("KVORUM_WRITE_DATABASE") {
         let path = directory.path().join("new");
         let engine = RocksEngine::open(&path, &RocksOptions::default()).expect("opens");
         write(&engine);
         // The database is still open, so the copy looks like a database after a crash.
-        copy(&path, &Path::new(env!("CARGO_MANIFEST_DIR")).join(target));
+        copy(&path, Path::new(&target));
     }
     let databases: Vec<PathBuf> =
         fs::read_dir(data).expect("lists").map(|entry| entry.expect("lists").path()).collect();

@@ -69,9 +69,15 @@ impl Engines {
     }
 }
 
-/// Runs all golden scripts in the directory `src/DIR`, each with a new runner.
+/// Returns the directory of the programs that cargo has built, such as `target/debug`.
+pub fn build_dir() -> std::path::PathBuf {
+    let test_program = std::env::current_exe().expect("this program's path");
+    test_program.ancestors().nth(2).expect("test programs are in a subdirectory").to_owned()
+}
+
+/// Runs all golden scripts in the directory `src/DIR`, each with a new runner. Tests run in their crate's directory.
 pub fn run_scripts<R: Runner>(dir: &str, runner: impl Fn() -> R) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir);
+    let dir = Path::new("..").join(dir);
     let mut paths: Vec<_> = std::fs::read_dir(&dir)
         .expect("a directory of scripts")
         .map(|entry| entry.expect("an entry").path())

@@ -19,7 +19,7 @@ fn program() -> PathBuf {
     if Command::new("minio").arg("--version").output().is_ok() {
         return "minio".into();
     }
-    let dir = crate::examples::build_dir().join("minio");
+    let dir = kvorum_test_support::build_dir().join("minio");
     let lock = File::create(dir.with_extension("lock")).expect("a lock file");
     lock.lock().expect("locked");
     let program = dir.join("bin/minio");

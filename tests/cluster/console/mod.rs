@@ -15,7 +15,6 @@ use crate::security::{PASSWORD, SecureCluster, success};
 use crate::support::{Cluster, PATIENCE, Process, WITH_TEMPORAL, kvorum, share_machine};
 use shop::Shop;
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const ZONES: [&str; 3] = ["eu-north", "eu-west", "eu-central"];
 
 /// Starts three nodes in different zones, and a workflow.
@@ -40,12 +39,12 @@ async fn start_cluster(shards: u32) -> Cluster {
 fn run_scenario(name: &str, nodes: Vec<Value>, kvorum: &Command) {
     tokio::task::block_in_place(|| {
         // Tests run in parallel, but only one of them may install the packages.
-        let lock = File::open(format!("{ROOT}/src/console/web/package.json")).expect("the file exists");
+        let lock = File::open("src/console/web/package.json").expect("the file exists");
         lock.lock().expect("locked");
-        success(Command::new(format!("{ROOT}/scripts/console")).arg("install").output());
+        success(Command::new("scripts/console").arg("install").output());
         drop(lock);
         let mut node = Command::new("node");
-        node.arg(format!("{ROOT}/src/console/web/e2e/{name}.js"));
+        node.arg(format!("src/console/web/e2e/{name}.js"));
         node.envs(kvorum.get_envs().filter_map(|(name, value)| Some((name, value?))));
         node.env("KVORUM_BIN", kvorum.get_program()).env("CONSOLE_PASSWORD", PASSWORD);
         let status =

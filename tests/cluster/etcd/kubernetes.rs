@@ -129,6 +129,7 @@ async fn objects_are_created_listed_watched_updated_and_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn events_that_share_a_lease_expire_together() {
     let cluster = super::start(3, &[]).await;
     let mut client = connect(&cluster.nodes[1].etcd).await;

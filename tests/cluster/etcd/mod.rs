@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 use crate::support::{Cluster, PATIENCE, WITH_ETCD, eventually, reserve_address};
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/etcd");
+const DIRECTORY: &str = "tests/cluster/etcd";
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 fn python() -> PathBuf {

@@ -149,6 +149,7 @@ async fn a_revoke_deletes_no_keys_outside_the_prefix() {
 
 /// kubeadm's and cfssl's keys are not in PKCS#8, and each server certificate has the name of its machine.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_cluster_runs_with_certificates_like_those_of_kubeadm() {
     const USER: &str = "kube-apiserver-etcd-client";
     let mut cluster = SecureCluster::start_with(3, 1, &[WITH_ETCD]).await;

@@ -67,6 +67,7 @@ async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_as_compacted
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_node_without_a_majority_ends_the_watches_that_require_a_leader() {
     let mut cluster = super::start(3, &[]).await;
     let options = etcd_client::ConnectOptions::new().with_require_leader(true);

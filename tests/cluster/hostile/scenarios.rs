@@ -67,6 +67,7 @@ async fn assert_events(mut responses: Streaming<pb::WatchResponse>, expected: us
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn batches_that_only_read_large_values_harm_no_replica_even_after_a_restart() {
     let mut attacker = Attacker::start(3).await;
     let script = "prepare Kv/Put, copies 15 | key:r/@ value:<1M*x>\n\
@@ -173,6 +174,7 @@ async fn a_session_message_of_empty_requests_uses_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn subscribers_receive_a_large_transaction_after_many_small_changes() {
     let mut attacker = Attacker::start(3).await;
     let script = "prepare Kv/Batch, copies 2 | then*9999{put{key:r/@# value:<16*a>}}\n\

@@ -128,7 +128,7 @@ pub fn parse(script: &str) -> Vec<Case> {
 
 /// Returns the cases in some files of the directory `cases`.
 pub fn load(files: &[&str]) -> Vec<Case> {
-    let path = |file| format!("{}/tests/cluster/hostile/cases/{file}.txt", env!("CARGO_MANIFEST_DIR"));
+    let path = |file| format!("tests/cluster/hostile/cases/{file}.txt");
     files
         .iter()
         .flat_map(|file| parse(&std::fs::read_to_string(path(file)).expect("the file exists")))

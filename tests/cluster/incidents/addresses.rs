@@ -21,6 +21,7 @@ pub async fn assert_formed(cluster: &Cluster, count: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn all_nodes_move() {
     let mut cluster = Cluster::start(3, 1).await;
     assert_formed(&cluster, 1).await;

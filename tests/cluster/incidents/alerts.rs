@@ -39,8 +39,7 @@ fn each_alert_links_to_a_runbook_and_fires_in_a_test() {
     let tests = elements(RULE_TESTS, "tests", "alert_rule_test");
     for rule in elements(RULES, "groups", "rules") {
         let (name, url) = (&rule["alert"], rule["annotations"]["runbook_url"].as_str().unwrap_or_default());
-        let page =
-            url.find("docs/runbooks/").map(|at| Path::new(env!("CARGO_MANIFEST_DIR")).join(&url[at..]));
+        let page = url.find("docs/runbooks/").map(|at| Path::new(&url[at..]));
         assert!(page.is_some_and(|page| page.is_file()), "the runbook of {name} doesn't exist: {url}");
         let fires = |test: &Value| test["alertname"] == *name && test["exp_alerts"][0].is_object();
         assert!(tests.iter().any(fires), "{name} fires in no test");
@@ -167,6 +166,7 @@ async fn the_runbook_repairs_the_audit_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_runbooks_end_the_lag_of_indexes_and_consumers() {
     let cluster = Cluster::start(1, 1).await;
     let (node, client) = (&cluster.nodes[0], cluster.client().await);

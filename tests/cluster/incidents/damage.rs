@@ -51,6 +51,7 @@ async fn wait_for_fix(node: &Process, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
     let mut cluster = Cluster::start(3, 1).await;
     let (client, [current, victim, behind]) = (cluster.client().await, [0, 1, 2]);
@@ -77,6 +78,7 @@ async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     let mut cluster = Cluster::start(3, 2).await;
     cluster.set_max_moves(8).await;
@@ -96,6 +98,7 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
@@ -213,6 +216,7 @@ async fn a_flipped_bit_fails_no_scan_and_the_node_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_node_that_cannot_open_its_store_is_rebuilt_only_when_no_shard_needs_it() {
     let mut cluster = with_table_file(3).await;
     cluster.restart(0);

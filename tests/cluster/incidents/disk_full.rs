@@ -1,4 +1,4 @@
-//! Disks that fill up. The tests with real file systems need root, and are skipped without it.
+//! Disks that fill up. The tests with real file systems need root.
 
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -25,15 +25,12 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
         Self::mount_with("")
     }
 
-    fn mount_with(mkfs_options: &str) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/loop-control").exists() {
-            eprintln!("skipped: this test needs root and loop devices");
-            return None;
-        }
+    fn mount_with(mkfs_options: &str) -> Self {
+        assert!(rustix::process::geteuid().is_root(), "loop devices need root");
         let dir = tempfile::tempdir().expect("a directory");
         let script = format!(
             "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 {mkfs_options} image && \
@@ -42,7 +39,7 @@ impl SmallDisk {
         assert!(
             Command::new("sh").args(["-c", &script]).current_dir(&dir).status().expect("it runs").success()
         );
-        Some(Self { mount: dir.path().join("disk"), _dir: dir })
+        Self { mount: dir.path().join("disk"), _dir: dir }
     }
 
     fn free_bytes(&self) -> u64 {
@@ -117,7 +114,7 @@ async fn catch_up(cluster: &Cluster) {
 }
 
 async fn fill_and_delete(nodes: usize, value_bytes: usize) {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount();
     let cluster = disk.cluster(nodes).await;
     let (client, small) = (cluster.client().await, &cluster.nodes[nodes - 1]);
     client.put("kept", "1").await.expect("written");
@@ -167,20 +164,22 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleting_large_values_frees_the_disk_of_a_follower() {
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_deleting_large_values_frees_the_disk_of_a_follower() {
     fill_and_delete(3, 64 * 1024).await;
 }
 
 /// The deletion of a small value copies it to the log and to the history.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn deleting_more_small_values_than_the_disk_has_room_for_frees_it() {
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_deleting_more_small_values_than_the_disk_has_room_for_frees_it() {
     fill_and_delete(1, 2000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
-    let Some(disk) = SmallDisk::mount() else { return };
+#[ignore = "needs root: run scripts/test"]
+async fn as_root_a_node_starts_on_a_disk_that_another_program_has_filled() {
+    let disk = SmallDisk::mount();
     let mut cluster = disk.cluster(1).await;
     let client = cluster.client().await;
     let first = client.put("kept", "1").await.expect("written").commit_ts;
@@ -221,9 +220,10 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits_cleanly() {
+#[ignore = "needs root: run scripts/test"]
+async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits_cleanly() {
     // Without extents, ext4 can't allocate space in advance.
-    let Some(disk) = SmallDisk::mount_with("-O ^extent,^64bit") else { return };
+    let disk = SmallDisk::mount_with("-O ^extent,^64bit");
     let mut cluster = disk.cluster(1).await;
     cluster.client().await.put("kept", "1").await.expect("written");
     let (reserve, moved) = (disk.mount.join("data/reserve"), disk.mount.join("moved"));
@@ -322,8 +322,8 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
 }
 
 /// Freezes the file system of a follower until it reports `kind`, and returns the status code of `/livez` at that time.
-async fn freeze_until(kind: ProblemKind) -> Option<u16> {
-    let disk = SmallDisk::mount()?;
+async fn freeze_until(kind: ProblemKind) -> u16 {
+    let disk = SmallDisk::mount();
     let cluster = disk.cluster(3).await;
     let (client, node) = (cluster.client().await, &cluster.nodes[2]);
     assert_eq!(command(node, &["cluster", "drain", "3"]).await.0, 0);
@@ -340,16 +340,17 @@ async fn freeze_until(kind: ProblemKind) -> Option<u16> {
     assert!(freezer.wait().expect("it ends").success());
     runbook::run(&cluster, "stalled#Restart the node", &[]).await;
     wait_until_healthy(&cluster.nodes).await;
-    Some(code)
+    code
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_frozen_disk_is_not_ready() {
-    assert_ne!(freeze_until(ProblemKind::SlowDisk).await, Some(503));
+#[ignore = "needs root: run scripts/test"]
+async fn as_root_a_node_with_a_frozen_disk_is_not_ready() {
+    assert_ne!(freeze_until(ProblemKind::SlowDisk).await, 503);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_node_whose_disk_stays_frozen_is_not_live() {
-    assert_ne!(freeze_until(ProblemKind::Stalled).await, Some(200));
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_a_node_whose_disk_stays_frozen_is_not_live() {
+    assert_ne!(freeze_until(ProblemKind::Stalled).await, 200);
 }

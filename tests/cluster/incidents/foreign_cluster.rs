@@ -16,6 +16,7 @@ fn wipe_and_start_without_join(node: &mut Process) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_wiped_founder_gets_no_writes() {
     let mut cluster = Cluster::start(3, 1).await;
     let (old, endpoints) = (cluster.client().await, cluster.endpoints());

@@ -128,6 +128,7 @@ async fn add_two_nodes(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn two_of_five_nodes_contribute_their_newest_replicas() {
     // The shard of "0" is on nodes 1 to 3, and that of "z" on 2 to 4. Node 2 has no replica of two other shards.
     let mut cluster = Cluster::start(5, 2).await;

@@ -46,6 +46,7 @@ async fn the_last_of_three_nodes_is_not_ready_as_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_last_of_three_nodes_is_not_ready_as_a_hibernating_leader() {
     let mut cluster = Cluster::start(3, 1).await;
     let leader = eventually("the leader hibernates", async || {
@@ -74,6 +75,7 @@ async fn the_last_of_three_nodes_is_not_ready_as_a_hibernating_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_node_without_replicas_needs_the_system_shard() {
     let mut cluster = Cluster::start(4, 1).await;
     let statuses = cluster.statuses().await;
@@ -94,6 +96,7 @@ async fn a_node_without_replicas_needs_the_system_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_follower_that_waits_for_a_snapshot_does_not_count() {
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SNAPSHOT_MIB_PER_S", "1")]).await;
     let behind = (cluster.system_leader().await + 1) % 3;

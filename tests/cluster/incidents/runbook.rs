@@ -18,7 +18,7 @@ pub async fn run(cluster: &Cluster, page: &str, variables: &[(&str, &str)]) -> S
 /// Like [`run`], without a cluster.
 pub async fn run_in(directory: &Path, page: &str, variables: &[(&str, &str)]) -> String {
     let (name, heading) = page.split_once('#').map_or((page, None), |(name, heading)| (name, Some(heading)));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("docs/runbooks/{name}.md"));
+    let path = format!("docs/runbooks/{name}.md");
     let text = std::fs::read_to_string(path).expect("the runbook exists");
     let section = heading.map_or(&*text, |heading| {
         let mut sections = text.split("\n## ");

@@ -187,6 +187,7 @@ async fn split_move_kill_and_merge(kind: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn entries_match_a_scan_while_their_shards_change() {
     split_move_kill_and_merge("value").await;
 }

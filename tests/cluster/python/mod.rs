@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::examples::{self, build_dir, output};
-use crate::support::{Cluster, WITH_TEMPORAL, eventually};
+use kvorum_test_support::build_dir;
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+use crate::examples::{self, output};
+use crate::support::{Cluster, WITH_TEMPORAL, eventually};
 
 /// Returns a Python interpreter that has the package `kvorum`, and the tools for its tests.
 pub fn interpreter() -> PathBuf {
-    let package = Path::new(ROOT).join("src/python");
+    let package = Path::new("src/python");
     let python = examples::python(&package.join("tests/requirements.txt"));
     output(Command::new(&python).arg(package.join("tools/link.py")).arg(build_dir()));
     python
@@ -20,7 +20,7 @@ pub fn interpreter() -> PathBuf {
 /// Returns the command for a script that uses the cluster.
 fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
     let mut command = Command::new(python);
-    command.current_dir(ROOT).arg(path).env("PYTHONPATH", "examples/python");
+    command.arg(path).env("PYTHONPATH", "examples/python");
     command.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).env("KVORUM_DEADLINE", "60s");
     command.env("TEMPORAL_ADDRESS", &cluster.nodes[0].temporal);
     command
@@ -28,25 +28,22 @@ fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
 
 #[test]
 fn the_package_passes_its_tests() {
-    output(Command::new(interpreter()).current_dir(ROOT).args([
-        "-m",
-        "pytest",
-        "--quiet",
-        "src/python/tests",
-    ]));
+    output(Command::new(interpreter()).args(["-m", "pytest", "--quiet", "src/python/tests"]));
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn mypy_accepts_the_package_and_the_examples() {
     let mut mypy = Command::new(interpreter());
-    mypy.current_dir(ROOT).args(["-m", "mypy", "--strict", "src/python/kvorum", "examples/python"]);
+    mypy.args(["-m", "mypy", "--strict", "src/python/kvorum", "examples/python"]);
     output(mypy.arg("--cache-dir").arg(build_dir().join("python/mypy")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_examples_print_what_their_readme_shows() {
     let python = interpreter();
-    let readme = fs::read_to_string(Path::new(ROOT).join("examples/python/README.md")).expect("the README");
+    let readme = fs::read_to_string("examples/python/README.md").expect("the README");
     let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
     for path in ["examples/python/quickstart.py", "examples/python/shop.py"] {
         let printed = output(&mut script(&python, path, &cluster));

@@ -253,6 +253,7 @@ async fn reads_per_node(client: &Client, key: &[u8], reads: usize) -> BTreeMap<u
 /// The reads of one key are balanced over all replicas. A stalled replica receives almost no reads. After it
 /// has recovered, it receives its normal share again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn balanced_reads_avoid_a_stalled_replica() {
     let cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;

@@ -155,6 +155,7 @@ async fn locks_on(node: &Process) -> Result<u64, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn totals_are_correct_while_coordinators_are_killed() {
     let seconds =
         std::env::var("KVORUM_TEST_BANK_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(20);

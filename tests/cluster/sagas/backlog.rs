@@ -65,7 +65,7 @@ async fn the_shards_share_the_rate_limit_of_a_queue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sagas_and_workflows_from_a_backup_without_agendas_continue() {
     let cluster = Cluster::start(1, 1).await;
-    let backup = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/data/backup_without_agendas");
+    let backup = "tests/cluster/data/backup_without_agendas";
     let output = on(&cluster).args(["backup", "restore", backup]).output().expect("the command runs");
     assert!(output.status.success(), "{output:?}");
     let client = cluster.client().await;

@@ -94,6 +94,7 @@ async fn a_step_costs_one_command() {
 
 /// If each deletion needed its own log entries, sagas could end much faster than they are deleted.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn expired_sagas_are_deleted_together_and_others_are_kept() {
     const EXPIRED: u64 = 500;
     let cluster = Cluster::start(1, 1).await;

@@ -88,6 +88,7 @@ async fn wait_for_end(client: &Client, id: &str) -> SagaView {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn all_sagas_end_once_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;

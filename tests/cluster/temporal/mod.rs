@@ -16,7 +16,7 @@ use crate::raw::{Memory, check_growth, reset_peak};
 use crate::support::{Cluster, WITH_TEMPORAL, eventually, reserve_address};
 use comparison::{ScenarioOutput, assert_same_as_temporal};
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/temporal");
+const DIRECTORY: &str = "tests/cluster/temporal";
 /// How much the memory of a node may grow while it serves the largest workflows.
 const MAX_GROWTH_MIB: u64 = 400;
 

@@ -10,7 +10,7 @@ use crate::support::PATIENCE;
 
 /// Copies the project into the target directory, and installs its packages there if they have changed.
 fn install() -> PathBuf {
-    let project = Path::new(env!("CARGO_TARGET_TMPDIR")).join("temporal-typescript");
+    let project = kvorum_test_support::build_dir().join("temporal-typescript");
     fs::create_dir_all(&project).expect("a directory");
     let lock = File::create(project.join("lock")).expect("a lock file");
     lock.lock().expect("locked");

@@ -161,10 +161,11 @@ impl ListedCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn runs_from_an_old_backup_are_indexed_and_each_change_is_listed_at_once() {
     let lists = ListedCluster::start().await;
     // This backup has one running workflow.
-    let backup = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/data/backup_without_agendas");
+    let backup = "tests/cluster/data/backup_without_agendas";
     let output = on(&lists.cluster).args(["backup", "restore", backup]).output().expect("the command runs");
     assert!(output.status.success(), "{output:?}");
     assert_eq!(lists.list("").await, 1);

@@ -44,6 +44,7 @@ fn sorted(items: impl Iterator<Item: Into<String>>) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_rust_shop_stays_correct_while_nodes_are_killed() {
     let mut cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
     let mut lines = sale(&mut cluster, &CUSTOMERS.key_prefix(), "registered").await;

@@ -110,28 +110,17 @@ impl Sub for Traffic {
 }
 
 impl Zones {
-    /// Creates a cluster with one shard and some keys. If this process can't create network namespaces,
-    /// prints the reason and returns `None`. In CI, panics instead if the process runs as root.
-    async fn start() -> Option<Self> {
+    /// Creates a cluster with one shard and some keys.
+    async fn start() -> Self {
         Self::with_shards(1).await
     }
 
-    async fn with_shards(shards: u32) -> Option<Self> {
-        if !geteuid().is_root() {
-            println!("skipped: network namespaces need root");
-            return None;
-        }
+    async fn with_shards(shards: u32) -> Self {
+        assert!(geteuid().is_root(), "network namespaces need root");
         let network_lock = NETWORK_LOCK.lock().await;
         // If other tests made a node stall, its reads would be sent to other zones.
         let machine = lock_machine().await;
-        let (network, relay) = match Self::create_network().await {
-            Ok(created) => created,
-            Err(why) if std::env::var_os("CI").is_some() => panic!("creating the zones failed: {why}"),
-            Err(why) => {
-                println!("skipped: creating the zones failed: {why}");
-                return None;
-            }
-        };
+        let (network, relay) = Self::create_network().await.expect("the zones can be created");
         let dir = tempfile::tempdir().expect("a directory");
         let mut nodes = Vec::new();
         for zone in 0..ZONES {
@@ -147,7 +136,7 @@ impl Zones {
         let loaded = zones.kvorum(0, &["bench", "get", "--keys", KEYS, "--seconds", "1"]).await;
         assert!(loaded.status.success(), "{loaded:?}");
         zones.cluster.assert_equal_replicas().await;
-        Some(zones)
+        zones
     }
 
     /// Creates the zones and the relay. This can fail even for root, for example in a container.
@@ -253,9 +242,9 @@ fn bytes_per_read(bytes: u64, run: &BenchResult) -> f64 {
 /// With the policy `nearest`, bounded reads are served in the client's zone, and send nothing to other zones.
 /// If the client is configured with another zone, that zone serves the reads.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn nearest_bounded_reads_stay_in_their_zone() {
-    let Some(zones) = Zones::start().await else { return };
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_nearest_bounded_reads_stay_in_their_zone() {
+    let zones = Zones::start().await;
     let (home, leader) = zones.home_and_leader().await;
     local_reads_send_nothing(&zones, home).await;
     remote_reads_send_everything(&zones, home, leader).await;
@@ -386,9 +375,9 @@ impl ReadLatencies {
 /// doesn't matter whether the client or the node in its zone contacts the leader. A bounded read costs no
 /// round trip between zones.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn linearizable_reads_cost_one_round_trip_between_zones() {
-    let Some(zones) = Zones::start().await else { return };
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_linearizable_reads_cost_one_round_trip_between_zones() {
+    let zones = Zones::start().await;
     let (home, leader) = zones.home_and_leader().await;
     let home_zone = zone_name(home);
     let served = [
@@ -411,9 +400,9 @@ async fn linearizable_reads_cost_one_round_trip_between_zones() {
 /// While the node in the client's zone is stalled or down, reads with the policy `nearest` are served by
 /// other zones, and none fails. After the node has recovered, it serves these reads again.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn nearest_reads_fail_over_to_other_zones() {
-    let Some(mut zones) = Zones::start().await else { return };
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_nearest_reads_fail_over_to_other_zones() {
+    let mut zones = Zones::start().await;
     let (home, _) = zones.home_and_leader().await;
     let home_zone = zone_name(home);
     let near = nearest("bounded", &home_zone);
@@ -475,9 +464,9 @@ async fn wait_for_local_reads(zones: &Zones, home: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn leaders_move_to_the_zone_of_the_timestamp_oracle() {
-    let Some(zones) = Zones::with_shards(3).await else { return };
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_leaders_move_to_the_zone_of_the_timestamp_oracle() {
+    let zones = Zones::with_shards(3).await;
     zones.cluster.set_max_moves(2).await;
     eventually("one node leads all shards", async || {
         let mut leaders = vec![zones.cluster.system_leader().await];

@@ -511,8 +511,8 @@ fn run_command(command: &QueuedCommand, execute: &mut dyn FnMut() -> Result<Outc
     if !(command.is_first_attempt && bugs::on(Bug::FirstAttemptTrusted)) {
         return execute();
     }
-    crate::enable_bug(Some(Bug::RetryAppliedTwice));
+    bugs::set(Some(Bug::RetryAppliedTwice));
     let outcome = execute();
-    crate::enable_bug(Some(Bug::FirstAttemptTrusted));
+    bugs::set(Some(Bug::FirstAttemptTrusted));
     outcome
 }

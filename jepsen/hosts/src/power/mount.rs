@@ -420,13 +420,11 @@ mod tests {
 
     use super::*;
 
-    /// Tests the file system through the kernel, and is therefore skipped if FUSE is unavailable. The tests
-    /// in `volume.rs` do not need FUSE.
+    /// Tests the file system through the kernel. The tests in `volume.rs` do not need FUSE.
     #[test]
-    fn only_synced_data_survives_a_power_cut() {
-        if let Err(reason) = available() {
-            return crate::skip_test(&reason);
-        }
+    #[ignore = "needs root: run scripts/test"]
+    fn as_root_only_synced_data_survives_a_power_cut() {
+        available().expect("FUSE is available");
         let dir = tempfile::tempdir().expect("a directory");
         let disk = PowerDisk::mount(dir.path(), 64 << 20).expect("a mounted disk");
         let path = dir.path().join("sub/file");

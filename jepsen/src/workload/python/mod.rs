@@ -14,8 +14,6 @@ use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 use crate::history::{MicroOp, OpValue, ReadValue};
 use crate::hosts::{Result, TestCluster, run_program};
 
-const LINK_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/python/tools/link.py");
-
 pub struct PythonWorkload {
     lists: AppendWorkload,
     program: OnceLock<SdkProgram>,
@@ -30,7 +28,9 @@ impl Default for PythonWorkload {
 impl Workload for PythonWorkload {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<()> {
         let (python, built) = (sdk::install()?, sdk::build_directory()?);
-        run_program(&python.to_string_lossy(), &[LINK_SCRIPT, &built.to_string_lossy()])?;
+        let checkout = std::env::var("JEPSEN_CHECKOUT").unwrap_or_else(|_| ".".into());
+        let script = format!("{checkout}/src/python/tools/link.py");
+        run_program(&python.to_string_lossy(), &[&script, &built.to_string_lossy()])?;
         let program =
             SdkProgram::start("python", include_str!("program.py"), &cluster.addresses(), cluster, deadline)?;
         self.program.get_or_init(|| program);

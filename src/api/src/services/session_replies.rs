@@ -41,6 +41,7 @@ impl<T> Default for ReplyMessage<T> {
 }
 
 impl<T> ReplyMessage<T> {
+    /// Returns the number of replies, which is at most [`MAX_REPLIES`].
     pub fn reply_count(&self) -> usize {
         self.held.len()
     }

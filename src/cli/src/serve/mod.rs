@@ -374,10 +374,14 @@ fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
 }
 
 /// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.
-#[cfg(feature = "sim-bugs")]
 fn inject_bug() -> Result<()> {
     use kvorum_types::bugs::{self, Bug};
     let Some(name) = variable("KVORUM_BUG") else { return Ok(()) };
+    if !bugs::ARE_INCLUDED {
+        return Err(Error::invalid(format!(
+            "KVORUM_BUG={name} has no effect in a release build: unset it, or use a development build"
+        )));
+    }
     let bug = Bug::from_name(&name).ok_or_else(|| {
         Error::invalid(format!(
             "KVORUM_BUG={name} is not a known bug; expected one of {:?} or {:?}",
@@ -388,16 +392,6 @@ fn inject_bug() -> Result<()> {
     tracing::warn!(?bug, "running with an injected bug, for tests only: this node may lose data");
     bugs::set_for_process(bug);
     Ok(())
-}
-
-/// Rejects `KVORUM_BUG`, because this build has no injected bugs. Otherwise, a test could run without the bug
-/// that it must detect.
-#[cfg(not(feature = "sim-bugs"))]
-fn inject_bug() -> Result<()> {
-    let Some(name) = variable("KVORUM_BUG") else { return Ok(()) };
-    Err(Error::invalid(format!(
-        "KVORUM_BUG={name} has no effect in this build: build with --features sim-bugs"
-    )))
 }
 
 /// Returns a token that is cancelled at the first SIGTERM or SIGINT.

@@ -252,9 +252,6 @@ pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result
 mod tests {
     #[test]
     fn the_format_is_unchanged() {
-        kvorum_test_support::formats::check_json::<super::BootstrapPlan>(
-            env!("CARGO_MANIFEST_DIR"),
-            "bootstrap-plan-file",
-        );
+        kvorum_test_support::formats::check_json::<super::BootstrapPlan>("bootstrap-plan-file");
     }
 }

@@ -244,9 +244,6 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
 mod tests {
     #[test]
     fn the_format_is_unchanged() {
-        kvorum_test_support::formats::check_json::<super::RebuildRecord>(
-            env!("CARGO_MANIFEST_DIR"),
-            "rebuild-file",
-        );
+        kvorum_test_support::formats::check_json::<super::RebuildRecord>("rebuild-file");
     }
 }

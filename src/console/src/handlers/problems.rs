@@ -257,8 +257,7 @@ mod tests {
             [HEALTH_CHECKS, REPLACE_NODE, SHARDS, CONSUMERS, OVERLOAD, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS]
         {
             let (file, anchor) = link.split_once('#').unwrap();
-            let text =
-                std::fs::read_to_string(format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+            let text = std::fs::read_to_string(format!("../../{file}")).unwrap();
             let mut headings = text.lines().filter_map(|line| line.strip_prefix("## "));
             assert!(
                 headings.any(|heading| heading.to_lowercase().replace(' ', "-").replace('\'', "") == anchor),

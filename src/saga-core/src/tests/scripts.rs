@@ -320,8 +320,8 @@ impl Runner for Script {
 
 #[test]
 fn scripts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/testscripts");
-    let entries = std::fs::read_dir(&dir).expect("the directory of scripts");
+    let dir = Path::new("src/testscripts");
+    let entries = std::fs::read_dir(dir).expect("the directory of scripts");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     assert!(!paths.is_empty(), "no scripts in {}", dir.display());

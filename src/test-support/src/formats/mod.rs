@@ -15,21 +15,15 @@ use sampler::Schema;
 /// The start of a line with an encoded sample.
 const SAMPLE: &str = "= ";
 
-/// Compares the format of `T` with the file `stored-formats/NAME` in the directory `package`.
-pub fn check<T: DeserializeOwned>(
-    package: &str,
-    name: &str,
-    encode: fn(&T) -> Vec<u8>,
-    decode: fn(&[u8]) -> Option<T>,
-) {
+/// Compares the format of `T` with the file `stored-formats/NAME` of the crate whose tests are running.
+pub fn check<T: DeserializeOwned>(name: &str, encode: fn(&T) -> Vec<u8>, decode: fn(&[u8]) -> Option<T>) {
     let round_trips = |bytes: &[u8]| decode(bytes).is_some_and(|value| encode(&value) == bytes);
-    compare(package, name, &describe(encode), &round_trips);
+    compare(name, &describe(encode), &round_trips);
 }
 
 /// Like [`check`], for a file in JSON.
-pub fn check_json<T: serde::Serialize + DeserializeOwned>(package: &str, name: &str) {
+pub fn check_json<T: serde::Serialize + DeserializeOwned>(name: &str) {
     check::<T>(
-        package,
         name,
         |value| serde_json::to_vec(value).expect("encodes"),
         |json| serde_json::from_slice(json).ok(),
@@ -37,9 +31,9 @@ pub fn check_json<T: serde::Serialize + DeserializeOwned>(package: &str, name: &
 }
 
 /// Like [`check`], for a format that is written without serde. Each sample has a label.
-pub fn check_samples(package: &str, name: &str, samples: &[(&str, Vec<u8>)]) {
+pub fn check_samples(name: &str, samples: &[(&str, Vec<u8>)]) {
     let lines = samples.iter().map(|(label, bytes)| format!("{label}: {}\n", hex::encode(bytes)));
-    compare(package, name, &lines.collect::<String>(), &|_| false);
+    compare(name, &lines.collect::<String>(), &|_| false);
 }
 
 fn describe<T: DeserializeOwned>(encode: fn(&T) -> Vec<u8>) -> String {
@@ -63,8 +57,8 @@ fn broken_line<'g>(golden: &'g str, actual: &str, round_trips: &dyn Fn(&[u8]) ->
 }
 
 /// Rejects incompatible changes even with `UPDATE_GOLDENFILES`, which may have been set for another test.
-fn compare(package: &str, name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
-    let directory = Path::new(package).join("stored-formats");
+fn compare(name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
+    let directory = Path::new("stored-formats");
     let path = directory.join(name);
     let golden = std::fs::read_to_string(&path).unwrap_or_default();
     if let Some(line) = broken_line(&golden, actual, round_trips) {

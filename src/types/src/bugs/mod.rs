@@ -1,9 +1,12 @@
 //! Injected bugs: known defects that can be enabled, to check that the tests detect them.
 //!
-//! The simulation enables a bug in a single thread. A node of a test build enables one for the whole process
-//! if it is started with `KVORUM_BUG=NAME`. All of this requires the feature `sim-bugs`; without it, [`on`]
+//! The simulation enables a bug in a single thread. A node of a development build enables one for the whole process
+//! if it is started with `KVORUM_BUG=NAME`. All of this requires debug assertions. In a release build, [`on`]
 //! is the constant `false` and the compiler removes the bugs. The comments refer to the correctness rules in
 //! docs/architecture/rules.md by number, such as "rule R6".
+
+use std::cell::Cell;
+use std::sync::OnceLock;
 
 /// Defines the enum `Bug`, and a list for each group of its variants. So no bug can be missing from the tests.
 macro_rules! bug_groups {
@@ -122,43 +125,30 @@ impl Bug {
     }
 }
 
-#[cfg(feature = "sim-bugs")]
-mod switch {
-    use std::cell::Cell;
-    use std::sync::OnceLock;
+/// Whether this build contains the injected bugs.
+pub const ARE_INCLUDED: bool = cfg!(debug_assertions);
 
-    use super::Bug;
+static IN_PROCESS: OnceLock<Bug> = OnceLock::new();
 
-    static IN_PROCESS: OnceLock<Bug> = OnceLock::new();
-
-    thread_local! {
-        static ON: Cell<Option<Bug>> = const { Cell::new(None) };
-    }
-
-    /// Enables a bug in the current thread, or disables it with `None`.
-    pub fn set(bug: Option<Bug>) {
-        ON.set(bug);
-    }
-
-    /// Enables a bug in the whole process. It cannot be disabled again, and later calls have no effect.
-    pub fn set_for_process(bug: Bug) {
-        let _ = IN_PROCESS.set(bug);
-    }
-
-    /// Returns whether the bug is enabled, in this thread or in the process.
-    #[must_use]
-    pub fn on(bug: Bug) -> bool {
-        ON.get() == Some(bug) || IN_PROCESS.get() == Some(&bug)
-    }
+thread_local! {
+    static IN_THREAD: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
-#[cfg(feature = "sim-bugs")]
-pub use switch::{on, set, set_for_process};
+/// Enables a bug in the current thread, or disables it with `None`. Panics if the build doesn't contain the bug.
+pub fn set(bug: Option<Bug>) {
+    assert!(ARE_INCLUDED || bug.is_none(), "a release build contains no injected bugs");
+    IN_THREAD.set(bug);
+}
 
-/// Always returns false, because this build does not have the feature `sim-bugs`.
-#[cfg(not(feature = "sim-bugs"))]
+/// Like [`set`], for the whole process. The bug cannot be disabled again. Panics if it is called twice.
+pub fn set_for_process(bug: Bug) {
+    set(Some(bug));
+    IN_PROCESS.set(bug).expect("a process has only one injected bug");
+}
+
+/// Returns whether the bug is enabled, in this thread or in the process.
 #[inline]
 #[must_use]
-pub const fn on(_: Bug) -> bool {
-    false
+pub fn on(bug: Bug) -> bool {
+    ARE_INCLUDED && (IN_THREAD.get() == Some(bug) || IN_PROCESS.get() == Some(&bug))
 }

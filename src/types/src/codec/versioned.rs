@@ -53,7 +53,6 @@ macro_rules! stored {
             $(#[test]
             fn $name() {
                 kvorum_test_support::formats::check::<$name>(
-                    env!("CARGO_MANIFEST_DIR"),
                     stringify!($name),
                     $crate::codec::encode,
                     |bytes| $crate::codec::decode(bytes, "a sample").ok(),

@@ -38,5 +38,5 @@ fn the_format_of_entries_and_rows_is_unchanged() {
         apply_to(&mut state, &mut overlay, &entry).expect("applies");
         (label, entry.encode().to_vec())
     });
-    kvorum_test_support::formats::check_samples(env!("CARGO_MANIFEST_DIR"), "shard-entries", &samples);
+    kvorum_test_support::formats::check_samples("shard-entries", &samples);
 }

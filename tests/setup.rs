@@ -1,0 +1,44 @@
+//! Runs `scripts/setup` in a temporary directory, with the headers of several RocksDB versions.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+/// Returns the script's output, and the configuration that it has written for cargo.
+fn set_up(dir: &Path, major: u32, minor: u32) -> (String, String) {
+    let write = |name: &str, text: &str| {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("created");
+        fs::write(&path, text).expect("written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
+    };
+    for name in ["scripts/setup", "scripts/lib.sh", "Cargo.toml"] {
+        write(name, &fs::read_to_string(Path::new("../..").join(name)).expect("a file of the project"));
+    }
+    write("rocksdb/version.h", &format!("#define ROCKSDB_MAJOR {major}\n#define ROCKSDB_MINOR {minor}\n"));
+    write("librocksdb.so", "");
+    // The script must not install any packages.
+    write("dpkg-query", "#!/bin/sh\necho install ok installed\n");
+
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a search path"));
+    let mut setup = Command::new("bash");
+    setup.arg(dir.join("scripts/setup")).env("PATH", path).env("CPATH", dir).env("LIBRARY_PATH", dir);
+    let output = setup.output().expect("bash runs");
+    assert!(output.status.success(), "{output:?}");
+    let config = fs::read_to_string(dir.join(".cargo/config.toml")).expect("a configuration");
+    (String::from_utf8(output.stdout).expect("text"), config)
+}
+
+#[test]
+fn the_bundled_rocksdb_replaces_one_that_is_too_old() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (major, minor, is_too_old) in
+        [(7, 8, false), (6, 11, true), (7, 10, false), (7, 7, true), (11, 0, false)]
+    {
+        let (output, config) = set_up(dir.path(), major, minor);
+        assert_eq!(output.contains(&format!("RocksDB {major}.{minor} is too old")), is_too_old, "{output}");
+        assert_eq!(output.contains("compile the bundled RocksDB"), is_too_old, "{output}");
+        assert_eq!(config.contains("ROCKSDB_LIB_DIR"), !is_too_old, "{config}");
+    }
+}
