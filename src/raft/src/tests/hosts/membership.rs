@@ -52,6 +52,11 @@ impl Cluster {
         .await;
     }
 
+    /// A follower applies entries later than its leader. Once it is removed, it no longer learns which are committed.
+    async fn wait_for_rows(&self, id: u64) {
+        eventually("the follower to apply a write", async || self.rows(id) > 0).await;
+    }
+
     /// Returns the number of rows that a node stores, in all families with data of shards.
     fn rows(&self, id: u64) -> usize {
         let (engine, _) = &self.disks[&node(id)];
@@ -77,6 +82,7 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..200).await;
     let removed = if leader.node() == node(3) { 2 } else { 3 };
+    cluster.wait_for_rows(removed).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != removed).collect();
     let writer = task::spawn({
         let leader = Arc::clone(&leader);
@@ -176,6 +182,7 @@ async fn an_interrupted_removal_continues_at_the_next_start() {
     let (leader, token) = cluster.leader_of(&[1, 2]).await;
     propose_all(&leader, token, 1..100).await;
     let (stays, removed) = if leader.node() == node(1) { (1, 2) } else { (2, 1) };
+    cluster.wait_for_rows(removed).await;
     leader.change_voters(voters(&[stays])).await.expect("changed");
     cluster.stop_node(node(removed)).await;
     assert!(cluster.rows(removed) > 0);
