@@ -66,8 +66,9 @@ pub use participant::status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status, unfinished_txns,
 };
 pub use range_validation::RangeValidation;
+pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
-pub use ranges::split::{middle_key, middle_of_sample};
+pub use ranges::split_key::{request_span, split_key_for_load, split_key_for_size};
 pub use read::{
     MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnVisibility,
     check_in_history, check_readable, read_key, scan_page,

@@ -7,31 +7,40 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use kvorum_shard as shard;
-use kvorum_types::KeyRange;
+use kvorum_types::{KeyRange, Operation};
 
 /// One in `SAMPLED_SHARE` requests is sampled.
 const SAMPLED_SHARE: u64 = 16;
-const MAX_KEYS: usize = 512;
+const MAX_SAMPLES: usize = 512;
 
 #[derive(Default)]
 pub struct KeySampler {
     requests: AtomicU64,
-    sample: Mutex<VecDeque<Bytes>>,
+    sample: Mutex<VecDeque<KeyRange>>,
 }
 
 impl KeySampler {
-    /// Counts a request. `key` returns its first key, and is called only if the request is sampled.
+    /// Counts a read. `key` returns its first key, and is called only if the request is sampled.
     pub fn record<'a>(&self, key: impl FnOnce() -> Option<&'a Bytes>) {
+        // Copy the key, because a reference would keep the whole request in memory.
+        self.record_span(|| key().map(|key| KeyRange::single(Bytes::copy_from_slice(key))));
+    }
+
+    /// Counts a write.
+    pub fn record_write(&self, operation: &Operation) {
+        self.record_span(|| shard::request_span(operation));
+    }
+
+    fn record_span(&self, span: impl FnOnce() -> Option<KeyRange>) {
         if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLED_SHARE) {
             return;
         }
-        // Copy the key, because a reference would keep the whole request in memory.
-        let Some(key) = key().map(|key| Bytes::copy_from_slice(key)) else { return };
+        let Some(span) = span() else { return };
         let mut sample = self.sample.lock();
-        if sample.len() == MAX_KEYS {
+        if sample.len() == MAX_SAMPLES {
             sample.pop_front();
         }
-        sample.push_back(key);
+        sample.push_back(span);
     }
 
     /// Returns the number of requests since the replica was started.
@@ -39,10 +48,9 @@ impl KeySampler {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Returns the key that divides the recent requests into two parts of about the same size. Returns `None`
-    /// if a split would not help, for example because most requests use the same key.
+    /// Returns a key that divides the work of the recent requests; see [`shard::split_key_for_load`].
     pub fn middle(&self, range: &KeyRange) -> Option<Bytes> {
-        let keys = self.sample.lock().iter().filter(|key| range.contains(key)).cloned().collect();
-        shard::middle_of_sample(keys, range)
+        let sample: Vec<KeyRange> = self.sample.lock().iter().cloned().collect();
+        shard::split_key_for_load(&sample, range)
     }
 }

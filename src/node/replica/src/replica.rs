@@ -190,7 +190,7 @@ impl Replica {
         } else {
             None
         };
-        self.recent_writes.record(|| operation.keys().first().copied());
+        self.recent_writes.record_write(operation);
         self.group.mark_used();
         let result = self.sequencer.execute(id, operation, deadline).await;
         if let (Some(permit), Ok(outcome)) = (permit, &result) {
@@ -208,7 +208,7 @@ impl Replica {
         deadline: Instant,
         lock_deadline: Instant,
     ) -> Result<Outcome> {
-        self.recent_writes.record(|| operation.keys().first().copied());
+        self.recent_writes.record_write(operation);
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         let wait = |waiter, lock| {

@@ -1,15 +1,20 @@
 //! Tests of the choice of split keys.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
-use crate::{middle_key, middle_of_sample};
-use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};
+use crate::{parts, request_span, split_key_for_load, split_key_for_size};
+use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, index_prefix, user_key};
-use kvorum_types::{KeyRange, RequestId, Timestamp};
+use kvorum_types::tuple::{self, Element};
+use kvorum_types::{
+    Direction, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart, key_after,
+};
 
-/// Returns the middle key of a shard with these rows. Each row is a key and the size of its value.
-fn middle(rows: impl IntoIterator<Item = (Bytes, usize)>) -> Option<Bytes> {
+/// Returns an engine with these rows. Each row is a key and the size of its value.
+fn engine_with(rows: impl IntoIterator<Item = (Bytes, usize)>) -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for (key, bytes) in rows {
@@ -17,7 +22,44 @@ fn middle(rows: impl IntoIterator<Item = (Bytes, usize)>) -> Option<Bytes> {
         mvcc::overwrite(&mut batch, &key, &Version::put(None, Timestamp(1), id, vec![0; bytes].into()));
     }
     engine.write(batch, Durability::Buffered).expect("written");
-    middle_key(engine.view().as_ref(), &KeyRange::all()).expect("read")
+    engine
+}
+
+fn middle(rows: impl IntoIterator<Item = (Bytes, usize)>) -> Option<Bytes> {
+    let engine = engine_with(rows);
+    let view = engine.view();
+    split_key_for_size(&*view, &KeyRange::all(), 0.5, &|_| 0).expect("read")
+}
+
+fn middle_of_sample(keys: Vec<Bytes>, range: &KeyRange) -> Option<Bytes> {
+    split_key_for_load(&keys.into_iter().map(KeyRange::single).collect::<Vec<_>>(), range)
+}
+
+fn tuple_key(numbers: &[i128]) -> Bytes {
+    user_key(&tuple::encode(&numbers.iter().copied().map(Element::Int).collect::<Vec<_>>()))
+}
+
+/// Estimates one GiB for each of the first 200 user keys.
+fn large_estimate(range: &KeyRange) -> u64 {
+    assert!(!range.is_empty());
+    ((0..200).filter(|n| range.contains(&user(*n))).count() as u64) << 30
+}
+
+struct RowCountingView<'v> {
+    base: &'v dyn View,
+    rows: Cell<usize>,
+}
+
+impl View for RowCountingView<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        self.base.get(family, key)
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        Box::new(
+            self.base.scan(family, range, direction).inspect(move |_| self.rows.set(self.rows.get() + 1)),
+        )
+    }
 }
 
 fn user(n: usize) -> Bytes {
@@ -40,9 +82,65 @@ fn the_middle_key_divides_the_size_and_not_the_number_of_rows() {
 }
 
 #[test]
-fn the_middle_of_many_rows_is_found_approximately() {
-    let middle = middle((0..20_000).map(|n| (user(n), 10))).expect("a key");
-    assert!(middle > user(9_900) && middle < user(10_100), "{middle:?}");
+fn a_large_shard_is_divided_without_reading_it() {
+    let engine = engine_with((0..200).map(|n| (user(n), 1)));
+    let base = engine.view();
+    let view = RowCountingView { base: &*base, rows: Cell::new(0) };
+    let range = KeyRange::new(user(20), Some(user(180)));
+    for (share, expected) in [(0.0, 21), (0.25, 60), (0.5, 100), (1.0, 179)] {
+        let at = split_key_for_size(&view, &range, share, &large_estimate).expect("read").expect("a key");
+        assert!(
+            range.contains(&at) && (user(expected)..=user(expected + 1)).contains(&at),
+            "{share}: {at:?}"
+        );
+        assert!(view.rows.take() < 10);
+    }
+}
+
+#[test]
+fn parts_cover_their_range_and_have_similar_sizes() {
+    let range = KeyRange::new(user(20), None);
+    let found = parts(&range, 50 << 30, &large_estimate);
+    assert_eq!(found.iter().map(|part| large_estimate(part) >> 30).collect::<Vec<_>>(), [51, 50, 50, 29]);
+    assert!(found.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start)));
+    assert_eq!(KeyRange::new(found[0].start.clone(), found[3].end.clone()), range);
+    assert_eq!(parts(&KeyRange::all(), 1, &|_| 0), [KeyRange::all()]);
+}
+
+#[test]
+fn tuples_with_the_same_first_elements_stay_together_if_another_key_will_do() {
+    let check = |key: fn(i128) -> [i128; 3], expected: &[i128]| {
+        let keys: Vec<Bytes> = (0..10).map(|n| tuple_key(&key(n))).collect();
+        assert_eq!(middle(keys.iter().map(|key| (key.clone(), 1_000))), Some(tuple_key(expected)));
+        assert_eq!(middle_of_sample(keys, &KeyRange::all()), Some(tuple_key(expected)));
+    };
+    check(|n| [n / 7, n, 0], &[1]);
+    check(|n| [(n + 4) / 7, n, 0], &[1]);
+    check(|n| [n / 9, n, 0], &[0, 5]);
+    check(|n| [0, n / 7, n], &[0, 1]);
+}
+
+#[test]
+fn a_split_for_load_avoids_keys_that_transactions_cross() {
+    let split = |spans: &[(usize, usize)]| {
+        let spans =
+            spans.iter().map(|(first, last)| KeyRange::new(user(*first), Some(key_after(&user(*last)))));
+        split_key_for_load(&spans.collect::<Vec<_>>(), &KeyRange::all())
+    };
+    assert_eq!(split(&[(1, 4), (2, 4), (3, 4), (4, 4), (5, 6), (6, 6)]), Some(user(5)));
+    assert_eq!(split(&[(1, 5), (2, 6), (3, 7), (4, 8)]), None);
+}
+
+#[test]
+fn the_span_of_a_transaction_includes_its_reads_and_ranges() {
+    let span = |ranges: Vec<KeyRange>| {
+        let part = TxnPart { reads: vec![user(5), user(2)], ranges, ..TxnPart::default() };
+        request_span(&Operation::Txn(TxnCommand::Commit { primary: user(3), part }))
+    };
+    assert_eq!(span(Vec::new()), Some(KeyRange::new(user(2), Some(key_after(&user(5))))));
+    for end in [Some(user(9)), None] {
+        assert_eq!(span(vec![KeyRange::new(user(4), end.clone())]), Some(KeyRange::new(user(2), end)));
+    }
 }
 
 #[test]

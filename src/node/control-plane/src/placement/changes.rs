@@ -189,7 +189,7 @@ impl ReplicaChanges {
             (None, Some(requests)) => {
                 let at = requests.middle(&replica.group().state().descriptor.range);
                 if at.is_none() {
-                    tracing::warn!(shard = %replica.group().id(), "most requests use the same key, so a split would not help");
+                    tracing::warn!(shard = %replica.group().id(), "most requests use the same key or would cross any split key, so a split would not help");
                     self.hot.lock().insert(replica.group().id(), Instant::now());
                     return Ok(());
                 }

@@ -1,7 +1,7 @@
 //! Splits a shard that this node leads.
 //!
 //! ```text
-//! choose the first key of the new shard        reads all current rows, unless an operator has chosen the key
+//! choose the first key of the new shard        unless an operator has chosen the key
 //! allocate the ID of the new shard
 //! execute the split                            all replicas of the shard create replicas of the new one
 //! add the new shard to the catalogue
@@ -21,6 +21,7 @@ use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert;
 use kvorum_replica::replica::Replica;
 use kvorum_shard as shard;
+use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, Expect, Operation, Outcome, Result, ShardId};
 
@@ -30,12 +31,14 @@ const ID_OFFSET: u64 = 10_000;
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the key that splits the shard into two parts of about the same size, or `None` if the shard can't
-/// be split. Reads all current rows.
+/// be split.
 pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
-    let data = replica.group().replica();
+    let (data, engine) = (replica.group().replica(), replica.group().engine().clone());
     let search = move || {
         let (state, view) = data.state_and_view(|_| true)?;
-        shard::middle_key(&*view, &state.descriptor.range)
+        shard::split_key_for_size(&*view, &state.descriptor.range, 0.5, &|keys| {
+            mvcc::approximate_bytes(&*engine, keys)
+        })
     };
     run_blocking("the search for a split key", search).await
 }

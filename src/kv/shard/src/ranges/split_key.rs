@@ -1,0 +1,187 @@
+//! Chooses the key at which a shard is split.
+//!
+//! Keys that are usually written together form a *group*: tuples with the same first elements, or the rows of an index
+//! version. A split keeps the largest groups together that still allow a useful result:
+//!
+//! ```text
+//! ("ann", 1) ("ann", 2) | ("bob", 1) ("bob", 2) ("bob", 3) ("bob", 4)      split at ("bob",), not in the middle
+//! ```
+//!
+//! Like CockroachDB's [load-based splitting], a split for load counts the sampled requests on each side of a key, and
+//! those that cross it. CockroachDB has separate limits for imbalance and for crossing requests. Here, a single limit
+//! applies to the work that remains for the busier shard.
+//!
+//! [load-based splitting]: https://www.cockroachlabs.com/docs/stable/load-based-splitting
+
+use bytes::Bytes;
+use itertools::Itertools;
+
+use super::parts::{SizeEstimator, key_at_offset};
+use kvorum_storage::engine::{Family, View};
+use kvorum_storage::mvcc::VersionSummary;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Direction, KeyRange, Operation, Result, key_after, tuple};
+
+/// The numbers of leading tuple elements that define a group, in order of preference.
+const GROUP_DEPTHS: [usize; 3] = [1, 2, 3];
+/// A range up to this size on disk is measured by reading it, because estimates lack the most recent writes.
+const MAX_READ_BYTES: u64 = 16 << 20;
+/// To keep a group together, the smaller part may differ from its intended size by this percentage.
+const MAX_DEVIATION_PERCENT: u64 = 60;
+/// A split for load must leave each shard at most this percentage of the work.
+const MAX_WORK_PERCENT: usize = 80;
+/// A request that crosses the split key becomes two steps in each shard: a prepare, and the release of its locks.
+const CROSSING_WORK: usize = 2;
+
+/// Returns the key before which `range` has about the fraction `share` of its current rows, by size. There are rows on
+/// both sides of the key. Returns `None` if the range can't be split. Reads only a few rows of a large range.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn split_key_for_size(
+    view: &dyn View,
+    range: &KeyRange,
+    share: f64,
+    estimate: SizeEstimator<'_>,
+) -> Result<Option<Bytes>> {
+    let Some(first) = first_key(view, range, Direction::Forward)? else { return Ok(None) };
+    let estimate = (estimate(range) > MAX_READ_BYTES).then_some(estimate);
+    let rows = MeasuredRows { view, range, estimate };
+    let total_bytes = rows.bytes_before(range.end.clone())?;
+    let offset_bytes = total_bytes.min((total_bytes as f64 * share) as u64);
+    let Some(key) = rows.key_at(offset_bytes)? else { return Ok(None) };
+    let tolerance_bytes = offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
+    for depth in depths() {
+        let next = group(&key, depth).end.map(|end| rows.key_from(end)).transpose()?.flatten();
+        let starts = [&key].into_iter().chain(&next).filter_map(|key| group_start(key, depth));
+        let mut candidates = Vec::new();
+        for at in starts.filter(|at| *at > first) {
+            candidates.push((rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes), at));
+        }
+        if let Some((deviation_bytes, at)) = candidates.into_iter().min()
+            && (deviation_bytes <= tolerance_bytes || depth.is_none())
+        {
+            return Ok(Some(at));
+        }
+    }
+    Ok(None)
+}
+
+struct MeasuredRows<'a> {
+    view: &'a dyn View,
+    range: &'a KeyRange,
+    /// `None` if the rows are read to measure them.
+    estimate: Option<SizeEstimator<'a>>,
+}
+
+impl MeasuredRows<'_> {
+    fn bytes_before(&self, end: Option<Bytes>) -> Result<u64> {
+        let range = KeyRange::new(self.range.start.clone(), end);
+        if let Some(estimate) = self.estimate {
+            return Ok(estimate(&range));
+        }
+        let rows = self.view.scan(Family::Current, &range, Direction::Forward);
+        rows.map(|row| row.and_then(|(key, raw)| row_bytes(&key, &raw))).sum()
+    }
+
+    /// Returns the key of the row at an offset, or of the last row if there is none.
+    fn key_at(&self, offset_bytes: u64) -> Result<Option<Bytes>> {
+        let found = match self.estimate {
+            Some(estimate) => self.key_from(key_at_offset(self.range, offset_bytes, estimate))?,
+            None => self.read_up_to(offset_bytes)?,
+        };
+        if found.is_some() { Ok(found) } else { first_key(self.view, self.range, Direction::Reverse) }
+    }
+
+    fn read_up_to(&self, offset_bytes: u64) -> Result<Option<Bytes>> {
+        let mut read_bytes = 0;
+        for row in self.view.scan(Family::Current, self.range, Direction::Forward) {
+            let (key, raw) = row?;
+            read_bytes += row_bytes(&key, &raw)?;
+            if read_bytes > offset_bytes {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
+    }
+
+    fn key_from(&self, start: Bytes) -> Result<Option<Bytes>> {
+        let rest = KeyRange::new(start.max(self.range.start.clone()), self.range.end.clone());
+        first_key(self.view, &rest, Direction::Forward)
+    }
+}
+
+fn row_bytes(key: &[u8], raw: &[u8]) -> Result<u64> {
+    Ok((key.len() + VersionSummary::of(raw)?.stored_bytes) as u64)
+}
+
+fn first_key(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<Option<Bytes>> {
+    if range.is_empty() {
+        return Ok(None);
+    }
+    Ok(view.scan(Family::Current, range, direction).next().transpose()?.map(|(key, _)| key))
+}
+
+/// Returns the range in which a split key would divide an operation. The result shares no memory with the operation.
+pub fn request_span(operation: &Operation) -> Option<KeyRange> {
+    let (mut keys, part) = (operation.keys(), operation.txn_part());
+    // The keys of the later steps of two-phase commit don't have to be in the same shard.
+    if part.is_none() && matches!(operation, Operation::Txn(_)) {
+        keys.truncate(1);
+    }
+    let (first, last) = keys.into_iter().minmax().into_option()?;
+    let mut ranges = part.into_iter().flat_map(|part| part.all_ranges());
+    let end = ranges.try_fold(key_after(last), |end, range| Some(end.max(range.end.clone()?)));
+    Some(KeyRange::new(Bytes::copy_from_slice(first), end.as_deref().map(Bytes::copy_from_slice)))
+}
+
+/// Returns a key that divides the work of the sampled requests in `range`. Returns `None` if no split would help, because
+/// most requests use the same key, or would need two-phase commit.
+///
+/// Never divides an index version, because an index in a single shard is updated without locks.
+pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes> {
+    let spans: Vec<KeyRange> = sample.iter().filter_map(|span| span.intersect(range)).collect();
+    let starts: Vec<Bytes> = spans.iter().map(|span| span.start.clone()).sorted().collect();
+    let ends: Vec<Bytes> = spans.into_iter().filter_map(|span| span.end).sorted().collect();
+    let remaining_work = |at: &Bytes| {
+        let left = ends.partition_point(|end| end <= at);
+        let right = starts.len() - starts.partition_point(|start| start < at);
+        left.max(right) + CROSSING_WORK * (starts.len() - left - right)
+    };
+    depths().find_map(|depth| {
+        let candidates = starts.iter().filter_map(|key| group_start(key, depth));
+        let candidates = candidates.filter(|at| *at > range.start && !keyspace::is_inside_index(at));
+        let (work, at) = candidates.map(|at| (remaining_work(&at), at)).min()?;
+        (work * 100 <= starts.len() * MAX_WORK_PERCENT).then_some(at)
+    })
+}
+
+fn depths() -> impl Iterator<Item = Option<usize>> {
+    GROUP_DEPTHS.into_iter().map(Some).chain([None])
+}
+
+fn group_start(key: &Bytes, depth: Option<usize>) -> Option<Bytes> {
+    keyspace::split_key_before(&group(key, depth).start)
+}
+
+/// Returns the group of a key. Without a depth, the group has only the keys that must never be separated.
+fn group(key: &Bytes, depth: Option<usize>) -> KeyRange {
+    let prefix = |length: usize| KeyRange::prefix(key.slice(..length.min(key.len())));
+    let group = match (key.first().copied(), depth) {
+        (Some(keyspace::SYSTEM), _) => Some(prefix(1)),
+        (Some(keyspace::SAGA), _) => keyspace::split_key_before(key).map(KeyRange::prefix),
+        // The last byte of the header is the kind of the row.
+        (Some(keyspace::INDEX), Some(_)) => Some(prefix(keyspace::INDEX_HEADER_BYTES - 1)),
+        (Some(keyspace::USER), Some(depth)) => tuple_group(key, depth),
+        _ => None,
+    };
+    group.unwrap_or_else(|| KeyRange::single(key.clone()))
+}
+
+fn tuple_group(key: &[u8], depth: usize) -> Option<KeyRange> {
+    let elements = tuple::decode(key.get(1..)?).ok()?;
+    let start = keyspace::user_key(&tuple::encode(elements.get(..depth)?));
+    let end = tuple::range(&start).end;
+    key.starts_with(&start).then_some(KeyRange { start, end })
+}
