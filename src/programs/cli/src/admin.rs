@@ -133,6 +133,11 @@ pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) 
     read_reply(context, address, reply).await
 }
 
+/// Returns the time to allow for reading or rewriting all data of a node: one second for each MiB.
+pub fn time_for_all_data(status: &GetStatusReply) -> Duration {
+    Duration::from_secs(status.store_bytes >> 20)
+}
+
 /// Returns the status of each node. The error is `Conflict` if a node of another cluster has taken its place.
 pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Result<GetStatusReply>> {
     join_all(map.nodes.iter().map(|node| checked_status(context, map, node))).await

@@ -12,8 +12,8 @@ use kvorum_health::disk_space::DiskLevel;
 use kvorum_multiraft::{MultiRaft, keys};
 use kvorum_node::member::Member;
 use kvorum_platform::{AlignedTimer, task};
-use kvorum_shard::ShardState;
 use kvorum_shard::reclaim::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
+use kvorum_shard::{self as shard, ShardState};
 use kvorum_storage::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_storage::shard_history;
@@ -106,11 +106,7 @@ impl Compactor {
                 self.on_engine(move |engine| has_expired_values(engine, &keys, safe_point)).await?;
             let is_complete = self.compact_keys(member, &range, 0).await?
                 && !had_values
-                && !self
-                    .on_engine(move |engine| {
-                        mvcc::has_expired_tombstones(&*engine.view(), &range, safe_point)
-                    })
-                    .await?;
+                && !self.on_engine(move |engine| has_expired_tombstones(engine, &range, safe_point)).await?;
             trackers.0.entry(shard).or_default().record(is_complete);
         }
         let mut batch = WriteBatch::new();
@@ -219,8 +215,12 @@ impl Compactor {
         if !has_space(member, size_bytes.saturating_sub(deleted_bytes)) {
             return Ok(false);
         }
-        for family in FAMILIES_BY_KEY {
-            self.compact(family, mvcc::family_range(family, range)).await?;
+        // Between two parts, the node can stop, or run a more urgent compaction.
+        let keys = range.clone();
+        for part in self.on_engine(move |engine| Ok(parts(engine, &keys))).await? {
+            for family in FAMILIES_BY_KEY {
+                self.compact(family, mvcc::family_range(family, &part)).await?;
+            }
         }
         Ok(true)
     }
@@ -271,6 +271,20 @@ impl Compactor {
         let engine = self.engine.clone();
         task::run_blocking("freeing disk space", move || work(&*engine)).await
     }
+}
+
+fn parts(engine: &dyn Engine, range: &KeyRange) -> Vec<KeyRange> {
+    shard::parts(range, shard::PART_BYTES, &|keys| mvcc::approximate_bytes(engine, keys))
+}
+
+/// Uses a new view for each part, because an open view keeps the files that compactions have replaced.
+fn has_expired_tombstones(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+    for part in parts(engine, keys) {
+        if mvcc::has_expired_tombstones(&*engine.view(), &part, safe_point)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Searches all shard histories, because other shards may have written the keys before a split or merge.

@@ -12,6 +12,8 @@
 //!
 //! If a majority of the replicas agrees, the others have diverged. They no longer serve reads, and the placement
 //! driver replaces them. Log entries that they have stored still count, because only the applied data is wrong.
+//!
+//! A shard is compared in parts, each at a new timestamp. So no view stays open for long, and garbage collection continues.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -24,11 +26,12 @@ use kvorum_node::member::Member;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_shard::{self as shard, RowsChecksum};
-use kvorum_types::{Error, NodeId, Result, ShardId};
+use kvorum_storage::mvcc;
+use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId};
 
 /// The maximum time between two checks whether a comparison is due.
 const MAX_TICK: Duration = Duration::from_secs(60);
-/// The time limit for computing the checksum of a replica.
+/// The time limit for computing the checksum of one part of a replica.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a replica may take to apply its log up to the index of the comparison.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,20 +69,42 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
 
 /// Compares the replicas of a shard that this node leads, and marks those that have diverged.
 async fn find_diverged(member: &Member, replica: &Replica) -> Result<()> {
+    let (engine, range) =
+        (replica.group().engine().clone(), replica.group().state().descriptor.range.clone());
+    let divide =
+        move || Ok(shard::parts(&range, shard::PART_BYTES, &|keys| mvcc::approximate_bytes(&*engine, keys)));
+    let mut parts: Vec<KeyRange> = run_blocking("dividing a shard into parts", divide).await?;
+    // Begin at a random part, so that repeated interruptions don't always leave out the same keys.
+    let first = rand::random::<u32>() as usize % parts.len().max(1);
+    parts.rotate_left(first);
+    for part in parts {
+        replica.check_leads()?;
+        // The shard may have been split in the meantime.
+        let Some(part) = part.intersect(&replica.group().state().descriptor.range) else { continue };
+        if mark_diverged(member, replica, &part).await? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Marks the replicas that have diverged in `range`. Returns whether there are any.
+async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
     let shard = replica.group().id();
-    let Some(first) = diverged(&checksums(member, replica).await?) else {
+    let Some(mut nodes) = diverged(&checksums(member, replica, range).await?) else {
         return Err(Error::unavailable("the replicas differ, but there is no majority with the same data"));
     };
-    if first.is_empty() {
-        return Ok(());
+    if nodes.is_empty() {
+        return Ok(false);
     }
     // Confirm the result with a second comparison before a replica is replaced.
-    let second = diverged(&checksums(member, replica).await?).unwrap_or_default();
-    for node in first.into_iter().filter(|node| second.contains(node)) {
+    let second = diverged(&checksums(member, replica, range).await?).unwrap_or_default();
+    nodes.retain(|node| second.contains(node));
+    for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
         calls::DIVERGED.send(member.multiraft(), node, &shard, MARK_TIMEOUT).await?;
     }
-    Ok(())
+    Ok(!nodes.is_empty())
 }
 
 /// Returns the nodes whose checksum differs from that of the majority, or `None` if there is no majority.
@@ -90,14 +115,17 @@ fn diverged(checksums: &[(NodeId, RowsChecksum)]) -> Option<Vec<NodeId>> {
 }
 
 /// Returns the checksums of all voters.
-async fn checksums(member: &Member, replica: &Replica) -> Result<Vec<(NodeId, RowsChecksum)>> {
+async fn checksums(
+    member: &Member,
+    replica: &Replica,
+    range: &KeyRange,
+) -> Result<Vec<(NodeId, RowsChecksum)>> {
     let group = replica.group();
     // There are no locks at or below this timestamp. Determine the index afterwards: a replica that has
     // applied the log up to this index has also released all locks up to the timestamp.
     let at = replica.resolved_ts()?;
     let index = group.applied_index();
-    let range = group.state().descriptor.range.clone();
-    let records = ComparedRecords { shard: group.id(), range, at, index };
+    let records = ComparedRecords { shard: group.id(), range: range.clone(), at, index };
     let ask = async |node: NodeId| {
         let reply = calls::CHECKSUM.send(member.multiraft(), node, &records, CHECKSUM_TIMEOUT).await?;
         Ok::<_, Error>((node, reply))

@@ -95,8 +95,14 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
     for group in groups {
         // Can't fail: the semaphore is never closed.
         let permit = call.state.checksums.clone().acquire_owned().await;
+        // Otherwise, rows could expire and disappear from the view while a large replica is read.
+        let protected = match member.replica(group.id()) {
+            Ok(replica) => Some(replica.context.gc_watermarks.protect(group.id(), group.state().safe_point)?),
+            // A replica that is not running doesn't advance its safe point.
+            Err(_) => None,
+        };
         let summed = task::run_blocking("the checksum", move || {
-            let _permit = permit;
+            let _held = (permit, protected);
             checksum(&group)
         });
         replicas.push(summed.await?);

@@ -123,17 +123,19 @@ async fn compare_remaining(
     let known = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
     let mut remaining: BTreeMap<u64, (usize, Vec<&Node>)> =
         known.map(|shard| (shard.id, (shard.replicas.len(), Vec::new()))).collect();
+    let mut min_timeout = MIN_READ_TIMEOUT.max(context.deadline);
     // Ask the nodes, because the map may lack new shards and replicas.
     for (node, status) in map.nodes.iter().zip(admin::status_of_all(context, map).await) {
-        for shard in status?.replicas.into_iter().filter_map(|replica| replica.shard) {
+        let status = status?;
+        min_timeout = min_timeout.max(admin::time_for_all_data(&status));
+        for shard in status.replicas.into_iter().filter_map(|replica| replica.shard) {
             remaining.entry(shard.id).or_insert((shard.replicas.len(), Vec::new())).1.push(node);
         }
     }
     remaining.retain(|shard, _| !shards.contains_key(shard));
     let bar = progress::bar(Some(remaining.len() as u64), Unit::Shards);
     for (shard, (voters, nodes)) in remaining {
-        let timeout =
-            MIN_READ_TIMEOUT.max(context.deadline).max(deadline.saturating_duration_since(Instant::now()));
+        let timeout = min_timeout.max(deadline.saturating_duration_since(Instant::now()));
         let replicas = nodes.into_iter().map(|node| read_replica(context, map, node, shard, timeout));
         shards.insert(
             shard,

@@ -12,8 +12,8 @@ use crate::progress::{self, Unit};
 use kvorum_protocol::v1::{CompactReply, CompactRequest, GetMapReply, Node};
 use kvorum_types::{Error, Result};
 
-/// The time limit for one replica, unless the deadline of requests is longer.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The lowest time limit for one replica.
+const MIN_STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,8 +65,9 @@ async fn compact_node(
     let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
     bar.set_message(title);
     // This fails quickly if the node hangs, or if another node has its address.
-    admin::checked_status(context, map, node).await?;
-    let mut client = admin::connect_to(context, map, node, context.deadline.max(STEP_TIMEOUT)).await?;
+    let status = admin::checked_status(context, map, node).await?;
+    let timeout = MIN_STEP_TIMEOUT.max(context.deadline).max(admin::time_for_all_data(&status));
+    let mut client = admin::connect_to(context, map, node, timeout).await?;
     let reply = client.compact(CompactRequest { shard: None }).await;
     let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
     for shard in shards {
