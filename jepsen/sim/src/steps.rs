@@ -26,6 +26,8 @@ pub const PROCEDURES: &[CrashProcedure] = &[
             "write-marker",
             "resolve-locks",
             "forget",
+            "cleanup_deferred",
+            "txn_expedited",
             "ended",
             "recovery_from_lock",
             "recovery_from_record",

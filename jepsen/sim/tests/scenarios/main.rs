@@ -1,6 +1,7 @@
 //! Scenarios with real nodes and clients on simulated machines. Their times are simulated, and therefore repeat exactly.
 
 mod cancellation;
+mod commit_costs;
 mod narrow_links;
 mod readiness;
 mod support;

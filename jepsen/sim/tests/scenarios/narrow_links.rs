@@ -2,8 +2,6 @@
 
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource};
 use kvorum_client::Client;
-use kvorum_protocol::v1::change_placement_request::What;
-use kvorum_protocol::v1::{ChangePlacementRequest, PlacementSettings};
 use kvorum_sim_hosts::{LinkBehavior, Machine};
 use tokio::time::Instant;
 
@@ -52,13 +50,7 @@ fn large_transactions_commit_over_narrow_links_between_nodes() {
         let cluster = Scenario::start(3).await;
         let client = cluster.client().await;
         // Transfers of leaders would also begin new terms.
-        let what = Some(What::Settings(PlacementSettings { max_moves: Some(0), ..Default::default() }));
-        cluster
-            .service(0)
-            .await
-            .change_placement(ChangePlacementRequest { what, dry_run: false })
-            .await
-            .expect("paused");
+        cluster.pause_placement().await;
         let terms = || Vec::from_iter(cluster.probes()[0].status.replicas.iter().map(|replica| replica.term));
         let before = terms();
         for (mbit_per_s, size_mib) in [(50, 15), (10, 6), (2, 1)] {

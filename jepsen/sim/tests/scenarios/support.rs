@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use kvorum_client::Client;
 use kvorum_memory::Purpose;
+use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
-use kvorum_protocol::v1::{GetStatusReply, InitRequest};
+use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};
 use kvorum_server::Node;
 use kvorum_sim_hosts::{CrashKind, Machine, WorldOptions, simulate};
 use kvorum_tls::Connector;
@@ -104,6 +105,15 @@ impl Scenario {
     pub async fn service(&self, at: usize) -> ClusterClient<Channel> {
         let endpoint = Connector::endpoint(&self.addresses()[at]).expect("an address");
         ClusterClient::new(Connector::default().connect(&endpoint).await.expect("connected"))
+    }
+
+    pub async fn pause_placement(&self) {
+        let what = Some(What::Settings(PlacementSettings { max_moves: Some(0), ..Default::default() }));
+        self.service(0)
+            .await
+            .change_placement(ChangePlacementRequest { what, dry_run: false })
+            .await
+            .expect("paused");
     }
 
     /// Returns a client with the default deadline.

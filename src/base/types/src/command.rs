@@ -205,6 +205,12 @@ impl Operation {
         matches!(self, Self::Txn(Decide { .. } | Abort { .. } | ResolveLocks { .. }))
     }
 
+    /// Returns whether the operation follows the acknowledgement of a transaction, so that no client waits for it.
+    pub fn is_cleanup(&self) -> bool {
+        use TxnCommand::{Decide, Forget, ResolveLocks};
+        matches!(self, Self::Txn(Decide { .. } | ResolveLocks { .. } | Forget { .. }))
+    }
+
     /// Returns whether the operation is a batch without writes in either branch.
     pub fn is_read_only(&self) -> bool {
         matches!(self, Self::Batch { then, otherwise, .. } if then.iter().chain(otherwise).all(BatchStep::is_get))

@@ -388,6 +388,13 @@ pub enum TxnOutcome {
     },
     /// The transaction record has been deleted.
     Forgotten,
+    /// A `Decide` command has committed the transaction, and has released all its locks in the shard. A repeated or
+    /// incomplete command returns `Committed` instead.
+    Decided {
+        commit_ts: Timestamp,
+        /// The range of the shard, which needs no `ResolveLocks` (rule R7).
+        covered: KeyRange,
+    },
 }
 
 /// The status of a transaction according to its record at the primary key.

@@ -24,7 +24,7 @@ use kvorum_storage::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, ShardId,
+    BeforeImage, Change, Changes, Direction, Error, KeyRange, Lock, Record, ReplacedVersion, Result, ShardId,
     Timestamp, limits,
 };
 
@@ -141,6 +141,8 @@ type LoggedKey = (Bytes, ShardId);
 /// before any value is read.
 #[derive(Debug)]
 pub struct ChangesPagePlan {
+    /// The oldest lock that keeps the page from reaching the requested timestamp.
+    pub blocked_by: Option<Lock>,
     transactions: Vec<(Timestamp, Vec<LoggedKey>)>,
     /// The size of the encoded changes without previous values.
     size_bytes: usize,
@@ -160,14 +162,15 @@ impl ChangesPagePlan {
     pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
         let mut through = request.up_to;
         let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
-        if let Some(oldest) = oldest.filter(|_| !bugs::on(Bug::ChangesPastLocks)) {
-            through = through.min(oldest.prev());
+        let blocked_by = oldest.filter(|lock| lock.prepare_ts <= through && !bugs::on(Bug::ChangesPastLocks));
+        if let Some(lock) = &blocked_by {
+            through = lock.prepare_ts.prev();
         }
         // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
         let through = through.max(request.after);
-        let mut plan = Self { transactions: Vec::new(), size_bytes: 0, through, rest: None };
+        let mut plan = Self { transactions: Vec::new(), size_bytes: 0, through, rest: None, blocked_by };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
         let (mut last, mut complete) = (request.after, (request.after, 0));
         let mut first_row = 0;

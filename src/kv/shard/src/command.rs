@@ -76,7 +76,10 @@ fn set_constraint(context: &mut CommandContext<'_, '_>, constraint: &WriteConstr
     }
     let (since, range) = (constraints.install(constraint, context.timestamp), context.range().clone());
     let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &range)?;
-    Ok(Outcome::ConstraintSet { range, has_earlier_locks: oldest.is_some_and(|oldest| oldest < since) })
+    Ok(Outcome::ConstraintSet {
+        range,
+        has_earlier_locks: oldest.is_some_and(|oldest| oldest.prepare_ts < since),
+    })
 }
 
 fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result<Outcome> {

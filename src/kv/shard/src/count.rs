@@ -212,7 +212,8 @@ impl KeyCounter<'_> {
     fn add_unlocked(&self, spans: &[CountedSpan], unlocked: &mut Vec<CountedSpan>) -> Result<()> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Ok(()) };
         let range = KeyRange::new(first.range.start.clone(), last.range.end.clone());
-        let oldest = lock::oldest_write_lock(self.view, self.state.counts, &range)?;
+        let oldest =
+            lock::oldest_write_lock(self.view, self.state.counts, &range)?.map(|lock| lock.prepare_ts);
         let is_unlocked =
             |span: &CountedSpan| span.at == self.at || oldest.is_none_or(|ts| ts > span.at.max(self.at));
         if spans.iter().all(is_unlocked) {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use kvorum_types::codec::keyspace::INDEX_HEADER_BYTES;
+use kvorum_types::codec::keyspace::{self, INDEX_HEADER_BYTES};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, TxnId, TxnPart, TxnWrite, limits};
 
 /// The maximum length of a user key together with its keyspace byte.
@@ -135,6 +135,13 @@ impl TxnCommit {
     /// Returns the smallest written key. Clients send the commit to the leader of its shard.
     pub fn first_written(&self) -> Option<&Bytes> {
         self.part.writes.iter().map(TxnWrite::key).min()
+    }
+
+    /// Returns whether the commands after the commit may wait for other log entries. The tasks that watch internal rows
+    /// don't notice locks, and a deleted range needs many commands in a row.
+    pub fn may_defer_cleanup(&self) -> bool {
+        let is_user_key = |write: &TxnWrite| write.key().first() == Some(&keyspace::USER);
+        self.part.deletions.is_empty() && self.part.writes.iter().all(is_user_key)
     }
 
     /// Returns the protocol to use if the transaction spans several shards.

@@ -242,6 +242,13 @@ impl Completion {
             (Deciding | Aborting | Marking { .. }, TxnOutcome::Committed { commit_ts }) => {
                 self.on_committed(commit_ts, actions);
             }
+            (Deciding, TxnOutcome::Decided { commit_ts, mut covered }) => {
+                if bugs::on(Bug::DecideCoversOldShard) {
+                    covered = self.shards.shard_of(&self.primary);
+                }
+                self.lock_spans = self.lock_spans.iter().flat_map(|span| span.without([&covered])).collect();
+                self.on_committed(commit_ts, actions);
+            }
             (Deciding, TxnOutcome::Aborted { reason }) => self.on_aborted(reason, actions),
             // All listed keys were locked, so the transaction is committed. `NotPrepared` means that another
             // node has already released all locks and deleted the transaction record.

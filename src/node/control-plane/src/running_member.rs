@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::leadership_transfer;
@@ -39,7 +40,7 @@ use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_routing::Dialer;
 use kvorum_shard as shard;
 use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_types::{ClusterId, NodeRecord, Result};
+use kvorum_types::{ClusterId, Lock, NodeRecord, Result};
 
 /// What a member shares with the rest of its node.
 pub struct NodeResources {
@@ -101,6 +102,7 @@ impl RunningMember {
         member.redundancy.lock().is_new_node = is_new_node;
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
+        let (blocking_locks, expediter) = txn_driver::expediter(router.clone());
         let node = Arc::new(FeatureContext {
             member: member.clone(),
             rows: InternalRows::new(&member, router),
@@ -112,7 +114,7 @@ impl RunningMember {
             shared: SharedValues::default(),
         });
         let gate = Arc::new(RequestGate::new(Dispatcher::new(node.clone(), features)));
-        let context = replica_context(&member, gc_watermarks.clone(), config);
+        let context = replica_context(&member, gc_watermarks.clone(), blocking_locks, config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
         let placement = Placement::new(&node, replicas.clone());
         let compactor = Compactor::new(engine.clone(), gc_watermarks);
@@ -136,6 +138,7 @@ impl RunningMember {
         }
         running.start_elections().await;
         running.start_tasks(&node);
+        running.spawn(expediter);
         running.spawn(redundancy::run(Arc::downgrade(&running.member), engine.clone()));
         Ok(Arc::new(running))
     }
@@ -201,6 +204,7 @@ impl RunningMember {
             member.execute_here(id, operation).await
         });
         handlers.add(txn_driver::CALL, member, txn_driver::answer);
+        handlers.add(txn_driver::CLEANUP_CALL, member, txn_driver::answer);
         handlers.add(txn_driver::WAITING_CALL, member, txn_driver::answer);
         handlers.add(read_index::CALL, member.replicas(), reads::answer_read_indexes);
         handlers.add(closed_timestamp_updates::CALL, member, closed_timestamp_updates::answer);
@@ -221,6 +225,7 @@ impl RunningMember {
     /// store.
     pub async fn shutdown(&self) -> Result<()> {
         leadership_transfer::transfer_all(self.member.multiraft()).await;
+        self.rows.router.drain().await;
         self.stopping.cancel();
         let stopped = self.member.multiraft().shutdown().await;
         // The oracle and its client refer to each other, and would keep the store open.
@@ -236,12 +241,18 @@ async fn elect(group: &Group) {
     }
 }
 
-fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &NodeConfig) -> ReplicaContext {
+fn replica_context(
+    member: &Member,
+    gc_watermarks: Arc<GcWatermarks>,
+    blocking_locks: mpsc::Sender<Lock>,
+    config: &NodeConfig,
+) -> ReplicaContext {
     ReplicaContext {
         round_trips: member.clocks.round_trips().clone(),
         timestamps: member.timestamps.clone(),
         row_allowance: ByteSemaphore::new(MemoryBudget::new(config.memory_mib).limit_bytes as u64 / 16),
         gc_watermarks,
+        blocking_locks,
         key_reads: Arc::default(),
         read_indexes: Arc::new(ReadIndexClient::new(member.multiraft())),
         closed_timestamps: member.closed_timestamps.clone(),

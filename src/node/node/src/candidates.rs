@@ -43,7 +43,7 @@ impl Candidates {
         let started = Instant::now();
         let mut nodes = VecDeque::from(self.nodes);
         let mut tried = Vec::new();
-        let mut last_error = Error::unavailable(no_candidates);
+        let mut last_error = None;
         while let Some(node) = nodes.pop_front() {
             let timeout = match self.limit {
                 CallTimeout::Each(timeout) => timeout,
@@ -63,11 +63,11 @@ impl Candidates {
                     if let Some(leader) = leader.filter(|_| self.follow_hints) {
                         nodes.push_front(leader.node);
                     }
-                    last_error = error;
+                    last_error = Some(error);
                 }
             }
         }
-        Err(last_error)
+        Err(last_error.unwrap_or_else(|| Error::unavailable(no_candidates)))
     }
 }
 

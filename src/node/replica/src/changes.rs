@@ -69,12 +69,15 @@ impl Replica {
         let (request, range) =
             (request(range, (after, up_to), WaitContent::Changes { before_images }), range.clone());
         let read = move |state: &ShardState, view: &dyn View| {
-            let plan = ChangesPagePlan::new(view, state, &request)?;
+            let mut plan = ChangesPagePlan::new(view, state, &request)?;
             check_page_size(plan.max_page_bytes(&request), plan.through)?;
-            plan.read_values(view, &request)
+            Ok((plan.blocked_by.take(), plan.read_values(view, &request)?))
         };
         let limit = &self.context.read_limits().pages;
-        Ok((self.read_changelog(limit, move |shard| shard.covers(&range), after, read).await?, ready))
+        let (blocked_by, page) =
+            self.read_changelog(limit, move |shard| shard.covers(&range), after, read).await?;
+        blocked_by.inspect(|lock| self.report_blocking(lock));
+        Ok((page, ready))
     }
 
     /// Returns the approximate number of changes in this shard with timestamps above `after`. Changes that
@@ -170,25 +173,28 @@ impl Replica {
     ) -> Result<(ChangesPage, bool)> {
         let (range, after, call) = (request.range.clone(), request.after, CallMemory::current());
         let read = move |state: &ShardState, view: &dyn View| {
-            let plan = ChangesPagePlan::new(view, state, &request)?;
+            let mut plan = ChangesPagePlan::new(view, state, &request)?;
+            let blocked_by = plan.blocked_by.take();
             let (max_bytes, has_changes) = (plan.max_page_bytes(&request), !plan.is_empty());
             let is_wanted = has_changes
                 && plan.rest.is_none()
                 && content != WaitContent::Timestamp
                 && max_bytes <= MAX_WAKING_PAGE_BYTES;
             match is_wanted.then(|| call.reserve(Purpose::Results, max_bytes)) {
-                Some(Ok(_memory)) => Ok((plan.read_values(view, &request)?, true)),
-                None | Some(Err(_)) => Ok((empty_page(plan.through), has_changes)),
+                Some(Ok(_memory)) => Ok((blocked_by, plan.read_values(view, &request)?, true)),
+                None | Some(Err(_)) => Ok((blocked_by, empty_page(plan.through), has_changes)),
             }
         };
-        match self.read_few_changes(&range, after, &read) {
+        let (blocked_by, page, has_changes) = match self.read_few_changes(&range, after, &read) {
             Ok(Some(found)) => Ok(found),
             Err(error) if !is_not_cached(&error) => Err(error),
             Ok(None) | Err(_) => {
                 let limit = &self.context.read_limits().awaited_changes;
                 self.read_changelog(limit, move |shard| shard.covers(&range), after, read).await
             }
-        }
+        }?;
+        blocked_by.inspect(|lock| self.report_blocking(lock));
+        Ok((page, has_changes))
     }
 
     /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` if the shard

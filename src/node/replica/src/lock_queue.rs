@@ -264,10 +264,12 @@ impl LockWaiter<'_> {
     }
 
     /// Makes the commands behind this one wait until its transaction has ended. Call this when the
-    /// transaction has locked its keys.
-    pub fn hold(mut self) {
-        self.queue.0.lock().hold(self.id);
+    /// transaction has locked its keys. Returns whether there are such commands.
+    pub fn hold(mut self) -> bool {
         self.state = WaiterState::Left;
+        let mut queue = self.queue.0.lock();
+        queue.hold(self.id);
+        queue.wait_lists.contains_key(&self.id)
     }
 }
 

@@ -45,6 +45,7 @@ pub enum CallKind {
     IndexRead = 24,
     IndexPage = 25,
     IndexExtract = 26,
+    CleanupTxn = 27,
     Sample = 30,
     LastReport = 31,
     EtcdList = 45,

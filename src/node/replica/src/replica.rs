@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::barrier::{BarrierWait, ReadBarrier};
@@ -23,8 +24,8 @@ use kvorum_platform::ByteSemaphore;
 use kvorum_shard as shard;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp, TxnCommand,
-    TxnId, TxnOutcome, TxnStatus,
+    AbortReason, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
+    TxnCommand, TxnId, TxnOutcome, TxnStatus,
 };
 
 /// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
@@ -56,6 +57,8 @@ pub struct ReplicaContext {
     pub row_allowance: ByteSemaphore,
     /// Protects versions from garbage collection while they are read.
     pub gc_watermarks: Arc<GcWatermarks>,
+    /// Receives the locks for which requests wait, so that the node can expedite their transactions.
+    pub blocking_locks: mpsc::Sender<Lock>,
     pub key_reads: Arc<KeyReads>,
     pub read_indexes: Arc<ReadIndexClient>,
     pub closed_timestamps: Arc<ClosedTimestamps>,
@@ -150,10 +153,56 @@ impl Replica {
             permit = Some(admitted);
         }
         let outcome = self.execute_unlocked(txn, &operation, deadline, lock_deadline).await?;
+        if let Outcome::Txn(TxnOutcome::Aborted { reason: AbortReason::Locked(lock) }) = &outcome {
+            self.report_blocking(lock);
+        }
         if let Some(permit) = permit {
+            // Other transactions may be waiting for this one's unreplicated locks.
+            self.report_prepared(txn, &operation, &outcome);
             permit.end(&operation, &outcome);
         }
         Ok(Some(outcome))
+    }
+
+    /// Like [`execute_txn`](Self::execute_txn), for a command that follows the acknowledgement of a commit. It may wait
+    /// up to 100 ms for the log entry of another command.
+    pub async fn execute_cleanup(
+        &self,
+        txn: TxnId,
+        command: TxnCommand,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>> {
+        let may_block = self.unreplicated_locks.is_used() && !matches!(command, TxnCommand::Forget { .. });
+        if may_block || self.group.leadership().token().is_none() {
+            return Box::pin(self.execute_txn(txn, command, deadline)).await;
+        }
+        self.group.mark_used();
+        self.sequencer.execute_cleanup(txn, &Operation::Txn(command), deadline).await.map(Some)
+    }
+
+    /// Lets a transaction release its locks in this shard without waiting for the log entry of another command.
+    pub fn expedite(&self, txn: TxnId) {
+        self.sequencer.expedite(txn);
+    }
+
+    /// Expedites the transaction of a lock for which a request waits, also in the shard of its primary key.
+    pub(crate) fn report_blocking(&self, lock: &Lock) {
+        // If the channel is full, the commands start when their delay is over.
+        if self.sequencer.expedite(lock.txn)
+            && let Ok(slot) = self.context.blocking_locks.try_reserve()
+        {
+            slot.send(lock.clone());
+        }
+    }
+
+    /// Like [`report_blocking`](Self::report_blocking), for the locks that an operation has just acquired, if any.
+    fn report_prepared(&self, txn: TxnId, operation: &Operation, outcome: &Outcome) {
+        if let Operation::Txn(TxnCommand::Prepare { primary, part, .. }) = operation
+            && let Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) = *outcome
+            && let Some(key) = part.named_keys().next()
+        {
+            self.report_blocking(&Lock { key: key.clone(), txn, primary: primary.clone(), prepare_ts });
+        }
     }
 
     /// A former leader ignores its unreplicated locks, so that it redirects commands immediately.
@@ -239,6 +288,9 @@ impl Replica {
         lock_deadline: Instant,
     ) -> Result<Outcome> {
         loop {
+            if let Some(lock) = &found {
+                self.report_blocking(lock);
+            }
             let woken = match (self.wait_for_lock(waiter, lock_deadline).await?, found) {
                 (LockWait::Woken(woken), _) => Some(woken),
                 (LockWait::TimedOut, Some(lock)) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
@@ -246,8 +298,10 @@ impl Replica {
             };
             let outcome = self.sequencer.execute(id, operation, deadline).await?;
             let Outcome::Refused(Refusal::Locked(lock)) = outcome else {
-                if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(woken)) = (&outcome, woken) {
-                    woken.hold();
+                if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(woken)) = (&outcome, woken)
+                    && woken.hold()
+                {
+                    self.report_prepared(id, operation, &outcome);
                 }
                 return Ok(outcome);
             };
@@ -307,6 +361,7 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<TxnStatus> {
+        self.expedite(txn);
         self.confirm_leadership(self.batches_before(primary, at), deadline).await?;
         let replica = self.group.replica();
         let (state, view) = replica.state_and_view(|range| range.contains(primary))?;
@@ -327,6 +382,7 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<Option<Timestamp>> {
+        self.expedite(txn);
         self.confirm_leadership(self.batches_before(key, at), deadline).await?;
         let replica = self.group.replica();
         let (_, view) = replica.state_and_view(|range| range.contains(key))?;

@@ -49,6 +49,7 @@ impl SingleReplica {
         let context = ReplicaContext {
             timestamps: TimestampBatcher::start(Arc::new(oracle)),
             row_allowance: ByteSemaphore::new(1024 * 1024),
+            blocking_locks: tokio::sync::mpsc::channel(1).0,
             gc_watermarks: GcWatermarks::new(shard::may_drop),
             key_reads: Arc::default(),
             read_indexes: Arc::new(ReadIndexClient::new(&multiraft)),

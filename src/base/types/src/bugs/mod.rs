@@ -44,6 +44,10 @@ bug_groups! {
         ResolveBeforeCommitted,
         /// The transaction record is deleted while locks are still being released (rule R7).
         ForgetEarly,
+        /// A coordinator uses its own shard map to determine which locks `Decide` has released (rule R7).
+        DecideCoversOldShard,
+        /// `Decide` reports that it has released all locks in its shard, although some didn't fit into its entry (rule R7).
+        DecideCoversRemainingLocks,
         /// A parallel commit uses the smallest of its prepare timestamps instead of the largest.
         CommitAtSmallestPrepareTs,
         /// A read does not wait for batches whose timestamps are still being requested (rule R1).

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::record::{self, TxnRow};
 use super::{deletion, lock, resolve};
 use crate::context::CommandContext;
+use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};
 
 /// Commits the transaction: writes the COMMITTED record and finishes the transaction in this shard. This
@@ -23,8 +24,13 @@ pub fn decide(
         return Ok(Outcome::Txn(known.unwrap_or(TxnOutcome::NotPrepared)));
     }
     release_own(context, primary, spans, Decision::Committed { commit_ts })?;
+    let may_have_locks = context.is_full() && !bugs::on(Bug::DecideCoversRemainingLocks);
     record::put(context, primary, &TxnRow::Committed { commit_ts, spans: spans.to_vec() });
-    Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))
+    Ok(Outcome::Txn(if may_have_locks {
+        TxnOutcome::Committed { commit_ts }
+    } else {
+        TxnOutcome::Decided { commit_ts, covered: context.range().clone() }
+    }))
 }
 
 /// Aborts the transaction: writes the ABORTED record and releases the transaction's locks in this shard. Has
@@ -73,11 +79,11 @@ fn release_own(
     spans: &[KeyRange],
     decision: Decision,
 ) -> Result<bool> {
-    let primary = KeyRange::single(primary.clone());
+    let primary = spans.iter().all(|span| !span.contains(primary)).then(|| KeyRange::single(primary.clone()));
     let mut any = false;
     // Release the locks in `spans` before the lock on the primary key. That lock may contain a list of the
     // transaction's other locks in this shard. Without the list, `spans` would have to be searched for them.
-    for span in spans.iter().chain([&primary]) {
+    for span in spans.iter().chain(&primary) {
         let Some(span) = context.range().intersect(span) else { continue };
         let released = resolve::release(context, &span, decision)?;
         any |= released.first.is_some();

@@ -135,22 +135,25 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
     Ok(found)
 }
 
-/// Returns the smallest prepare timestamp of all write locks and deletion locks in a range. The staged values, which
+/// Returns the write lock or deletion lock with the smallest prepare timestamp in a range. The staged values, which
 /// may be large, are not decoded.
-pub fn oldest_write_lock(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result<Option<Timestamp>> {
+pub fn oldest_write_lock(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result<Option<Lock>> {
     if counts.write_locks() == 0 {
         return Ok(None);
     }
-    let mut oldest = deletions(view, counts, range)?.iter().map(|held| held.prepare_ts).min();
+    let mut oldest = deletions(view, counts, range)?
+        .into_iter()
+        .map(StoredLock::into_lock)
+        .min_by_key(|lock| lock.prepare_ts);
     for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
         let (row, value) = row?;
         let mut input = &row[..];
-        if ordered::take_bytes(&mut input).is_none() || input.first() != Some(&WRITE_LOCK) {
+        let Some(key) = ordered::take_bytes(&mut input).filter(|_| input.first() == Some(&WRITE_LOCK)) else {
             continue;
-        }
-        let (LockValueHead(_, _, prepare_ts), _) = codec::decode_prefix(&value, "a lock")?;
-        if oldest.is_none_or(|oldest| prepare_ts < oldest) {
-            oldest = Some(prepare_ts);
+        };
+        let (LockValueHead(txn, primary, prepare_ts), _) = codec::decode_prefix(&value, "a lock")?;
+        if oldest.as_ref().is_none_or(|oldest| prepare_ts < oldest.prepare_ts) {
+            oldest = Some(Lock { key, txn, primary, prepare_ts });
         }
     }
     Ok(oldest)

@@ -47,7 +47,7 @@ pub fn txn_status(view: &dyn View, state: &ShardState, primary: &[u8], id: TxnId
 /// Errors of the storage engine; `Corrupt` if a lock cannot be decoded.
 pub fn resolved_ts(view: &dyn View, state: &ShardState, closed: Timestamp) -> Result<Timestamp> {
     let oldest = lock::oldest_write_lock(view, state.counts, &state.descriptor.range)?;
-    Ok(oldest.map_or(closed, |oldest| closed.min(oldest.prev())))
+    Ok(oldest.map_or(closed, |oldest| closed.min(oldest.prepare_ts.prev())))
 }
 
 /// Returns the prepare timestamp if the transaction holds a lock on the key or on a range that starts at the

@@ -145,7 +145,9 @@ impl TxnScript {
                 let prepared = &mut self.txn(txn)?.prepared;
                 *prepared = (*prepared).max(Some(*prepare_ts));
             }
-            Outcome::Txn(TxnOutcome::Committed { commit_ts }) => self.txn(txn)?.committed = Some(*commit_ts),
+            Outcome::Txn(TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. }) => {
+                self.txn(txn)?.committed = Some(*commit_ts)
+            }
             _ => {}
         }
         Ok(outcome)
@@ -221,7 +223,9 @@ impl TxnScript {
         };
         let decided = self.run_txn(name, shards[0], decide, args)?;
         let decision = match decided {
-            Outcome::Txn(TxnOutcome::Committed { commit_ts }) => Decision::Committed { commit_ts },
+            Outcome::Txn(TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. }) => {
+                Decision::Committed { commit_ts }
+            }
             _ => Decision::Aborted,
         };
         for (shard, span) in shards.iter().zip(spans).skip(1) {

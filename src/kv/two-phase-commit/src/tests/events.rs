@@ -100,6 +100,8 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     let done = prop_oneof![
         4 => ts().prop_map(|prepare_ts| TxnOutcome::Prepared { prepare_ts }),
         2 => ts().prop_map(|commit_ts| TxnOutcome::Committed { commit_ts }),
+        2 => (ts(), prop::sample::select(shards(&["c", "h"])))
+            .prop_map(|(commit_ts, covered)| TxnOutcome::Decided { commit_ts, covered }),
         2 => ts().prop_map(|prepare_ts| TxnOutcome::StillLocked { prepare_ts }),
         2 => prop::sample::select(shards(&["c", "h", "p"]))
             .prop_map(|covered| TxnOutcome::LocksResolved { covered }),

@@ -240,6 +240,10 @@ fn outcome(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome>
     Ok(Outcome::Txn(match name {
         "prepared" => TxnOutcome::Prepared { prepare_ts: ts(args)? },
         "committed" => TxnOutcome::Committed { commit_ts: ts(args)? },
+        "decided" => TxnOutcome::Decided {
+            commit_ts: ts(args)?,
+            covered: ranges(args.next_pos())?.pop().ok_or("no range")?,
+        },
         "locked" => TxnOutcome::StillLocked { prepare_ts: ts(args)? },
         "aborted" => TxnOutcome::Aborted {
             reason: match (args.take_key("locked"), args.take_key("changed")) {

@@ -108,12 +108,14 @@ async fn run_coordinator(
 ) -> Result<Timestamp> {
     let txn = commit.id;
     let is_large = !super::router::transfer_time(&commit.part).is_zero();
+    // A large commit should free its memory soon.
+    let defers_cleanup = commit.may_defer_cleanup() && !is_large;
     let (mut coordinator, first) = Coordinator::start(commit, shards);
     let (sender, receiver) = oneshot::channel();
-    let router = router.clone();
+    let (router, running) = (router.clone(), router.coordinators.token());
     let coordinate = async move {
-        let _memory = memory;
-        let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT };
+        let _guards = (memory, running);
+        let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT, defers_cleanup };
         let mut step = |event, actions: &mut Vec<_>| {
             coordinator.handle(event, actions);
             coordinator.needs_resend()

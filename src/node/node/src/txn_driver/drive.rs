@@ -1,6 +1,8 @@
 //! Runs a state machine of the commit protocol: executes its actions, and passes the results back to it as
 //! events.
 
+use std::pin::pin;
+
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
@@ -24,6 +26,8 @@ pub struct DriveDeadlines {
     /// At this time, the state machine is stopped, even if the transaction still holds locks. Recovery
     /// releases them later.
     pub end: Instant,
+    /// Whether the commands after the acknowledgement of a commit may wait for the log entries of other commands.
+    pub defers_cleanup: bool,
 }
 
 /// Runs a state machine until it is done, its time is over, or the node stops. Sends the transaction's result
@@ -38,26 +42,37 @@ pub async fn drive(
     deadlines: &DriveDeadlines,
     mut result: Option<oneshot::Sender<TxnResult>>,
 ) {
-    let mut in_flight: FuturesUnordered<BoxFuture<'static, TxnEvent>> = FuturesUnordered::new();
+    let mut in_flight: FuturesUnordered<BoxFuture<'_, TxnEvent>> = FuturesUnordered::new();
     let mut resends = 0;
     let mut resend_at = None;
-    let mut given_up = false;
+    let (mut given_up, mut is_deferred) = (false, false);
+    let (mut timer, mut stopping) = (pin!(sleep_until(deadlines.give_up)), pin!(router.stopping.cancelled()));
     loop {
-        for action in std::mem::take(&mut actions) {
+        for action in actions.drain(..) {
             failpoint::before(&action);
             match action {
-                // The client may have disconnected. It can send the same commit again.
-                TxnAction::Acknowledge(outcome) => _ = result.take().map(|sender| sender.send(outcome)),
+                TxnAction::Acknowledge(outcome) => {
+                    is_deferred = deadlines.defers_cleanup && matches!(outcome, TxnResult::Committed { .. });
+                    // The client may have disconnected. It can send the same commit again.
+                    _ = result.take().map(|sender| sender.send(outcome));
+                }
                 TxnAction::Done => return,
-                request => in_flight.extend(execute(router.clone(), txn, request)),
+                request => in_flight.extend(execute(router, txn, request, is_deferred)),
             }
+        }
+        let limit = if given_up { deadlines.end } else { deadlines.give_up };
+        let wake_at = resend_at.map_or(limit, |resend_at| limit.min(resend_at));
+        if timer.deadline() != wake_at {
+            timer.as_mut().reset(wake_at);
         }
         let event = tokio::select! {
             Some(event) = in_flight.next() => event,
-            () = sleep_until(resend_at.unwrap_or(deadlines.end)), if resend_at.is_some() => TxnEvent::Resend,
-            () = sleep_until(deadlines.give_up), if !given_up => TxnEvent::GiveUp,
-            () = sleep_until(deadlines.end) => return,
-            () = router.stopping.cancelled() => return,
+            () = &mut timer => match (wake_at < limit, given_up) {
+                (true, _) => TxnEvent::Resend,
+                (false, false) => TxnEvent::GiveUp,
+                (false, true) => return,
+            },
+            () = &mut stopping => return,
         };
         match &event {
             TxnEvent::Resend => {
@@ -84,12 +99,14 @@ pub async fn drive(
 /// Returns a future that sends the request of an action, and returns the result as an event for the state
 /// machine. Returns `None` for actions that send no request.
 pub(super) fn execute(
-    router: TxnRouter,
+    router: &TxnRouter,
     txn: TxnId,
     action: TxnAction,
-) -> Option<BoxFuture<'static, TxnEvent>> {
+    is_deferred: bool,
+) -> Option<BoxFuture<'_, TxnEvent>> {
     let delay_before = failpoint::delay(&action);
     let (call, to, request) = match action {
+        TxnAction::Send { call, to, command } if is_deferred => (call, to, TxnRequest::Cleanup(command)),
         TxnAction::Send { call, to, command } => (call, to, TxnRequest::Command(command)),
         TxnAction::QueryStatus { call, primary, at } => {
             (call, primary.clone(), TxnRequest::Status { primary, at })

@@ -10,16 +10,19 @@
 mod constraints;
 mod coordinate;
 mod drive;
+mod expedite;
 mod recover;
 mod resolve;
 mod router;
+mod shard_cache;
 mod unreplicated_locks;
 mod wire;
 
 pub use constraints::set_constraint;
 pub use coordinate::{commit, commit_command};
+pub use expedite::expediter;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;
 pub use router::{TxnRouter, WriteCheck};
 pub use unreplicated_locks::{TxnLocks, is_deadlock};
-pub use wire::{CALL, WAITING_CALL, answer};
+pub use wire::{CALL, CLEANUP_CALL, WAITING_CALL, answer};

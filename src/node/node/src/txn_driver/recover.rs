@@ -126,8 +126,14 @@ impl Recoveries {
         };
         let running = self.running.keys().copied().collect();
         let found = find_unfinished(replica, before, records, running).await?;
+        let last = self.last_record_scans.get(&replica.group().id());
+        let is_same_leader = last.is_some_and(|last| last.leadership == next.leadership);
         for (txn, found) in found.txns {
-            self.start_recovery(txn, found).await?;
+            // The coordinator of a recent commit is usually on this node, and still running.
+            let is_recent = matches!(&found, RecoveryTarget::Committed(record) if record.commit_ts >= before);
+            if !(is_recent && is_same_leader) {
+                self.start_recovery(txn, found).await?;
+            }
         }
         if due {
             let (epoch, overcount) = found.overcount.unwrap_or((next.epoch, next.overcount));
@@ -173,7 +179,15 @@ impl Recoveries {
                 recovery.handle(event, actions);
                 recovery.needs_resend()
             };
-            drive(&router, txn, &mut step, first, &DriveDeadlines { give_up: end, end }, None).await;
+            drive(
+                &router,
+                txn,
+                &mut step,
+                first,
+                &DriveDeadlines { give_up: end, end, defers_cleanup: false },
+                None,
+            )
+            .await;
         });
         self.running.insert(txn, task);
         Ok(())

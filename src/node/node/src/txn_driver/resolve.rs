@@ -24,17 +24,17 @@ pub async fn resolve(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
-    run_resolver(|action| execute(router.clone(), lock.txn, action), lock, at, deadline).await
+    run_resolver(|action| execute(router, lock.txn, action, false), lock, at, deadline).await
 }
 
-async fn run_resolver(
-    mut send: impl FnMut(TxnAction) -> Option<BoxFuture<'static, TxnEvent>>,
+async fn run_resolver<'a>(
+    mut send: impl FnMut(TxnAction) -> Option<BoxFuture<'a, TxnEvent>>,
     lock: &Lock,
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
     let (mut resolver, mut actions) = LockResolver::start(lock, at);
-    let mut in_flight: FuturesUnordered<BoxFuture<'static, TxnEvent>> = FuturesUnordered::new();
+    let mut in_flight: FuturesUnordered<BoxFuture<'a, TxnEvent>> = FuturesUnordered::new();
     let mut resend_at = None;
     loop {
         in_flight.extend(actions.drain(..).filter_map(&mut send));

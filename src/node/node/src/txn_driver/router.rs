@@ -8,8 +8,10 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
+use super::shard_cache::ShardCache;
 use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
 use crate::candidates::{CallTimeout, Candidates};
 use crate::cluster_map;
@@ -24,6 +26,8 @@ use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Result, TxnComma
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Enough for the three deferred commands of a transaction.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
 
@@ -52,6 +56,8 @@ pub struct TxnRouter {
     /// Cancelled when the node stops. Pending transactions are then left to other nodes, which recover them.
     pub(super) stopping: CancellationToken,
     checks: Arc<OnceLock<WriteChecks>>,
+    other_shards: Arc<ShardCache>,
+    pub(super) coordinators: TaskTracker,
 }
 
 /// The maximum memory of these commits together.
@@ -66,6 +72,17 @@ impl TxnRouter {
             commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)),
             stopping,
             checks: Arc::default(),
+            other_shards: Arc::default(),
+            coordinators: TaskTracker::new(),
+        }
+    }
+
+    /// Gives the running coordinators some time to finish before the node stops. Otherwise, their locks would stay until
+    /// they expire.
+    pub async fn drain(&self) {
+        self.coordinators.close();
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await.is_err() {
+            tracing::info!(count = self.coordinators.len(), "leaving unfinished transactions to recovery");
         }
     }
 
@@ -146,15 +163,30 @@ impl TxnRouter {
     pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> Result<TxnReply> {
         let member = self.member()?;
         let timeout = ATTEMPT_TIMEOUT + request.part().map(transfer_time).unwrap_or_default();
-        let (nodes, limit) = (candidates(&member, to).await?, CallTimeout::Total(timeout));
+        let (nodes, limit) = (self.candidates(&member, to).await?, CallTimeout::Total(timeout));
+        let mut last = None;
         // Trying another node is safe, because a repeated request is recognised.
-        Candidates { nodes, limit, follow_hints: true }
+        let result = Candidates { nodes, limit, follow_hints: true }
             .try_each("the leader of the shard is unknown; try again", |node, timeout| {
+                last = Some(node);
                 let timeout_ms = timeout.as_millis() as u64;
                 let call = TxnMessage { txn, to: to.clone(), timeout_ms, request: request.clone() };
                 send(&member, node, call, timeout)
             })
-            .await
+            .await;
+        self.other_shards.record_leader(to, last.filter(|_| result.is_ok()));
+        result
+    }
+
+    /// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information
+    /// comes from this node's replica or from the catalogue, and may be outdated.
+    async fn candidates(&self, member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
+        if let Some(replica) = member.replicas().containing(key) {
+            let (leader, state) = (cluster_map::leader_of(replica.group()), replica.group().state());
+            return Ok(leader.iter().chain(&state.descriptor.replicas).copied().collect());
+        }
+        let found = self.other_shards.get(member, key).await?;
+        Ok(found.map_or_else(Vec::new, |(shard, leader)| leader.into_iter().chain(shard.replicas).collect()))
     }
 
     /// Returns the ranges of the shards that contain `spans`, in key order. The result may be outdated, and may
@@ -169,11 +201,14 @@ impl TxnRouter {
         for span in spans {
             let mut at = span.start.clone();
             loop {
-                let Some(replica) = member.replicas().containing(&at) else {
-                    // This node doesn't have all of these shards, so use the catalogue.
-                    return self.newest_ranges().await;
+                let local = member.replicas().containing(&at);
+                let range = match local.map(|replica| replica.group().state().descriptor.range.clone()) {
+                    Some(range) => range,
+                    None => match self.other_shards.get(&member, &at).await? {
+                        Some((shard, _)) => shard.range,
+                        None => return self.newest_ranges().await,
+                    },
                 };
-                let range = replica.group().state().descriptor.range.clone();
                 let end = range.end.clone();
                 if shard_ranges.last() != Some(&range) {
                     shard_ranges.push(range);
@@ -190,7 +225,7 @@ impl TxnRouter {
     }
 
     /// Returns the ranges of all shards. Call this after a shard has refused a key. Unlike
-    /// [`shard_ranges`](Self::shard_ranges), this also reads the catalogue, because this node's replicas may
+    /// [`shard_ranges`](Self::shard_ranges), this always reads the catalogue, because this node's replicas may
     /// not have applied the latest split.
     ///
     /// # Errors
@@ -198,8 +233,7 @@ impl TxnRouter {
     /// The errors of [`shard_ranges`](Self::shard_ranges).
     pub async fn newest_ranges(&self) -> Result<Vec<KeyRange>> {
         let member = self.member()?;
-        let shards = cluster_map::placements(&member).await?;
-        Ok(shards.into_iter().map(|(descriptor, _)| descriptor.range).collect())
+        self.other_shards.refresh(&member).await
     }
 }
 
@@ -210,21 +244,4 @@ async fn send(member: &Member, node: NodeId, call: TxnMessage, timeout: Duration
     }
     let _timer = WaitTimer::start(WaitCause::OtherNode);
     call.request.call().send(member.multiraft(), node, &(trace::current(), call), timeout).await
-}
-
-/// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information
-/// comes from this node's replica or from the catalogue, and may be outdated.
-async fn candidates(member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
-    let (leader, replicas) = if let Some(replica) = member.replicas().containing(key) {
-        (cluster_map::leader_of(replica.group()), replica.group().state().descriptor.replicas.clone())
-    } else {
-        let shards = cluster_map::placements(member).await?;
-        match shards.into_iter().find(|(descriptor, _)| descriptor.range.contains(key)) {
-            Some((descriptor, leader)) => {
-                (Some(leader).filter(|leader| *leader != NodeId(0)), descriptor.replicas)
-            }
-            None => (None, Vec::new()),
-        }
-    };
-    Ok(leader.into_iter().chain(replicas).collect())
 }

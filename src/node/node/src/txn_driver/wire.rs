@@ -31,6 +31,8 @@ pub const CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::Txn)
 /// Sends a command that may wait for a lock. These calls have their own limit, so they can't block the calls that
 /// release locks.
 pub const WAITING_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::WaitingTxn);
+/// Sends a command that may wait for a log entry. These calls also have their own limit.
+pub const CLEANUP_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::CleanupTxn);
 
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -61,6 +63,10 @@ pub enum TxnRequest {
     WaitFor(u128),
     /// Ask whether the leader is still coordinating the transaction as a large commit.
     IsCoordinating,
+    /// Apply a command for which no client waits, preferably in the log entry of another command.
+    Cleanup(TxnCommand),
+    /// Don't delay the transaction's cleanup, because a request waits for one of its locks.
+    Expedite,
 }
 
 /// A request about a transaction, with a key that determines the shard.
@@ -82,7 +88,7 @@ pub enum TxnReply {
     Status(TxnStatus),
     /// The prepare timestamp of the lock. `None` if the transaction has not locked the key.
     LockStatus(Option<Timestamp>),
-    /// The unreplicated lock was acquired or released, or the wait was recorded.
+    /// The unreplicated lock was acquired or released, the wait was recorded, or the transaction was expedited.
     Done,
     /// The unreplicated lock of another transaction is still in the way. A command was not executed. A lock
     /// learns the other owner.
@@ -107,7 +113,8 @@ impl TxnRequest {
     /// Returns the call that sends this request.
     pub const fn call(&self) -> PeerCall<TracedMessage, TxnReply> {
         match self {
-            Self::Constraints | Self::SetConstraint(_) => CALL,
+            Self::Constraints | Self::SetConstraint(_) | Self::Expedite => CALL,
+            Self::Cleanup(_) => CLEANUP_CALL,
             Self::Command(
                 TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
             )
@@ -137,11 +144,13 @@ pub async fn answer(member: Arc<Member>, (trace_parent, call): TracedMessage) ->
 pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
     let name = match &call.request {
         TxnRequest::Constraints | TxnRequest::SetConstraint(_) => "shard constraints",
-        TxnRequest::Command(command) => command_name(command),
+        TxnRequest::Command(command) | TxnRequest::Cleanup(command) => command_name(command),
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } | TxnRequest::IsCoordinating => {
             "shard status"
         }
-        TxnRequest::Lock(_) | TxnRequest::Unlock | TxnRequest::WaitFor(_) => "shard lock",
+        TxnRequest::Lock(_) | TxnRequest::Unlock | TxnRequest::WaitFor(_) | TxnRequest::Expedite => {
+            "shard lock"
+        }
     };
     shard_span(name, replicas.containing(&call.to).map(|replica| replica.group().id()))
 }
@@ -194,6 +203,15 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
             .execute_txn(call.txn, command, deadline)
             .await?
             .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
+        TxnRequest::Cleanup(command) => Ok(replica
+            .execute_cleanup(call.txn, command, deadline)
+            .await?
+            .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
+        TxnRequest::Expedite => {
+            replica.check_leads()?;
+            replica.expedite(call.txn);
+            Ok(TxnReply::Done)
+        }
         TxnRequest::Lock(ranges) => {
             replica.check_leads()?;
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;

@@ -14,6 +14,7 @@
 
 mod queue;
 
+mod cleanup;
 mod deadlocks;
 mod in_flight;
 mod range_validation;
@@ -24,10 +25,10 @@ mod pacing;
 mod task;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::barrier::ReadBarrier;
@@ -35,14 +36,15 @@ use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
 use crate::wait_times::{WaitCause, WaitTimer};
+use cleanup::CleanupQueue;
 pub use deadlocks::WaitForGraph;
 pub(crate) use in_flight::{leader_token, not_leader};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_multiraft::Group;
 use kvorum_platform::ByteSemaphore;
 use kvorum_shard::{CommandBudget, CommandResult, RangeValidation, ShardCommand};
-use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, limits};
-use queue::{CommandCaller, QueuedCommand};
+use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, TxnId, limits};
+use queue::{QueuedCommand, not_proposed};
 use range_validation::{RangeValidator, ValidationPermit};
 use task::SequencerTask;
 pub use unreplicated_locks::{AcquireResult, LockOptions, UnreplicatedLocks, WritePermit};
@@ -56,6 +58,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The sequencer of a shard on this node.
 pub struct Sequencer {
     queue: mpsc::Sender<QueuedCommand>,
+    cleanup: Arc<Mutex<CleanupQueue>>,
     row_allowance: ByteSemaphore,
     validations: RangeValidator,
     pub barrier: Arc<ReadBarrier>,
@@ -72,9 +75,9 @@ impl Sequencer {
     ) -> Self {
         let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
         let task = SequencerTask::new(group.clone(), timestamps, round_trips);
-        let (barrier, locks) = (task.barrier.clone(), task.locks.clone());
+        let (barrier, locks, cleanup) = (task.barrier.clone(), task.locks.clone(), task.cleanup.clone());
         kvorum_platform::task::spawn(task.run(commands));
-        Self { queue, row_allowance, validations: RangeValidator::new(group), barrier, locks }
+        Self { queue, cleanup, row_allowance, validations: RangeValidator::new(group), barrier, locks }
     }
 
     /// Executes a command, and returns its outcome when its rows have been applied.
@@ -92,6 +95,51 @@ impl Sequencer {
             result => Box::pin(self.attempt_again(id, operation, result, deadline)),
         };
         further.await
+    }
+
+    /// Like [`execute`](Self::execute), for a command that may [wait for another one's log entry](cleanup).
+    pub async fn execute_cleanup(
+        &self,
+        txn: TxnId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Outcome> {
+        let (budget, now) = (initial_budget(operation), Instant::now());
+        let command = ShardCommand { budget, ..ShardCommand::new(txn, Timestamp::ZERO, operation.clone()) };
+        let (queued, mut pending) = QueuedCommand::new(command, deadline, None);
+        if !budget.is_small() || self.cleanup.lock().defer(queued, now).is_some() {
+            return Box::pin(self.execute(txn, operation, deadline)).await;
+        }
+        kvorum_platform::reached("cleanup_deferred");
+        let received = match timeout_at(deadline.min(now + cleanup::MAX_DELAY), &mut pending.receiver).await {
+            Ok(received) => Ok(received),
+            Err(_) => {
+                self.start_cleanup(txn);
+                timeout_at(deadline, &mut pending.receiver).await
+            }
+        };
+        match pending.result(received)? {
+            CommandResult::Outcome(outcome) => Ok(outcome),
+            result => Box::pin(self.attempt_again(txn, operation, result, deadline)).await,
+        }
+    }
+
+    /// Lets a transaction release its locks in this shard without delay. Returns `false` if it was already expedited.
+    pub fn expedite(&self, txn: TxnId) -> bool {
+        let is_new = self.cleanup.lock().expedite(txn);
+        if is_new {
+            self.start_cleanup(txn);
+        }
+        is_new
+    }
+
+    /// Starts a batch if a transaction has a deferred command. If the channel is full, a batch will begin anyway.
+    fn start_cleanup(&self, txn: TxnId) {
+        if let Ok(slot) = self.queue.try_reserve()
+            && let Some(queued) = self.cleanup.lock().take(txn)
+        {
+            slot.send(queued);
+        }
     }
 
     /// Continues a command after the `result` of its first attempt.
@@ -156,21 +204,10 @@ impl Sequencer {
         // The sequencer sets the timestamp.
         let command =
             ShardCommand { id, timestamp: Timestamp::ZERO, operation: operation.clone(), budget, validation };
-        let (result, receiver) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
-        let caller = CommandCaller { deadline, result, claimed: claimed.clone(), _rows: rows };
-        slot.send(QueuedCommand { command: Box::new(command), caller });
-        match timeout_at(deadline, receiver).await {
-            Ok(Ok(result)) => result,
-            _ if !claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
-            Ok(Err(_)) => Err(Error::undetermined(
-                "the node stopped before the outcome of the command was known: the command may have taken effect",
-            )),
-            Err(_) => Err(Error::undetermined(
-                "the outcome of the command was not known before the deadline: it may still take effect. \
-                 Retry with the same request ID, or read the data before repeating the command",
-            )),
-        }
+        let (queued, mut pending) = QueuedCommand::new(command, deadline, rows);
+        slot.send(queued);
+        let received = timeout_at(deadline, &mut pending.receiver).await;
+        pending.result(received)
     }
 }
 
@@ -187,10 +224,6 @@ fn initial_budget(operation: &Operation) -> CommandBudget {
         release_bytes: tuned("command_release_bytes", usual.release_bytes),
         ..usual
     }
-}
-
-fn not_proposed() -> Error {
-    Error::unavailable("the command was not started before the deadline. Nothing was done: retry")
 }
 
 fn too_many_rows() -> Error {

@@ -7,8 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 
 use kvorum_shard::{CommandResult, ShardCommand};
 use kvorum_types::{Error, Result};
@@ -25,6 +27,48 @@ pub type BoxedCommand = Box<ShardCommand>;
 pub struct QueuedCommand {
     pub command: BoxedCommand,
     pub caller: CommandCaller,
+}
+
+impl QueuedCommand {
+    pub fn new(
+        command: ShardCommand,
+        deadline: Instant,
+        rows: Option<OwnedSemaphorePermit>,
+    ) -> (Self, PendingResult) {
+        let ((result, receiver), claimed) = (oneshot::channel(), Arc::<AtomicBool>::default());
+        let caller = CommandCaller { deadline, result, claimed: claimed.clone(), _rows: rows };
+        (Self { command: Box::new(command), caller }, PendingResult { receiver, claimed })
+    }
+}
+
+/// The caller's side of a queued command.
+pub struct PendingResult {
+    pub receiver: oneshot::Receiver<Result<CommandResult>>,
+    claimed: Arc<AtomicBool>,
+}
+
+impl PendingResult {
+    /// Converts the end of the wait for `receiver`. Withdraws the command if no batch has it yet.
+    pub fn result(
+        self,
+        received: Result<Result<Result<CommandResult>, RecvError>, Elapsed>,
+    ) -> Result<CommandResult> {
+        match received {
+            Ok(Ok(result)) => result,
+            _ if !self.claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
+            Ok(Err(_)) => Err(Error::undetermined(
+                "the node stopped before the outcome of the command was known: the command may have taken effect",
+            )),
+            Err(_) => Err(Error::undetermined(
+                "the outcome of the command was not known before the deadline: it may still take effect. \
+                 Retry with the same request ID, or read the data before repeating the command",
+            )),
+        }
+    }
+}
+
+pub fn not_proposed() -> Error {
+    Error::unavailable("the command was not started before the deadline. Nothing was done: retry")
 }
 
 /// The caller that waits for the result of a command.
@@ -80,8 +124,12 @@ impl WaitingCommands {
 
     /// Puts commands back that didn't fit into their batch. They come first in the next one.
     pub fn put_back(&mut self, deferred: Vec<QueuedCommand>) {
-        for queued in deferred.into_iter().rev() {
-            queued.caller.claimed.store(false, Ordering::Release);
+        deferred.iter().for_each(|queued| queued.caller.claimed.store(false, Ordering::Release));
+        self.prepend(deferred);
+    }
+
+    pub fn prepend(&mut self, commands: Vec<QueuedCommand>) {
+        for queued in commands.into_iter().rev() {
             self.queue_of(&queued).push_front(queued);
         }
     }
@@ -135,10 +183,9 @@ mod tests {
         for (budget, unique) in budgets.zip(0..) {
             let id = RequestId { seen_ts: Timestamp::ZERO, unique };
             let command = ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
-            let (result, receiver) = oneshot::channel();
-            let deadline = now + Duration::from_secs(1);
-            let caller = CommandCaller { deadline, result, claimed: Arc::default(), _rows: None };
-            waiting.push(QueuedCommand { command: Box::new(ShardCommand { budget, ..command }), caller });
+            let (queued, receiver) =
+                QueuedCommand::new(ShardCommand { budget, ..command }, now + Duration::from_secs(1), None);
+            waiting.push(queued);
             receivers.push(receiver);
         }
         drop(receivers.remove(0));

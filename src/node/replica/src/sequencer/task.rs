@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::cleanup::CleanupQueue;
 use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, leader_token,
     not_leader, quorum_error,
@@ -39,6 +40,7 @@ pub struct SequencerTask {
     pacing: BatchPacing,
     pub locks: Arc<LockQueue>,
     pub barrier: Arc<ReadBarrier>,
+    pub cleanup: Arc<Mutex<CleanupQueue>>,
     /// Only this task uses the evaluator, but sometimes on another thread.
     evaluator: Arc<Mutex<Evaluator>>,
     waiting: WaitingCommands,
@@ -67,6 +69,7 @@ impl SequencerTask {
             pacing,
             locks,
             barrier,
+            cleanup: Arc::default(),
             evaluator,
             waiting,
             pipeline,
@@ -77,6 +80,8 @@ impl SequencerTask {
 
     pub async fn run(mut self, mut queue: mpsc::Receiver<QueuedCommand>) {
         while self.wait_for_next_batch(&mut queue).await.is_some() {
+            // These come first, because the other commands may need their keys.
+            self.waiting.prepend(self.cleanup.lock().take_all());
             match self.leader_token() {
                 Ok(token) => self.run_batch(token).await,
                 Err(error) => self.waiting.fail_all(&error),
@@ -172,6 +177,10 @@ impl SequencerTask {
         let mut read_write_set = ReadWriteSet::default();
         for command in &commands {
             read_write_set.add(&command.operation);
+        }
+        let awaited = commands.iter().filter(|command| !command.operation.is_cleanup()).count();
+        if awaited > 0 {
+            self.cleanup.lock().record_batch(began);
         }
         let mut guard = self.barrier.open(read_write_set);
         let first = match self.timestamps.take(commands.len() as u64).await {

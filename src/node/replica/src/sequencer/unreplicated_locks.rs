@@ -404,6 +404,7 @@ impl WritePermit<'_> {
                 operation,
                 Operation::Txn(TxnCommand::Commit { .. } | TxnCommand::CommitPrimary { .. })
             )
+            || matches!(outcome, Outcome::Txn(TxnOutcome::Decided { .. }))
             || matches!(
                 operation,
                 Operation::Txn(TxnCommand::ResolveLocks { decision: Decision::Committed { .. }, .. })

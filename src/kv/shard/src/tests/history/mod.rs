@@ -137,7 +137,7 @@ impl HistoryModel {
         match self.apply(shard, id, Operation::Txn(command)) {
             Outcome::Txn(outcome) => {
                 match &outcome {
-                    TxnOutcome::Committed { commit_ts } => {
+                    TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. } => {
                         self.txns[txn].set_decision(Decision::Committed { commit_ts: *commit_ts });
                     }
                     TxnOutcome::Prepared { prepare_ts } => {
@@ -328,6 +328,10 @@ impl HistoryModel {
         };
         match self.run(txn, shard, command) {
             TxnOutcome::Committed { commit_ts } => self.acknowledge(txn, commit_ts),
+            TxnOutcome::Decided { commit_ts, .. } => {
+                self.txns[txn].finished[shard] = true;
+                self.acknowledge(txn, commit_ts);
+            }
             TxnOutcome::Aborted { .. } if !self.txns[txn].parallel() && self.txns[txn].decided.is_none() => {
                 self.txns[txn].set_decision(Decision::Aborted);
             }
