@@ -375,7 +375,7 @@ impl FakeState {
                 reply.next = Some(next.into());
                 return Ok(Reply::ScanPage(reply));
             }
-            reply.rows.push(convert::row_to_proto(&key, record)?);
+            reply.rows.push(convert::row_to_proto(key, record)?);
         }
         reply.next = if reverse {
             (range.start > scan.range.start).then(|| strip_user(&range.start).expect("a user key"))

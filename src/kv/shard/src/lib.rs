@@ -70,7 +70,7 @@ pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::split_key::{request_span, split_key_for_load, split_key_for_size};
 pub use read::{
-    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnVisibility,
-    check_in_history, check_readable, read_key, scan_page,
+    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
+    TxnVisibility, check_in_history, check_readable, read_key, scan_page, scan_short_page,
 };
 pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};

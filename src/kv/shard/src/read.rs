@@ -29,6 +29,10 @@ use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Lock, Record, Result, 
 /// without rows, if it contains many deleted keys or keys that were written after its timestamp.
 pub const MAX_EXAMINED_ROWS: usize = 50_000;
 
+/// The maximum number of keys, and of locks, that [`scan_short_page`] examines.
+pub const MAX_SHORT_PAGE_ROWS: usize = 256;
+const MAX_SHORT_PAGE_BYTES: usize = 128 * 1024;
+
 /// The maximum number of blocking transactions that are reported for one page.
 pub const MAX_PAGE_LOCKS: usize = 256;
 
@@ -259,6 +263,26 @@ pub fn scan_page(
     scan_page_examining(view, counts, request, resolved, MAX_EXAMINED_ROWS)
 }
 
+/// Like [`scan_page`], but does only as much work as a thread for async tasks may do. Returns `None` if the page needs more.
+///
+/// # Errors
+///
+/// The errors of [`scan_page`].
+pub fn scan_short_page(
+    view: &dyn View,
+    counts: TxnCounts,
+    request: &PageRequest,
+    resolved: &ResolvedTxns,
+) -> Result<Option<ReadAttempt<ScanPage>>> {
+    if counts.locks > MAX_SHORT_PAGE_ROWS as u64 {
+        return Ok(None);
+    }
+    let short = PageRequest { max_bytes: request.max_bytes.min(MAX_SHORT_PAGE_BYTES), ..request.clone() };
+    let attempt = scan_page_examining(view, counts, &short, resolved, MAX_SHORT_PAGE_ROWS)?;
+    let ends_early = matches!(&attempt, ReadAttempt::Read(page) if page.next.is_some() && page.rows.len() < request.max_rows);
+    Ok((!ends_early).then_some(attempt))
+}
+
 pub(super) fn scan_page_examining(
     view: &dyn View,
     counts: TxnCounts,
@@ -274,28 +298,30 @@ pub(super) fn scan_page_examining(
     let mut page = ScanPage::default();
     let mut locks: Vec<Lock> = Vec::new();
     let (mut rows, mut bytes, mut examined) = (0, 0, 0);
-    let mut last = None;
+    // The last key that was examined, unless it is in the page.
+    let mut skipped = None;
     for found in examine(view, counts, request, resolved) {
-        let (key, row, effect) = found?;
+        let (key, raw, effect) = found?;
         let full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
         if full || examined >= max_examined || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
-            // continues below `last`, the last key that was examined.
+            // continues below the last key that was examined.
             page.next = match request.direction {
                 Direction::Forward => Some(key),
-                Direction::Reverse => last,
+                Direction::Reverse => skipped.or_else(|| page.rows.last().map(|(key, _)| key.clone())),
             };
             break;
         }
         examined += 1;
-        let load = |row: VersionRow| {
-            Ok(if request.keys_only {
-                row.record_without_value()
-            } else {
-                row.load(view, &key)?.into_record()
-            })
+        let read = match (effect, raw) {
+            (Some(effect), raw) => {
+                let row = raw.map(VersionRow::decode).transpose()?;
+                effect.read(row, |row| Ok(row.load(view, &key)?.into_record()))?
+            }
+            (None, Some(raw)) => Ok(mvcc::load_record(view, &key, raw, request.keys_only)?),
+            (None, None) => Ok(None),
         };
-        match effect.read(row, load)? {
+        match read {
             Ok(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();
@@ -305,7 +331,9 @@ pub(super) fn scan_page_examining(
                 // Once a lock has been found, the caller must read the page again. The remaining rows are
                 // therefore only counted, and not returned.
                 if locks.is_empty() {
-                    page.rows.push((key.clone(), record));
+                    page.rows.push((key, record));
+                    skipped = None;
+                    continue;
                 }
             }
             Ok(None) => {}
@@ -318,13 +346,13 @@ pub(super) fn scan_page_examining(
                 }
             }
         }
-        last = Some(key);
+        skipped = Some(key);
     }
     Ok(if locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(locks) })
 }
 
-/// A key with its version at the read timestamp, and the effect of its lock.
-type ExaminedKey = (Bytes, Option<VersionRow>, LockEffect);
+/// A key with its encoded version at the read timestamp, and the effect of its lock unless the read ignores it.
+type ExaminedKey = (Bytes, Option<Bytes>, Option<Box<LockEffect>>);
 
 /// Returns the keys of the page's range that have a version or a write lock.
 fn examine<'v>(
@@ -334,15 +362,19 @@ fn examine<'v>(
     resolved: &'v ResolvedTxns,
 ) -> Box<dyn Iterator<Item = Result<ExaminedKey>> + 'v> {
     let (at, direction) = (request.at, request.direction);
-    let versions = mvcc::scan(view, &request.range, direction, at)
-        .map_ok(|found| (found.key, found.row, LockEffect::Ignored));
+    let versions = mvcc::scan_encoded(view, &request.range, direction, at)
+        .map_ok(|(key, raw)| -> ExaminedKey { (key, raw, None) });
     if counts.write_locks() == 0 || request.range.is_empty() {
         return Box::new(versions);
     }
+    let effect_of = move |held: StoredLock| match lock_effect(held, at, resolved) {
+        LockEffect::Ignored => None,
+        effect => Some(Box::new(effect)),
+    };
     let locks = lock::scan(view, &request.range, direction)
         .filter_ok(|held| !held.is_deletion())
-        .map_ok(move |held| (held.key.clone(), lock_effect(held, at, resolved)))
-        .filter_ok(|(_, effect)| !matches!(effect, LockEffect::Ignored));
+        .map_ok(move |held| (held.key.clone(), effect_of(held)))
+        .filter_ok(|(_, effect)| effect.is_some());
     let deletions = match lock::deletions(view, counts, &request.range) {
         Ok(deletions) => deletions,
         Err(error) => return Box::new(std::iter::once(Err(error))),
@@ -350,7 +382,7 @@ fn examine<'v>(
     let with_deletion = move |(key, row, effect): ExaminedKey| {
         let last = deletions[..deletions.partition_point(|held| held.key <= key)].last();
         let covering = last.filter(|held| row.is_some() && held.range().contains(&key));
-        (key, row, covering.map_or(effect, |held| lock_effect(held.clone(), at, resolved)))
+        (key, row, covering.map_or(effect, |held| effect_of(held.clone())))
     };
     let merged = versions.merge_join_by(locks, move |version, lock| match (version, lock, direction) {
         (Err(_), ..) => Ordering::Less,

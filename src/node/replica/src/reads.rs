@@ -16,8 +16,10 @@ use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{Leadership, ReplicaData};
 use kvorum_platform::task;
-use kvorum_shard::{self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
-use kvorum_storage::engine::ReadTier;
+use kvorum_shard::{
+    self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnCounts,
+};
+use kvorum_storage::engine::{ReadTier, View, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
@@ -307,17 +309,24 @@ impl Replica {
         request: PageRequest,
         resolved: ResolvedTxns,
     ) -> Result<ReadAttempt<ScanPage>> {
+        // Otherwise, a loop over short pages might never yield.
+        tokio::task::coop::consume_budget().await;
         let replica = self.group.replica();
         let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
+        // As with gets, a switch of threads would cost more than a short read from memory.
+        if request.max_rows <= shard::MAX_SHORT_PAGE_ROWS {
+            let (counts, view) = view_for_page(&replica, ReadTier::Memory, &request)?;
+            match shard::scan_short_page(&*view, counts, &request, &resolved) {
+                Ok(Some(attempt)) => return Ok(attempt),
+                Err(error) if !is_not_cached(&error) => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
         // A page can cause many disk reads, which would block other tasks on this thread.
         let seen = self.context.read_limits().pages.run(move || {
             let _hold = hold;
-            let (state, view) = replica.state_and_view(|range| range.covers(&request.range))?;
-            shard::check_readable(&state, request.at)?;
-            // Check the current state as well: a snapshot from the leader may have replaced the data before
-            // the view was created.
-            shard::check_readable(&replica.state(), request.at)?;
-            shard::scan_page(&*view, state.counts, &request, &resolved)
+            let (counts, view) = view_for_page(&replica, ReadTier::Disk, &request)?;
+            shard::scan_page(&*view, counts, &request, &resolved)
         });
         seen.await
     }
@@ -357,6 +366,19 @@ impl Replica {
         };
         self.context.read_limits().pages.run(count).await
     }
+}
+
+fn view_for_page<'r>(
+    replica: &'r ReplicaData,
+    tier: ReadTier,
+    request: &PageRequest,
+) -> Result<(TxnCounts, Box<dyn View + 'r>)> {
+    let (state, view) = replica.state_and_view_of(tier, |range| range.covers(&request.range))?;
+    shard::check_readable(&state, request.at)?;
+    // Check the current state as well: a snapshot from the leader may have replaced the data before the view
+    // was created.
+    shard::check_readable(&replica.state(), request.at)?;
+    Ok((state.counts, view))
 }
 
 fn value_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {

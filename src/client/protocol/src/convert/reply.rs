@@ -1,12 +1,12 @@
 //! Conversions of outcomes and replies.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::error::{abort_to_error, error_from_proto, refusal_to_error};
 use super::printable;
 use crate::v1;
 use crate::v1::session_reply::Reply;
-use kvorum_types::codec::keyspace::strip_user;
+use kvorum_types::codec::keyspace::USER;
 use kvorum_types::{
     BatchResult, Error, NodeId, Operation, Outcome, ReadInfo, ReadLevel, Record, Refusal, ReplicaRole,
     Result, Timestamp, TxnOutcome,
@@ -34,10 +34,15 @@ pub fn record_from_proto(record: v1::Record) -> Record {
 
 /// Converts a row of a scan and removes the keyspace byte of its key. Returns `Corrupt` if the key is outside
 /// the user keyspace.
-pub fn row_to_proto(key: &Bytes, record: Record) -> Result<v1::Row> {
-    let key = strip_user(key).ok_or_else(|| {
-        Error::corrupt(format!("a scan returned row {}, which is outside the user keyspace", printable(key)))
-    })?;
+pub fn row_to_proto(mut key: Bytes, record: Record) -> Result<v1::Row> {
+    if key.first() != Some(&USER) {
+        return Err(Error::corrupt(format!(
+            "a scan returned row {}, which is outside the user keyspace",
+            printable(&key)
+        )));
+    }
+    // Unlike a slice, this doesn't allocate a reference count.
+    key.advance(1);
     Ok(v1::Row { key, record: Some(record_to_proto(record)) })
 }
 

@@ -383,7 +383,7 @@ fn the_system_keyspace_is_not_accessible() {
         version: 1,
         lease: 0,
     };
-    assert!(row_to_proto(&Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
+    assert!(row_to_proto(Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
     // No user key can refer to the system keyspace.
     let delete = v1::DeleteRequest { header: None, key: Bytes::from_static(TIMESTAMP_CEILING) };
     match validate_request(Request::Delete(delete)).expect("any bytes are a key") {

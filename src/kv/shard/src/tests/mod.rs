@@ -15,8 +15,9 @@ mod transactions;
 use bytes::Bytes;
 
 use super::{
-    AppliedEntry, CommandResult, Evaluator, ReadAttempt, ResolvedTxns, RowsChecksum, ShardCommand,
-    ShardEntry, ShardState, TxnCounts, apply, checksum_at, read_key,
+    AppliedEntry, CommandResult, Evaluator, PageRequest, ReadAttempt, ResolvedTxns, RowsChecksum,
+    ShardCommand, ShardEntry, ShardState, TxnCounts, apply, checksum_at, read_key, scan_page,
+    scan_short_page,
 };
 use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
@@ -101,6 +102,25 @@ fn a_batch_that_reads_too_much_is_refused() {
     let read = read_key(&overlay, TxnCounts::default(), b"other", Timestamp::MAX, &ResolvedTxns::new());
     let written = read.and_then(ReadAttempt::unlocked).expect("reads").expect("exists");
     assert_eq!((written.commit_ts, written.version), (Timestamp(30), 1), "the refused batch wrote nothing");
+}
+
+#[test]
+fn a_short_scan_returns_the_complete_page_or_nothing() {
+    let engine = MemoryEngine::new();
+    let view = engine.view();
+    let (mut overlay, mut state) = (Overlay::new(view.as_ref()), new_state());
+    for n in 100..400_u64 {
+        let put = Operation::Put { key: n.to_string().into(), value: vec![0_u8; 1024].into() };
+        let id = RequestId { seen_ts: Timestamp(n - 1), unique: 0 };
+        execute_one(&mut state, &mut overlay, ShardCommand::new(id, Timestamp(n), put));
+    }
+    // The second page has too many bytes. The third one has to examine all keys.
+    for (max_rows, at, is_short) in [(100, 400, true), (200, 400, false), (100, 110, false)] {
+        let request = PageRequest { max_rows, ..PageRequest::new(KeyRange::all(), Timestamp(at)) };
+        let complete = scan_page(&overlay, state.counts, &request, &ResolvedTxns::new()).expect("reads");
+        let short = scan_short_page(&overlay, state.counts, &request, &ResolvedTxns::new()).expect("reads");
+        assert_eq!(short, is_short.then_some(complete));
+    }
 }
 
 /// Replicas are compared at a timestamp, because each of them may have applied a different number of commands.

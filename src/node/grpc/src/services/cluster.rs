@@ -196,7 +196,7 @@ async fn scan_replica(group: &Group, replies: &mpsc::Sender<Result<v1::ReplicaSc
         // Ignore locks: the values that they contain may not be committed yet.
         let page =
             shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
-        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(&key, record));
+        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(key, record));
         let reply =
             v1::ReplicaScanReply { rows: rows.collect::<Result<_>>()?, applied_index: applied.index() };
         // Stop after the last page, or if the caller has disconnected.

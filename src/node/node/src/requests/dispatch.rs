@@ -319,7 +319,7 @@ impl Dispatcher {
                 && scan.limit_bytes.is_some_and(|limit| {
                     limit <= limits::MAX_PAGE_BYTES as u64 || size_bytes as u64 >= limit
                 }));
-        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(&key, record));
+        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(key, record));
         let (rows, next) = (rows.collect::<Result<_>>()?, next_bound(page.next));
         Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info, count: 0 }))
     }

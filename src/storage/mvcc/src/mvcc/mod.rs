@@ -73,8 +73,10 @@ pub use gc::{
     OldVersions, delete_values, has_expired_tombstones, has_expired_values, may_drop_version, old_versions,
 };
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
-pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
+pub use read::{
+    ScannedKey, at, committed_at, current, latest, scan, scan_encoded, superseded_at, written_by,
+};
 pub use recent_requests::RecentRequests;
 pub use replica_spans::ReplicaSpans;
-pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone};
+pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone, load_record};
 pub use write::{is_index_entry, overwrite, write};

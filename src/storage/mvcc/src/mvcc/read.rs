@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::family::{REQUEST_PREFIX_BYTES, decode_ts, put_request_key};
-use super::{VersionRow, gc};
+use super::{VersionRow, VersionSummary, gc, is_tombstone};
 use crate::engine::{Family, RowIter, View};
 use crate::shard_history::{self, ShardHistories};
 use kvorum_types::bugs::{self, Bug};
@@ -138,11 +138,28 @@ pub fn scan<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
+    scan_encoded(view, range, direction, ts).map(|found| {
+        let (key, raw) = found?;
+        Ok(ScannedKey { key, row: raw.map(VersionRow::decode).transpose()? })
+    })
+}
+
+/// Like [`scan`], but doesn't decode the versions.
+pub fn scan_encoded<'v>(
+    view: &'v dyn View,
+    range: &KeyRange,
+    direction: Direction,
+    ts: Timestamp,
+) -> impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + use<'v> {
     let rows: RowIter<'v> =
         if range.is_empty() { Box::new(std::iter::empty()) } else { view.scan_current(range, direction, ts) };
     rows.map(move |row| {
         let (key, raw) = row?;
-        let row = visible(view, &key, VersionRow::decode(raw)?, ts)?;
-        Ok(ScannedKey { key, row })
+        let raw = if VersionSummary::of(&raw)?.commit_ts > ts {
+            visible(view, &key, VersionRow::decode(raw)?, ts)?.map(|row| row.raw)
+        } else {
+            (!is_tombstone(&raw)?).then_some(raw)
+        };
+        Ok((key, raw))
     })
 }

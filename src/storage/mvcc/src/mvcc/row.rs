@@ -17,7 +17,7 @@
 //! | 8 | original commit timestamp, only in a restored version |
 //! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::family::value_key;
 use crate::engine::{Family, View};
@@ -214,7 +214,11 @@ impl VersionRow {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn decode(raw: Bytes) -> Result<Self> {
-        let (version, shard, skip) = decode_fields(&raw).ok_or_else(|| malformed(&raw))?;
+        let (version, shard, skip) = decode_fields(&raw, |start, separate_bytes| match separate_bytes {
+            Some(size_bytes) => StoredValue::Separate { size_bytes },
+            None => StoredValue::Inline(raw.slice(start..)),
+        })
+        .ok_or_else(|| malformed(&raw))?;
         Ok(Self { version, shard, skip, raw })
     }
 
@@ -264,6 +268,27 @@ impl VersionRow {
     pub fn stored_bytes(&self) -> usize {
         self.raw.len() + if self.inline_value().is_some() { 0 } else { self.value_bytes() }
     }
+}
+
+/// Returns the record in an encoded row, or `None` for a tombstone. With `keys_only`, its value is empty. An inline value
+/// takes over the row's buffer, which is cheaper than sharing it with a [`VersionRow`].
+///
+/// # Errors
+///
+/// The errors of [`VersionRow::decode`] and [`VersionRow::load`].
+pub fn load_record(view: &dyn View, key: &[u8], mut raw: Bytes, keys_only: bool) -> Result<Option<Record>> {
+    let inline_start = |start: usize, separate_bytes: Option<u32>| separate_bytes.is_none().then_some(start);
+    let (version, ..) = decode_fields(&raw, inline_start).ok_or_else(|| malformed(&raw))?;
+    let value = match version.value {
+        None => None,
+        Some(_) if keys_only => Some(Bytes::new()),
+        Some(Some(start)) => {
+            raw.advance(start);
+            Some(raw)
+        }
+        Some(None) => VersionRow::decode(raw)?.load(view, key)?.value,
+    };
+    Ok(version.with_value(value).into_record())
 }
 
 /// Returns whether an encoded row is a tombstone, without decoding the rest.
@@ -334,7 +359,11 @@ impl<'r> RowParts<'r> {
     }
 }
 
-fn decode_fields(raw: &Bytes) -> Option<(Version<StoredValue>, ShardId, SkipPointer)> {
+/// `to_value` receives the size of the header, and the size of the value if it is stored separately.
+fn decode_fields<V>(
+    raw: &[u8],
+    to_value: impl FnOnce(usize, Option<u32>) -> V,
+) -> Option<(Version<V>, ShardId, SkipPointer)> {
     let RowParts { flags, commit_ts, mut fields, body, separate_bytes } = RowParts::of(raw)?;
     let from_age = |age: u64| Timestamp(commit_ts.0.wrapping_sub(age));
     let exists = flags & TOMBSTONE == 0;
@@ -347,10 +376,7 @@ fn decode_fields(raw: &Bytes) -> Option<(Version<StoredValue>, ShardId, SkipPoin
     let to = if steps == 0 { Timestamp::ZERO } else { from_age(varint::take(&mut fields)?) };
     let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut fields)?) };
     let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut fields)?)) };
-    let value = match separate_bytes {
-        Some(size_bytes) => Some(StoredValue::Separate { size_bytes }),
-        None => exists.then(|| StoredValue::Inline(raw.slice(raw.len() - body.len()..))),
-    };
+    let value = exists.then(|| to_value(raw.len() - body.len(), separate_bytes));
     let version = Version { commit_ts, id, create_ts, number, lease, original_ts, value };
     fields.is_empty().then_some((version, shard, SkipPointer { to, steps }))
 }

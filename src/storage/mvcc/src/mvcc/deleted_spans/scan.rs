@@ -18,8 +18,8 @@ pub(super) struct SkippingScan<'v> {
     rows: RowIter<'v>,
     /// The range of `rows`, or `None` if nothing is left.
     rest: Option<KeyRange>,
-    /// The last key of `rows` before the current run.
-    before_run: Option<Bytes>,
+    /// The last key of `rows` before the current run. Reusing this buffer is cheaper than sharing each key.
+    before_run: Option<Vec<u8>>,
     last_tombstone: Bytes,
     run_rows: usize,
     short_runs: usize,
@@ -99,7 +99,11 @@ impl<'v> SkippingScan<'v> {
         {
             self.learn_run_before(&later)?;
         }
-        (self.before_run, self.run_rows) = (key.cloned(), 0);
+        match key {
+            Some(key) => key[..].clone_into(self.before_run.get_or_insert_default()),
+            None => self.before_run = None,
+        }
+        self.run_rows = 0;
         Ok(())
     }
 
@@ -130,10 +134,16 @@ impl Iterator for SkippingScan<'_> {
     type Item = Result<KeyValue>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let next = match self.rows.next() {
-            Some(row) => row.and_then(|row| self.on_row(&row).map(|()| Some(row))),
-            None => self.end_run(None).map(|()| None),
+        let next = self.rows.next();
+        let noted = match &next {
+            Some(Ok(row)) => self.on_row(row),
+            Some(Err(error)) => Err(error.clone()),
+            None => self.end_run(None),
         };
-        next.inspect_err(|_| self.seek(None)).transpose()
+        if let Err(error) = noted {
+            self.seek(None);
+            return Some(Err(error));
+        }
+        next
     }
 }
