@@ -1,6 +1,6 @@
 """Generates the tables and the chart for the results of benchmarks and fault-injection tests.
 
-usage: docs_results.py bench|jepsen DIR COMMIT
+usage: docs_results.py bench|jepsen|sizing DIR COMMIT
 
 Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
 `scripts/jepsen --write-docs` call this script after their runs. If DIR lacks a section of the benchmark, or the section
@@ -17,6 +17,7 @@ import statistics
 import sys
 
 import charts
+import docs_sizing
 from docs_pages import fill, paragraph, read, table, write
 
 BENCH, JEPSEN = "docs/results/bench/results.json", "docs/results/jepsen/results.json"
@@ -240,6 +241,7 @@ def files():
     if performance.count("\n") > MAX_PERFORMANCE_LINES:
         sys.exit(f"error: {PERFORMANCE} would have more than {MAX_PERFORMANCE_LINES} lines")
     return {
+        **docs_sizing.files(),
         PERFORMANCE: performance,
         BENCHMARKS: fill(BENCHMARKS, {name: other_part(name, bench.get(name)) for name in OTHER_PARTS}),
         "README.md": fill("README.md", {"performance": readme_performance(bench)}),
@@ -310,7 +312,7 @@ def to_json(results):
 
 
 def main(kind, directory, commit):
-    path, collect = {"bench": (BENCH, collect_bench), "jepsen": (JEPSEN, collect_jepsen)}[kind]
+    path, collect = {"bench": (BENCH, collect_bench), "jepsen": (JEPSEN, collect_jepsen), "sizing": (docs_sizing.RESULTS, docs_sizing.collect)}[kind]
     write({path: to_json(collect(pathlib.Path(directory), this_run(commit)))})
     write(files())
 

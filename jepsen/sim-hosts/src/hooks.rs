@@ -78,6 +78,10 @@ impl Simulator for WorldHooks {
         world::with(|world| world.reach(marker));
     }
 
+    fn count_work(&self, kind: &'static str, amount: u64) {
+        world::with(|world| world.count_work(kind, amount));
+    }
+
     fn tunable(&self, name: &'static str, default: u64) -> u64 {
         world::with(|world| world.tunables.get(name).copied().unwrap_or(default))
     }

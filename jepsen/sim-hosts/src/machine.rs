@@ -1,5 +1,6 @@
 //! The controls of a machine.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -182,6 +183,11 @@ impl Machine {
     /// Sets the speed of all clocks and timers. The true speed is 1.
     pub fn set_clock_rate(self, rate: f64) {
         self.with(|state| state.drift_ppm = ((rate - 1.0) * 1e6) as i64);
+    }
+
+    /// Returns and resets the counters of [`kvorum_platform::count_work`], and those of the sent `messages` and `bytes`.
+    pub fn take_work(self) -> BTreeMap<&'static str, u64> {
+        self.with(|state| std::mem::take(&mut state.work))
     }
 
     pub fn set_disk(self, behavior: DiskBehavior) {

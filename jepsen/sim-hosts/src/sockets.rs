@@ -142,6 +142,8 @@ impl AsyncWrite for ConnectedSocket {
             socket.unread_bytes += count;
             if count > 0 {
                 world.effect("send", &bytes)?;
+                world.count_work("messages", 1);
+                world.count_work("bytes", count as u64);
                 world.network.send(self.0, TcpPacket::Data(bytes.into()));
             }
             Poll::Ready(Ok(count))

@@ -65,6 +65,7 @@ pub struct MachineState {
     pub skew_ns: i64,
     pub suspended_for: Duration,
     pub wall_offset_ms: i64,
+    pub work: BTreeMap<&'static str, u64>,
 }
 
 /// The process whose code is running, and the times at which its tick began.
@@ -158,6 +159,10 @@ impl SimulatedWorld {
         let disk = &mut self.current().disk;
         disk.check_write(added_bytes)?;
         Ok(disk)
+    }
+
+    pub fn count_work(&mut self, kind: &'static str, amount: u64) {
+        *self.current().work.entry(kind).or_default() += amount;
     }
 
     pub fn reach(&mut self, marker: &'static str) {

@@ -1,4 +1,6 @@
 //! Simulates one seed. The argument is a `SeedRequest`, and the output is a `SeedSummary`, both in JSON.
+//!
+//! With the arguments `sizing NODES RATE`, it counts the work of a cluster without faults instead.
 
 mod machines;
 mod settings;
@@ -8,6 +10,7 @@ mod hosts;
 mod addresses;
 
 mod faults;
+mod sizing;
 mod temporal;
 
 use std::error::Error;
@@ -35,8 +38,15 @@ const TICKS_MS: [u64; 8] = [1, 2, 5, 5, 5, 10, 10, 10];
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let request: SeedRequest =
-        serde_json::from_str(&std::env::args().nth(1).ok_or("run scripts/sim instead")?)?;
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.as_slice() {
+        [request] => run_seed(serde_json::from_str(request)?),
+        [mode, nodes, rate] if mode == "sizing" => sizing::run(nodes.parse()?, rate.parse()?),
+        _ => Err("run scripts/sim instead".into()),
+    }
+}
+
+fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
     let (plan, writes_history) = (SeedPlan::new(&request)?, request.out.is_some());
     request.out.iter().try_for_each(std::fs::create_dir_all)?;
     if let Some(bug) = request.bug.as_deref().and_then(Bug::from_name) {

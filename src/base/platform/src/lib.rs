@@ -52,6 +52,7 @@ pub trait Simulator: Sync {
     fn delay(&self, cause: thread::DelayCause) -> BoxFuture<'static, ()>;
     fn spawn_local(&self, job: thread::LocalJob);
     fn reached(&self, marker: &'static str);
+    fn count_work(&self, kind: &'static str, amount: u64);
     fn tunable(&self, name: &'static str, default: u64) -> u64;
 }
 
@@ -98,6 +99,15 @@ pub fn process_id() -> u32 {
 #[inline]
 pub fn tunable(name: &'static str, default: u64) -> u64 {
     simulator().map_or(default, |simulator| simulator.tunable(name, default))
+}
+
+/// Adds to a counter of the simulated machine, because all simulated nodes share one set of metrics. Does nothing in a
+/// real process.
+#[inline]
+pub fn count_work(kind: &'static str, amount: u64) {
+    if let Some(simulator) = simulator() {
+        simulator.count_work(kind, amount);
+    }
 }
 
 /// Marks a step at which tests can crash the process. Does nothing in a release build.

@@ -112,6 +112,8 @@ async fn run(
             waiting.push_back(request);
         }
         let (requests, total) = next_batch(&mut waiting);
+        kvorum_platform::count_work("oracle_requests", 1);
+        kvorum_platform::count_work("timestamps", total);
         let reply = match tokio::time::timeout(REQUEST_TIMEOUT, source.allocate(total)).await {
             Ok(reply) => reply,
             Err(_) => Err(Error::unavailable(format!(

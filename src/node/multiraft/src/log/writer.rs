@@ -78,6 +78,8 @@ impl LogWriterStatus {
         self.bytes.fetch_add(size_bytes, Ordering::Relaxed);
         self.syncs.fetch_add(u64::from(sync), Ordering::Relaxed);
         metrics::counter!("kvorum_log_syncs_total").increment(u64::from(sync));
+        kvorum_platform::count_work("entries", entries as u64);
+        kvorum_platform::count_work("syncs", u64::from(sync));
     }
 }
 
