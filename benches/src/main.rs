@@ -36,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::{compare, growth, reclaim, run, scale, soak, tpcc};
+use sections::{compare, growth, reclaim, resize, run, scale, soak, tpcc};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -127,7 +127,9 @@ async fn run(args: &Args) -> Result<()> {
     }
     if !all_targets.is_empty() {
         println!("\n{}", targets::table(&all_targets));
-        println!("earlier, baseline: commit f72745e8, or 26e4b539 in the section scale. {etcd_version}");
+        println!(
+            "earlier, baseline: commit f72745e8, or 26e4b539 in the sections scale and resize. {etcd_version}"
+        );
     }
     if !has_results {
         failures.push("the options select no load: see scripts/bench --help".to_owned());
@@ -151,6 +153,7 @@ async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Re
         BenchSection::Reclaim => reclaim::run(options, results).await,
         BenchSection::Snapshot => growth::snapshots(options, results).await,
         BenchSection::Scale => scale::run(options, results).await,
+        BenchSection::Resize => resize::run(options, results).await,
         BenchSection::Growth => growth::many_keys(options, results).await,
     }
 }

@@ -24,5 +24,17 @@ pub const SPACE_LIMIT_PERCENT: f64 = 10.0;
 pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";
 
 // The section `scale`. Its other setups are named after their shapes.
-pub const GROWN: &str = "grown";
 pub const EVEN_RATE: &str = "3x1, fixed rate";
+
+// The section `resize`.
+pub const GROWN: &str = "grown";
+pub const NEW: &str = "new";
+pub const RESIZE_MEMORY_MIB: u32 = 512;
+pub const FAILED_WRITES: &str = "failed requests";
+pub const LOST_ROWS: &str = "missing or wrong rows";
+pub const RESENT_PERCENT: &str = "bytes of an interrupted copy that were sent again, %";
+/// These have one name for six nodes, and one for three.
+pub const IMBALANCE_PERCENT: [&str; 2] =
+    ["six nodes: largest deviation from equal data, %", "three nodes: largest deviation from equal data, %"];
+pub const MOST_LED: [&str; 2] =
+    ["six nodes: most shards that a node leads", "three nodes: most shards that a node leads"];

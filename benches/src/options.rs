@@ -23,6 +23,7 @@ pub enum BenchSection {
     Snapshot,
     Growth,
     Scale,
+    Resize,
 }
 
 impl BenchSection {
@@ -89,8 +90,8 @@ pub struct BenchOptions {
     /// The number of connections from independent clients to a node.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u16).range(1..=256))]
     pub connections: u16,
-    /// In the section `scale`, also measure a cluster that has grown to this size.
-    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=1_000_000))]
+    /// The size of the data in the section `resize`, which runs only with this option.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(64..=1_000_000))]
     pub grown_mib: Option<u64>,
     /// A kvorum binary of commit 26e4b539, which is the baseline of the section `scale`.
     #[arg(long, value_name = "FILE")]

@@ -65,7 +65,7 @@ struct ServerPorts {
 pub struct Servers {
     /// The advertised addresses of kvorum's nodes. Empty for etcd.
     pub endpoints: Vec<String>,
-    /// The ids of kvorum's initial nodes, in the order of the endpoints.
+    /// The ids of kvorum's nodes, in the order of the endpoints.
     pub ids: Vec<u64>,
     /// The addresses of etcd's API, which are never delayed.
     pub etcd_endpoints: Vec<String>,
@@ -73,6 +73,12 @@ pub struct Servers {
     http_addrs: Vec<String>,
     program: PathBuf,
     processes: Vec<Process>,
+    /// The options of kvorum's nodes, in the order of the endpoints.
+    options: Vec<NodeOptions>,
+    environment: Vec<(&'static str, String)>,
+    removed_nodes: usize,
+    /// The peak memory of the processes that were killed.
+    killed_peak_kib: u64,
     ports: Ports,
     relays: JoinSet<()>,
     dir: TempDir,
@@ -121,6 +127,10 @@ impl Servers {
             http_addrs: Vec::new(),
             program: program.to_owned(),
             processes: Vec::new(),
+            options: Vec::new(),
+            environment: Vec::new(),
+            removed_nodes: 0,
+            killed_peak_kib: 0,
             ports: Ports::default(),
             relays: JoinSet::new(),
             dir: tempfile::Builder::new().prefix("kvorum-bench-").tempdir()?,
@@ -130,7 +140,8 @@ impl Servers {
     /// Starts a cluster of kvorum, and waits until every shard has a leader.
     pub async fn kvorum(program: &Path, setup: ServerSetup) -> Result<Self> {
         let mut servers = Self::new(program)?;
-        servers.start_nodes(&setup).await?;
+        servers.environment.clone_from(&setup.environment);
+        servers.start_nodes(setup.nodes, setup.round_trip).await?;
         let sample = servers.dir.path().join("sample-keys").display().to_string();
         fs::write(&sample, sample_keys(setup.keys))?;
         let shards = setup.shards.to_string();
@@ -165,16 +176,60 @@ impl Servers {
     /// Starts another node of kvorum, and waits until it has joined the cluster.
     pub async fn add_node(&mut self) -> Result<()> {
         let client = kvorum::Client::connect(self.endpoints.iter().cloned()).await?;
-        self.start_nodes(&ServerSetup::new(1, 1)).await?;
-        let nodes = self.endpoints.len();
-        wait_for("a node to join", async || {
-            Ok((client.connection().map().await?.nodes.len() == nodes).then_some(()))
+        let at = self.endpoints.len();
+        self.start_nodes(1, None).await?;
+        let id = wait_for("a node to join", async || {
+            let nodes = client.connection().map().await?.nodes;
+            Ok(nodes.iter().find(|node| node.grpc_addr == self.endpoints[at]).map(|node| node.id))
         })
-        .await
+        .await?;
+        self.ids.push(id);
+        Ok(())
     }
 
-    async fn start_nodes(&mut self, setup: &ServerSetup) -> Result<()> {
-        let nodes = self.choose_ports(setup.nodes, setup.round_trip).await?;
+    /// Sends SIGKILL to a node of kvorum, and returns its position.
+    fn kill_node(&mut self, node: u64) -> Result<usize> {
+        let at = self.ids.iter().position(|id| *id == node).ok_or_else(|| format!("unknown node {node}"))?;
+        self.killed_peak_kib = self.peak_memory_kib()?;
+        self.processes[at].kill()?;
+        Ok(at)
+    }
+
+    /// Kills a node of kvorum, and starts it again with its data.
+    pub async fn restart_node(&mut self, node: u64) -> Result<()> {
+        let at = self.kill_node(node)?;
+        let process = self.spawn_node(&self.options[at]).await?;
+        self.processes[at] = process;
+        Ok(())
+    }
+
+    /// Kills a node of kvorum, and deletes its data.
+    pub fn destroy_node(&mut self, node: u64) -> Result<()> {
+        let at = self.kill_node(node)?;
+        for addresses in [&mut self.endpoints, &mut self.etcd_endpoints, &mut self.http_addrs] {
+            addresses.remove(at);
+        }
+        self.ids.remove(at);
+        self.processes.remove(at);
+        self.removed_nodes += 1;
+        Ok(fs::remove_dir_all(self.options.remove(at).data)?)
+    }
+
+    /// Fails with the end of a server's log if the server has exited.
+    pub fn check_running(&mut self) -> Result<()> {
+        Ok(self.processes.iter_mut().try_for_each(Process::check_running)?)
+    }
+
+    async fn spawn_node(&self, options: &NodeOptions) -> Result<Process> {
+        let mut command = Command::new(&self.program);
+        command.envs(self.environment.iter().cloned()).args(options.args());
+        let mut process = Process::spawn(&mut command, &options.data.with_extension("log"))?;
+        process.wait_listening(&options.listen, TIMEOUT).await?;
+        Ok(process)
+    }
+
+    async fn start_nodes(&mut self, count: usize, round_trip: Option<Duration>) -> Result<()> {
+        let nodes = self.choose_ports(count, round_trip).await?;
         self.endpoints.extend(nodes.iter().map(|node| node.advertise.clone()));
         for node in nodes {
             let options = NodeOptions {
@@ -186,10 +241,8 @@ impl Servers {
                 temporal: None,
                 join: self.endpoints.clone(),
             };
-            let mut command = Command::new(&self.program);
-            command.envs(setup.environment.iter().cloned()).args(options.args());
-            let mut process = Process::spawn(&mut command, &options.data.with_extension("log"))?;
-            process.wait_listening(&options.listen, TIMEOUT).await?;
+            let process = self.spawn_node(&options).await?;
+            self.options.push(options);
             self.processes.push(process);
             self.etcd_endpoints.push(node.etcd);
             self.http_addrs.push(node.http);
@@ -248,15 +301,16 @@ impl Servers {
 
     /// Returns the data directory for the next server.
     fn next_data_dir(&self) -> PathBuf {
-        self.dir.path().join(self.processes.len().to_string())
-    }
-
-    fn check_running(&self) -> Result<()> {
-        self.cpu_time().map(drop)
+        self.dir.path().join((self.processes.len() + self.removed_nodes).to_string())
     }
 
     /// Runs a command of kvorum against this cluster.
     pub async fn command(&self, arguments: &[&str]) -> Result<()> {
+        self.output_of(arguments).await.map(drop)
+    }
+
+    /// Runs a command of kvorum against this cluster, and returns its standard output.
+    pub async fn output_of(&self, arguments: &[&str]) -> Result<String> {
         let output = tokio::process::Command::new(&self.program)
             .args(["--endpoints", &self.endpoints.join(",")])
             .args(arguments)
@@ -265,7 +319,7 @@ impl Servers {
             .output()
             .await?;
         if output.status.success() {
-            return Ok(());
+            return Ok(String::from_utf8(output.stdout)?);
         }
         Err(format!("`kvorum {}` failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr))
             .into())
@@ -296,7 +350,7 @@ impl Servers {
 
     /// Returns the largest amount of resident memory that any server has used since its start, in KiB.
     pub fn peak_memory_kib(&self) -> Result<u64> {
-        self.pids().try_fold(0, |peak, pid| Ok(read_status(pid, "VmHWM:")?.max(peak)))
+        self.pids().try_fold(self.killed_peak_kib, |peak, pid| Ok(read_status(pid, "VmHWM:")?.max(peak)))
     }
 
     /// Reads all files in a subdirectory of the first node's data directory, and returns their total size.

@@ -20,8 +20,9 @@ use crate::load::BenchOperation::{
 };
 use crate::load::{IndexLoad, Load};
 use crate::metrics::{
-    CLIENTS, EVEN_RATE, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB, NEAR,
-    QUEUE_RATIO, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT,
+    CLIENTS, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT, LOG_MIB,
+    LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, RESENT_PERCENT,
+    RESIZE_MEMORY_MIB, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
@@ -65,7 +66,7 @@ enum TargetSource {
 #[derive(Debug)]
 pub struct Target {
     name: String,
-    /// The value at commit f72745e8 (26e4b539 in the section `scale`), on two cores and with etcd 3.5.1.
+    /// The value at commit f72745e8 (26e4b539 in the sections `scale` and `resize`), on two cores and with etcd 3.5.1.
     earlier: Option<&'static str>,
     limit: Limit,
     source: TargetSource,
@@ -161,6 +162,7 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             vec![Target::against("baseline", "steps of ten-step sagas", RATE, load, AtLeast(3.0)).was("1")]
         }
         BenchSection::Scale => scale_targets(options),
+        BenchSection::Resize => resize_targets(options.grown_mib),
         BenchSection::Delay => delay_targets(),
         BenchSection::Growth => growth_targets(options.growth_keys()),
         BenchSection::Reclaim => vec![
@@ -281,14 +283,9 @@ fn scale_targets(options: &BenchOptions) -> Vec<Target> {
         let name = format!("9x9: busiest node's CPU time for a {name}");
         ratio(&name, BUSIEST_CPU, on("9x9", operation, clients), on("3x3", operation, clients), limit)
     };
-    let grown = match options.grown_mib {
-        None | Some(6144) => "grown to 6 GiB: CPU time of a put".to_owned(),
-        Some(mib) => format!("grown to {mib} MiB, not 6 GiB: CPU time of a put"),
-    };
     let at_rate = format!("put at {} per second", options.rate);
     let two_shards = "3x3: CPU time of a transaction over two shards";
     vec![
-        ratio(&grown, CPU, on(GROWN, Put, 256), on("3x1", Put, 256), 1.3).was("2.3 with 8 shards"),
         ratio(two_shards, CPU, on("3x3", TxnTwoShards, 64), on("3x1", TxnOneShard, 64), 2.0).was("4.5"),
         cpu("baseline", "put", on("3x64", Put, 256), 0.5).was("1"),
         cpu("baseline", "transaction", on("3x64", TxnTwoShards, 64), 0.33).was("1"),
@@ -299,6 +296,26 @@ fn scale_targets(options: &BenchOptions) -> Vec<Target> {
         cpu("baseline", "scan of 100 rows", on("3x1", Scan, 64), 0.4).was("1 (208 us)"),
         cpu("baseline", "put", on("3x1", Put, 256), 1.15).was("1"),
     ]
+}
+
+fn resize_targets(mib: Option<u64>) -> Vec<Target> {
+    let [grown, new] = [GROWN, NEW].map(|setup| Load { setup, ..Load::new(Put, CLIENTS) });
+    let name = format!("CPU time of a put, {}, ratio to a new cluster", grown.clients_text());
+    let mut targets = vec![
+        Target::new(name, AtMost(1.3), TargetSource::Ratio(CPU, grown, "kvorum", new))
+            .was("2.3 with 8 shards"),
+        Target::named(FAILED_WRITES, AtMost(0.0)),
+        Target::named(LOST_ROWS, AtMost(0.0)),
+        Target::named(MEMORY_MIB, AtMost(f64::from(RESIZE_MEMORY_MIB))),
+        Target::named(RESENT_PERCENT, AtMost(10.0)),
+    ];
+    targets.extend(IMBALANCE_PERCENT.map(|name| Target::named(name, AtMost(20.0))));
+    targets.extend(MOST_LED.map(|name| Target::named(name, AtMost(4.0))));
+    let size = match mib {
+        None | Some(6144) => "6 GiB".to_owned(),
+        Some(mib) => format!("{mib} MiB, not 6 GiB"),
+    };
+    targets.into_iter().map(|target| Target { name: format!("{size}: {}", target.name), ..target }).collect()
 }
 
 fn growth_targets(keys: u64) -> Vec<Target> {

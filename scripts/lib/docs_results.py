@@ -57,8 +57,9 @@ PARTS = {
     "ycsb": ("YCSB", {f"YCSB {letter}": f"YCSB {letter}" for letter in "ABCDEF"}),
 }
 # The parts that don't compare maximum rates. Their results are on the page BENCHMARKS.
-OTHER_PARTS = ["tpcc", "fixed_rate", "growth", "reclaim", "snapshot", "scale"]
-# The fields that only the rows of the part `scale` have, and their headings.
+OTHER_PARTS = ["tpcc", "fixed_rate", "growth", "reclaim", "snapshot", "scale", "resize"]
+COST_PARTS = ["scale", "resize"]
+# The fields that only the rows of COST_PARTS have, and their headings.
 COSTS = {"busiest_cpu_us": "Busiest node, µs", "entries": "Entries", "messages": "Messages", "syncs": "Syncs"}
 
 
@@ -165,7 +166,7 @@ def other_part(name, part):
         for row in part["results"]
         if row["system"] != "baseline"
     ]
-    if name == "scale":
+    if rows and name in COST_PARTS:
         blocks.append(scale_table(part))
     elif rows:
         size = f"{part['growth_keys']:,} keys" if name == "growth" else f"{part['fixed_ops_per_s']:,} per second"
@@ -275,7 +276,7 @@ def collect_bench(directory, run):
         if not path.exists() or (part := load(path))["error"]:
             print(f"{path.stem}: no new results")
             continue
-        rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name == "scale")} for row in part["results"]]
+        rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name in COST_PARTS)} for row in part["results"]]
         peer = {"etcd": part["etcd_version"].split()[-1]} if any(row["system"] == "etcd" for row in rows) else {}
         metrics = {metric: statistics.median(rounds) for metric, rounds in part["metrics"].items()}
         results[name] = {**run, **peer, **{field: part[field] for field in settings}, "metrics": metrics, "results": rows}

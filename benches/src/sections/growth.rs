@@ -78,14 +78,9 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
 
 /// Returns a JSON object with random letters, which is imported as [`key`] of `number`.
 fn row(number: u64, random: &mut SmallRng) -> Bytes {
-    padded_row(&format!("{number:012}"), VALUE_BYTES, random)
-}
-
-/// Returns a JSON object with the field `number`, padded to `size_bytes` with random letters.
-pub fn padded_row(number: &str, size_bytes: usize, random: &mut SmallRng) -> Bytes {
-    let mut letters = vec![0; size_bytes];
+    let mut letters = [0; VALUE_BYTES];
     random.fill_bytes(&mut letters);
-    let mut row = format!("{{\"number\":\"{number}\",\"more\":\"").into_bytes();
+    let mut row = format!("{{\"number\":\"{number:012}\",\"more\":\"").into_bytes();
     let used = row.len() + 2;
     row.extend(letters[used..].iter().map(|byte| b'a' + byte % 26));
     row.extend(b"\"}");

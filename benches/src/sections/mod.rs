@@ -3,6 +3,7 @@
 pub mod compare;
 pub mod growth;
 pub mod reclaim;
+pub mod resize;
 pub mod run;
 pub mod scale;
 pub mod soak;

@@ -2,50 +2,37 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
-
-use tokio::time::sleep;
 
 use crate::clients::measure;
 use crate::costs::NodeCounters;
 use crate::load::BenchOperation::{Put, Scan, TxnOneShard, TxnTwoShards};
 use crate::load::{self, Load};
-use crate::loads::import;
-use crate::metrics::{EVEN_RATE, GROWN};
+use crate::metrics::EVEN_RATE;
 use crate::options::BenchSection::Scale;
 use crate::options::{BenchOptions, Shape};
 use crate::report::{Results, RoundResult, with_cpu_time};
 use crate::schedule::Arrivals;
 use crate::sections::compare::ComparedCluster;
-use crate::sections::growth::{padded_row, wait_until_idle};
 use crate::servers::{ServerSetup, Servers};
 use crate::system::System;
-use crate::{KEYS, Result, targets};
-
-/// The size of the records with which a cluster grows.
-const RECORD_BYTES: usize = 4096;
-/// A grown cluster is measured when its shards and leaders have not changed for this time.
-const GROWN_STABLE_TIME: Duration = Duration::from_secs(30);
-const PLACEMENT_CHECKS: u32 = 30;
+use crate::{Result, targets};
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let targets = targets::of(Scale, options);
     let mut clusters = Vec::new();
-    let loads = options.select(Scale, GROWN, [(Put, 256)]);
-    if let Some(mib) = options.grown_mib.filter(|_| !loads.is_empty()) {
-        clusters.push((start_grown(options, mib, results).await?, loads));
-    }
     for shape in options.shapes.iter().copied().collect::<BTreeSet<Shape>>() {
         let loads = loads_of(shape, options);
-        let [etcd, baseline] = ["etcd", "baseline"].map(|system| {
-            let is_compared = |load: &&Load| targets.iter().any(|target| target.is_ratio_to(system, load));
-            loads.iter().filter(is_compared).cloned().collect::<Vec<Load>>()
-        });
+        let only = |keep: &dyn Fn(&Load) -> bool| -> Vec<Load> {
+            loads.iter().filter(|load| keep(load)).cloned().collect()
+        };
+        let baseline = only(&|load| targets.iter().any(|target| target.is_ratio_to("baseline", load)));
+        // etcd has no shards, so its results for this shape are the reference for all shapes with three nodes.
+        let etcd = only(&|load| (shape.nodes, shape.shards) == (3, 1) && load.operation != Scan);
         if !loads.is_empty() {
-            clusters.push((start("kvorum", &options.kvorum, shape, options).await?, loads));
+            clusters.push((start("kvorum", &options.kvorum, shape).await?, loads));
         }
         if let Some(program) = options.scale_baseline.as_ref().filter(|_| !baseline.is_empty()) {
-            clusters.push((start("baseline", program, shape, options).await?, baseline));
+            clusters.push((start("baseline", program, shape).await?, baseline));
         }
         if !etcd.is_empty() {
             let servers = Servers::etcd(&options.etcd, None).await?;
@@ -73,70 +60,35 @@ fn loads_of(Shape { nodes, shards }: Shape, options: &BenchOptions) -> Vec<Load>
     // The names of setups are needed until the program ends.
     let name: &'static str = format!("{nodes}x{shards}").leak();
     let independent: &'static str = format!("{name}, independent").leak();
-    let mut loads = options.select(Scale, name, [(Put, 256), (TxnOneShard, 64), (TxnTwoShards, 64)]);
+    let transaction = if shards == 1 { TxnOneShard } else { TxnTwoShards };
+    let mut loads = options.select(Scale, name, [(Put, 256), (transaction, 64)]);
     let at_rate = |arrivals: Arrivals| {
         move |load: Load| Load { ops_per_s: Some(f64::from(options.rate)), arrivals, ..load }
     };
-    let operations = [Put, TxnOneShard, TxnTwoShards].map(|operation| (operation, 256));
+    let operations = [(Put, 256), (transaction, 256)];
     loads.extend(options.select(Scale, independent, operations).into_iter().map(at_rate(Arrivals::Poisson)));
     if nodes == shards as usize {
-        loads.extend(options.select(Scale, name, [(Put, 4096), (TxnTwoShards, 1024)]));
+        loads.extend(options.select(Scale, name, [(Put, 4096), (transaction, 1024)]));
     }
     if (nodes, shards) == (3, 1) {
         loads.extend(options.select(Scale, name, [(Scan, 64)]));
         loads.extend(options.select(Scale, EVEN_RATE, [(Put, 256)]).into_iter().map(at_rate(Arrivals::Even)));
     }
-    loads.retain(|load| shards > 1 || load.operation != TxnTwoShards);
     loads
 }
 
-async fn start(
-    name: &'static str,
-    program: &Path,
-    shape: Shape,
-    options: &BenchOptions,
-) -> Result<ComparedCluster> {
+async fn start(name: &'static str, program: &Path, shape: Shape) -> Result<ComparedCluster> {
     let cluster = ComparedCluster::kvorum(name, program, ServerSetup::new(shape.nodes, shape.shards)).await?;
-    let leaders = stable_leaders(&cluster.servers, options.length()).await?;
-    eprintln!("{}x{}, {name}: the leaders are the nodes {leaders:?}", shape.nodes, shape.shards);
+    // A new cluster assigns its leaders to the nodes in turn, so it needs no time to balance them.
     cluster.servers.pause_placement().await?;
+    let client = kvorum::Client::connect(cluster.servers.endpoints.iter().cloned()).await?;
+    let leaders: Vec<u64> =
+        client.connection().map().await?.shards.iter().map(|shard| shard.leader).collect();
+    eprintln!("{}x{}, {name}: the leaders are the nodes {leaders:?}", shape.nodes, shape.shards);
     Ok(cluster)
 }
 
-/// Starts a cluster with default settings, and imports equal amounts of data after each key of the loads.
-async fn start_grown(options: &BenchOptions, mib: u64, results: &mut Results) -> Result<ComparedCluster> {
-    eprintln!("import of {mib} MiB");
-    let records = (mib << 20) / RECORD_BYTES as u64;
-    let file = import::write_file(records, |number, random| {
-        padded_row(&format!("{:012}-{number:012}", number * KEYS / records), RECORD_BYTES, random)
-    })?;
-    let cluster = ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, 1)).await?;
-    import::measure(&cluster.servers, file.path(), "bench/", records).await?;
-    let stable_time = if options.quick { options.length() } else { GROWN_STABLE_TIME };
-    let shards = stable_leaders(&cluster.servers, stable_time).await?.len();
-    wait_until_idle(&cluster.servers).await?;
-    results.add_metric("data of the grown cluster, MiB", mib as f64);
-    results.add_metric("shards of the grown cluster, including internal ones", shards as f64);
-    Ok(cluster)
-}
-
-/// Returns the leader of each shard, as soon as they are the same before and after `interval`.
-async fn stable_leaders(servers: &Servers, interval: Duration) -> Result<Vec<u64>> {
-    let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
-    let mut previous: Vec<u64> = Vec::new();
-    for _ in 0..PLACEMENT_CHECKS {
-        let map = client.connection().map().await?;
-        let leaders: Vec<u64> = map.shards.iter().map(|placement| placement.leader).collect();
-        if leaders == previous {
-            return Ok(leaders);
-        }
-        previous = leaders;
-        sleep(interval).await;
-    }
-    Err(format!("the shards or their leaders still change after {:?}", interval * PLACEMENT_CHECKS).into())
-}
-
-async fn measure_costs(
+pub async fn measure_costs(
     cluster: &ComparedCluster,
     load: &Load,
     options: &BenchOptions,
