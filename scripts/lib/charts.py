@@ -8,35 +8,38 @@ Writes curve.svg and operations.svg for the results in DIR. `scripts/bench` call
 import html
 import json
 import pathlib
+import re
 import sys
 
 COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00", "empty calls": "#8c959f"}
-PANEL_WIDTH, PANEL_HEIGHT = 420, 260
+PANEL_WIDTH, PANEL_HEIGHT = 420, 270
+SHARDED_OPERATIONS = {"put": "puts", "txn": "transactions"}
+AXES = {"clients": "clients", "shards": "shards in kvorum"}
 
 
 def text(x, y, words, more='text-anchor="middle"'):
     return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{html.escape(words)}</text>'
 
 
-def panel(left, top, title, rows, field, label):
-    """Draws a group of bars for each number of clients, on a linear scale. `label` formats the value of `field`."""
+def panel(left, top, title, rows, field, label, axis="clients"):
+    """Draws a group of bars for each value of the field `axis`, on a linear scale. `label` formats the value of `field`."""
     groups = {}
     for system in COLOURS:
         for row in rows:
             if row["system"] == system:
-                groups.setdefault(row["clients"], {})[system] = row[field]
+                groups.setdefault(row[axis], {})[system] = row[field]
     base, centre = top + 230, left + PANEL_WIDTH / 2
     largest = max(row[field] for row in rows) or 1
     yield text(centre, top + 32, title, 'text-anchor="middle" font-size="15" font-weight="bold"')
     yield f'<path d="M{left} {base}h{PANEL_WIDTH}" stroke="#8c959f"/>'
-    for group, (clients, bars) in enumerate(sorted(groups.items())):
+    for group, (count, bars) in enumerate(sorted(groups.items())):
         middle = left + (group + 0.5) * PANEL_WIDTH / len(groups)
         for bar, (system, value) in enumerate(bars.items()):
             x, height = middle + (bar - len(bars) / 2) * 32 + 1, max(value / largest * 160, 1)
             yield f'<rect x="{x:.0f}" y="{base - height:.1f}" width="30" height="{height:.1f}" fill="{COLOURS[system]}"/>'
             yield text(x + 15, base - height - 5, label(value), 'text-anchor="middle" font-size="11"')
-        yield text(middle, base + 18, f"{clients:,}")
-    yield text(centre, base + 37, "clients")
+        yield text(middle, base + 18, f"{count:,}")
+    yield text(centre, base + 37, AXES[axis])
 
 
 def chart(title, panels):
@@ -50,7 +53,7 @@ def chart(title, panels):
     ]
     for index, contents in enumerate(panels):
         lines += panel(20 + index % 2 * (PANEL_WIDTH + 20), index // 2 * PANEL_HEIGHT, *contents)
-    measured = {row["system"] for _, rows, _, _ in panels for row in rows}
+    measured = {row["system"] for _, rows, *_ in panels for row in rows}
     for index, system in enumerate(system for system in COLOURS if system in measured):
         x = 375 + index * 90
         lines.append(f'<rect x="{x}" y="{height - 28}" width="12" height="12" fill="{COLOURS[system]}"/>')
@@ -67,13 +70,37 @@ def by_operation(rows):
     return groups
 
 
-def curve(rows):
+def by_shards(scale, operation, is_independent):
+    """Returns the number of shards and the rows of kvorum and etcd, for each shape with three nodes in the section `scale`."""
+    pattern = re.compile(rf"3x(\d+){', independent' * is_independent}: {operation}\b")
+    rows = [(int(match[1]), row) for row in scale.get("results", []) if (match := pattern.match(row["operation"]))]
+    etcd = {row["clients"]: row for _, row in rows if row["system"] == "etcd"}
+    pairs = [(shards, row, etcd[row["clients"]]) for shards, row in rows if row["system"] == "kvorum" and row["clients"] in etcd]
+    return sorted(pairs, key=lambda pair: pair[0])
+
+
+def thousands(value):
+    return f"{value / 1000:.{1 if value < 100_000 else 0}f}"
+
+
+def shard_panels(scale):
+    for is_independent in (False, True):
+        for operation, name in SHARDED_OPERATIONS.items():
+            rows = [{**row, "shards": shards} for shards, *pair in by_shards(scale, operation, is_independent) for row in pair]
+            if rows and is_independent:
+                yield f"p99 in ms, {scale['fixed_ops_per_s']:,} independent {name}/s", rows, "p99_us", thousands, "shards"
+            elif rows:
+                yield f"Thousand {name} per second, {rows[0]['clients']} clients", rows, "ops_per_s", thousands, "shards"
+
+
+def curve(rows, scale=None):
+    """Draws the puts by the number of clients. With the results of the section `scale`, adds panels by the number of shards."""
     puts = by_operation(rows).get("put")
     panels = [
-        ("Thousand puts per second (higher is better)", puts, "ops_per_s", lambda rate: f"{rate / 1000:.1f}"),
-        ("p99 latency in ms (lower is better)", puts, "p99_us", lambda latency: f"{latency / 1000:.0f}"),
+        ("Thousand puts per second (higher is better)", puts, "ops_per_s", thousands),
+        ("p99 latency in ms (lower is better)", puts, "p99_us", thousands),
     ]
-    return chart("Throughput and p99 latency of puts in kvorum and etcd", panels if puts else [])
+    return chart("Throughput and p99 latency of kvorum and etcd", [*(panels if puts else []), *shard_panels(scale or {})])
 
 
 def operations(rows):

@@ -1,10 +1,10 @@
 """Generates the tables and the chart for the results of benchmarks and fault-injection tests.
 
-usage: docs_results.py bench|jepsen|sizing DIR COMMIT
+usage: docs_results.py bench|jepsen|sizing DIR COMMIT [NOTE]
 
 Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
 `scripts/jepsen --write-docs` call this script after their runs. If DIR lacks a section of the benchmark, or the section
-has failed, its stored results are kept.
+has failed, its stored results are kept. NOTE is a sentence that is shown with the results, for example about an unusual build.
 """
 
 import datetime
@@ -24,6 +24,7 @@ BENCH, JEPSEN = "docs/results/bench/results.json", "docs/results/jepsen/results.
 PERFORMANCE, FAULTS = "docs/reference/performance.md", "docs/reference/fault-injection.md"
 BENCHMARKS = "docs/reference/benchmarks.md"
 MAX_PERFORMANCE_LINES = 150
+CHART_TEXT = "Throughput and p99 latency of kvorum and etcd."
 
 # The loads of the full benchmark that the page shows, and their names there. The curve shows the puts.
 OPERATIONS = {
@@ -127,7 +128,7 @@ def bench_tables(results):
         if provenance(results[name]) != blocks[0]:
             blocks.append(provenance(results[name]))
         if name == "curve":
-            blocks.append("![The table below, as a chart.](../images/performance.svg)")
+            blocks.append(f"![{CHART_TEXT}](../images/performance.svg)")
         rows = [
             [label, f"{clients:,}", rate(own), rate(etcd), f"{ratio(own, etcd):.2f}" if etcd else "", p99(own), p99(etcd)]
             for label, clients, own, etcd in loads
@@ -186,6 +187,40 @@ def etcd_advantages(results):
     return loads, faster, sooner
 
 
+def series(words):
+    *others, last = map(str, words)
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def shards_text(counts):
+    return "one shard" if counts == [1] else f"{series(counts)} shards"
+
+
+def sharded_text(results):
+    """Returns a list with the paragraphs that compare several shards and independent clients with etcd."""
+    scale, rows, losses, errors = results.get("scale", {}), {}, [], 0
+    for is_independent, field, measure in [(False, "ops_per_s", "rate"), (True, "p99_us", "p99 latency"), (True, "server_cpu_us_per_op", "CPU time")]:
+        for operation, name in charts.SHARDED_OPERATIONS.items():
+            if not (loads := charts.by_shards(scale, operation, is_independent)):
+                continue
+            label = f"{measure} of {'independent ' * is_independent}{name}"
+            rows[label] = {shards: own[field] / etcd[field] for shards, own, etcd in loads}
+            errors += sum(own["errors"] + etcd["errors"] for _, own, etcd in loads)
+            if worse := [shards for shards, value in rows[label].items() if (value > 1 if is_independent else value < 1)]:
+                losses.append(f"the {label} with {shards_text(worse)}")
+    if not rows:
+        return []
+    counts = sorted({shards for row in rows.values() for shards in row})
+    cells = [[label, *(f"{row[shards]:.2f}" if shards in row else "" for shards in counts)] for label, row in rows.items()]
+    verdict = f"**etcd is better** in {'; '.join(losses)}." if losses else "etcd is better in none of these comparisons."
+    text = (
+        f"Independent clients send {scale['fixed_ops_per_s']:,} requests per second at random moments, over many connections. "
+        f"A transaction writes two keys, in two shards if there are several. {verdict}{' Some operations failed.' * bool(errors)} "
+        f"Measured with three nodes at commit {scale['commit']}. {scale.get('note', '')}"
+    )
+    return [table(["kvorum divided by etcd", *(shards_text([shards]) for shards in counts)], cells), paragraph(text)]
+
+
 def advantages_text(results):
     def names(loads):
         by_label = {}
@@ -195,7 +230,8 @@ def advantages_text(results):
         return "; ".join(f"{label} ({text})" for label, text in counts.items()) or "none of the loads above"
 
     _, faster, sooner = etcd_advantages(results)
-    return "\n\n".join([paragraph(f"**etcd has the higher rate:** {names(faster)}."), paragraph(f"**etcd has the lower p99 latency:** {names(sooner)}.")])
+    lists = [f"**etcd has the higher rate:** {names(faster)}.", f"**etcd has the lower p99 latency:** {names(sooner)}."]
+    return "\n\n".join([*map(paragraph, lists), *sharded_text(results)])
 
 
 def readme_performance(results):
@@ -205,15 +241,14 @@ def readme_performance(results):
     commits = sorted({results[name]["commit"] for name in PARTS if name in results})
     api_operations = " and ".join(dict.fromkeys(f"{own['operation']}s" for _, _, own, _ in api))
     text = (
-        f"With its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
+        f"With one shard and its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
         f"client, it executes {ratio_range(api)} times as many {api_operations}. kvorum has the higher rate in "
-        f"{len(loads) - len(faster)} of the {len(loads)} compared loads, and the lower p99 latency in "
+        f"{len(loads) - len(faster)} of {len(loads)} loads, most of them with one shard, and the lower p99 latency in "
         f"{len(timed) - len(sooner)} of {len(timed)}. "
         f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
         f"commit{'s' * (len(commits) > 1)} {' and '.join(commits)}."
     )
-    image = "![Puts per second and p99 latency of kvorum and etcd, by the number of clients.](docs/images/performance.svg)"
-    return f"{image}\n\n{paragraph(text)}"
+    return "\n\n".join([f"![{CHART_TEXT}](docs/images/performance.svg)", paragraph(text), *sharded_text(results)])
 
 
 def workload_table(part):
@@ -246,7 +281,7 @@ def files():
         PERFORMANCE: performance,
         BENCHMARKS: fill(BENCHMARKS, {name: other_part(name, bench.get(name)) for name in OTHER_PARTS}),
         "README.md": fill("README.md", {"performance": readme_performance(bench)}),
-        "docs/images/performance.svg": charts.curve(bench["curve"]["results"]),
+        "docs/images/performance.svg": charts.curve(bench["curve"]["results"], bench.get("scale")),
         FAULTS: fill(FAULTS, {"workloads": workload_table(jepsen["workloads"]), "bugs": bug_table(jepsen["bugs"])}),
     }
 
@@ -268,7 +303,7 @@ def this_run(commit):
 def collect_bench(directory, run):
     fields = ["operation", "clients", "system", "reads", "ops_per_s", "p50_us", "p99_us", "server_cpu_us_per_op", "errors"]
     if os.environ.get("ROCKSDB_LIB_DIR"):
-        run = {**run, "note": "kvorum used RocksDB as a shared library."}
+        run = {**run, "note": f"kvorum used RocksDB as a shared library. {run.get('note', '')}".strip()}
     settings = ["rounds", "round_seconds", "shards", "growth_keys", "fixed_ops_per_s", "peak_memory_kib"]
     results = json.loads(read(BENCH))
     for name in [*PARTS, *OTHER_PARTS]:
@@ -312,9 +347,10 @@ def to_json(results):
     return re.sub(r"(?<=\n {6})\{.*?\n {6}\}", lambda row: json.dumps(json.loads(row[0])), text, flags=re.S) + "\n"
 
 
-def main(kind, directory, commit):
+def main(kind, directory, commit, note=None):
     path, collect = {"bench": (BENCH, collect_bench), "jepsen": (JEPSEN, collect_jepsen), "sizing": (docs_sizing.RESULTS, docs_sizing.collect)}[kind]
-    write({path: to_json(collect(pathlib.Path(directory), this_run(commit)))})
+    run = this_run(commit) | ({"note": note} if note else {})
+    write({path: to_json(collect(pathlib.Path(directory), run))})
     write(files())
 
 
