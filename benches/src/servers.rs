@@ -1,5 +1,6 @@
 //! The server processes of kvorum and etcd, their CPU time and their memory usage.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -159,18 +160,27 @@ impl Servers {
             });
             servers.ids.push(node.await?.id);
         }
-        wait_for("kvorum's leaders", async || {
-            Ok(client
-                .connection()
-                .map()
-                .await?
-                .shards
-                .iter()
-                .all(|placement| placement.leader != 0)
-                .then_some(()))
-        })
-        .await?;
+        servers.leaders().await?;
         Ok(servers)
+    }
+
+    /// Waits until every shard has a leader, and returns the leaders in the order of the shards.
+    pub async fn leaders(&self) -> Result<Vec<u64>> {
+        let client = kvorum::Client::connect(self.endpoints.iter().cloned()).await?;
+        wait_for("kvorum's leaders", async || {
+            // A node's map lacks the leaders of the shards of which it has no replica.
+            let mut leaders: BTreeMap<u64, u64> = BTreeMap::new();
+            for endpoint in &self.endpoints {
+                let replicas = client.connection().status(endpoint).await?.replicas;
+                let led = replicas.into_iter().filter(|replica| replica.leader != 0);
+                leaders.extend(led.filter_map(|replica| Some((replica.shard?.id, replica.leader))));
+            }
+            let shards = client.connection().map().await?.shards;
+            let found: Option<Vec<u64>> =
+                shards.into_iter().map(|placed| leaders.get(&placed.shard?.id).copied()).collect();
+            Ok(found)
+        })
+        .await
     }
 
     /// Starts another node of kvorum, and waits until it has joined the cluster.

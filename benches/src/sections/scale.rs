@@ -81,9 +81,7 @@ async fn start(name: &'static str, program: &Path, shape: Shape) -> Result<Compa
     let cluster = ComparedCluster::kvorum(name, program, ServerSetup::new(shape.nodes, shape.shards)).await?;
     // A new cluster assigns its leaders to the nodes in turn, so it needs no time to balance them.
     cluster.servers.pause_placement().await?;
-    let client = kvorum::Client::connect(cluster.servers.endpoints.iter().cloned()).await?;
-    let leaders: Vec<u64> =
-        client.connection().map().await?.shards.iter().map(|shard| shard.leader).collect();
+    let leaders = cluster.servers.leaders().await?;
     eprintln!("{}x{}, {name}: the leaders are the nodes {leaders:?}", shape.nodes, shape.shards);
     Ok(cluster)
 }
