@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::disk::{self, FULL_PERCENT};
 use super::proximity::OracleProximity;
+use super::sizes::SizeLimits;
 use super::{ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard};
 use kvorum_types::NodeId;
 
@@ -12,6 +13,10 @@ struct NodeLoad<'a> {
     node: &'a PlacementNode,
     /// The number of shards with a voter or learner on the node.
     replicas: usize,
+    /// The total [weight](SizeLimits::weight) of these shards.
+    weight: u64,
+    /// The number of these shards that are [loaded](PlacementShard::is_loaded).
+    loaded_replicas: usize,
     /// The number of shards that the node leads.
     leaders: usize,
     store_bytes: u64,
@@ -21,6 +26,13 @@ struct NodeLoad<'a> {
 }
 
 impl NodeLoad<'_> {
+    fn add_replica(&mut self, shard: &PlacementShard, sizes: &SizeLimits) {
+        self.replicas += 1;
+        self.weight += sizes.weight(shard);
+        self.loaded_replicas += usize::from(shard.is_loaded());
+        self.shard_bytes += shard.replica_bytes();
+    }
+
     /// Returns whether the node can receive replicas and leaderships.
     fn is_available(&self) -> bool {
         self.node.down_ms.is_none() && self.node.state == OperatorState::Active
@@ -45,6 +57,11 @@ pub(super) struct ClusterLoad<'a> {
     nodes: BTreeMap<NodeId, NodeLoad<'a>>,
     pub(super) policy: &'a PlacementPolicy,
     pub(super) proximity: OracleProximity,
+    pub(super) sizes: SizeLimits,
+    /// The number of nodes that keep their replicas.
+    pub(super) staying_nodes: usize,
+    /// Whether each shard has reported its size, and none is being split.
+    pub(super) knows_sizes: bool,
 }
 
 impl<'a> ClusterLoad<'a> {
@@ -52,22 +69,32 @@ impl<'a> ClusterLoad<'a> {
         let load = |node: &'a PlacementNode| {
             (
                 node.id,
-                NodeLoad { node, replicas: 0, leaders: 0, store_bytes: node.store_bytes, shard_bytes: 0 },
+                NodeLoad {
+                    node,
+                    replicas: 0,
+                    weight: 0,
+                    loaded_replicas: 0,
+                    leaders: 0,
+                    store_bytes: node.store_bytes,
+                    shard_bytes: 0,
+                },
             )
         };
         let mut nodes: BTreeMap<NodeId, NodeLoad<'a>> = view.nodes.iter().map(load).collect();
+        let staying_nodes = view.nodes.iter().filter(|node| why_replace(node, policy).is_none()).count();
+        let sizes = SizeLimits::new(view, policy, staying_nodes);
         for shard in &view.shards {
             for id in shard.voters.iter().chain(&shard.learners) {
                 if let Some(load) = nodes.get_mut(id) {
-                    load.replicas += 1;
-                    load.shard_bytes += shard.replica_bytes();
+                    load.add_replica(shard, &sizes);
                 }
             }
             if let Some(load) = shard.leader.and_then(|leader| nodes.get_mut(&leader)) {
                 load.leaders += 1;
             }
         }
-        Self { nodes, policy, proximity: OracleProximity::new(view) }
+        let knows_sizes = view.shards.iter().all(|shard| shard.leader.is_some() && !shard.is_splitting);
+        Self { nodes, policy, proximity: OracleProximity::new(view), sizes, staying_nodes, knows_sizes }
     }
 
     /// Returns the number of replicas that each shard should have. At least 1, even if the policy is invalid.
@@ -119,14 +146,30 @@ impl<'a> ClusterLoad<'a> {
         let Some(load) = self.nodes.get(&id) else {
             return Some(PlacementReason::NodeNotRegistered { node: id });
         };
-        match (load.node.state, load.node.down_ms) {
-            (OperatorState::Lost, _) => Some(PlacementReason::NodeLost { node: id }),
-            (_, Some(down_ms)) if down_ms > self.policy.grace_ms => {
-                Some(PlacementReason::NodeDown { node: id, down_ms })
-            }
-            (OperatorState::Decommissioning, _) => Some(PlacementReason::NodeDecommissioning { node: id }),
-            (OperatorState::Active | OperatorState::Draining, _) => None,
-        }
+        why_replace(load.node, self.policy)
+    }
+
+    pub(super) fn weight(&self, id: NodeId) -> u64 {
+        self.nodes.get(&id).map_or(0, |load| load.weight)
+    }
+
+    /// Returns the weight of a node that could become a voter of the shard, without its learner.
+    pub(super) fn other_weight(&self, id: NodeId, shard: &PlacementShard) -> u64 {
+        self.weight(id).saturating_sub(if shard.learners.contains(&id) {
+            self.sizes.weight(shard)
+        } else {
+            0
+        })
+    }
+
+    pub(super) fn loaded_replicas(&self, id: NodeId) -> usize {
+        self.nodes.get(&id).map_or(0, |load| load.loaded_replicas)
+    }
+
+    /// Returns whether an optional move can add a replica of the shard to the node.
+    pub(super) fn accepts(&self, id: NodeId, shard: &PlacementShard) -> bool {
+        shard.failed.is_none_or(|failed| failed.add != Some(id))
+            && self.nodes.get(&id).is_some_and(|load| load.can_receive(shard, disk::BALANCE_PERCENT))
     }
 
     pub(super) fn replicas(&self, id: NodeId) -> usize {
@@ -187,7 +230,7 @@ impl<'a> ClusterLoad<'a> {
     /// 1. Adding a replica of the shard to this node has not failed recently.
     /// 2. The zone of the node has no other replica of the shard.
     /// 3. The node is the learner of an interrupted change, so it already has some of the data.
-    /// 4. The node has the lowest load.
+    /// 4. The node has the least data.
     pub(super) fn best_candidate(&self, shard: &PlacementShard, leaving: Option<NodeId>) -> Option<NodeId> {
         self.best_candidate_below(FULL_PERCENT, shard, leaving)
     }
@@ -204,9 +247,9 @@ impl<'a> ClusterLoad<'a> {
         let best = self.nodes.values().filter(is_candidate).min_by_key(|load| {
             let shares_zone = self.voter_in_same_zone(load.node.id, shard, leaving).is_some();
             let is_learner = shard.learners.contains(&load.node.id);
-            let other_replicas = load.replicas.saturating_sub(usize::from(is_learner));
+            let weight = self.other_weight(load.node.id, shard);
             let has_failed = shard.failed.is_some_and(|failed| failed.add == Some(load.node.id));
-            (has_failed, shares_zone, !is_learner, other_replicas, load.store_bytes, load.node.id)
+            (has_failed, shares_zone, !is_learner, weight, load.store_bytes, load.node.id)
         });
         best.map(|load| load.node.id)
     }
@@ -229,13 +272,14 @@ impl<'a> ClusterLoad<'a> {
     ) {
         if let Some(load) = add.and_then(|id| self.nodes.get_mut(&id)) {
             if !shard.learners.contains(&load.node.id) {
-                load.replicas += 1;
-                load.shard_bytes += shard.replica_bytes();
+                load.add_replica(shard, &self.sizes);
             }
             load.store_bytes = load.store_bytes.saturating_add(shard.replica_bytes());
         }
         if let Some(load) = remove.and_then(|id| self.nodes.get_mut(&id)) {
             load.replicas = load.replicas.saturating_sub(1);
+            load.weight = load.weight.saturating_sub(self.sizes.weight(shard));
+            load.loaded_replicas = load.loaded_replicas.saturating_sub(usize::from(shard.is_loaded()));
             load.shard_bytes = load.shard_bytes.saturating_sub(shard.replica_bytes());
             load.store_bytes = load.store_bytes.saturating_sub(shard.replica_bytes());
         }
@@ -249,6 +293,18 @@ impl<'a> ClusterLoad<'a> {
         if let Some(load) = self.nodes.get_mut(&to) {
             load.leaders += 1;
         }
+    }
+}
+
+fn why_replace(node: &PlacementNode, policy: &PlacementPolicy) -> Option<PlacementReason> {
+    let id = node.id;
+    match (node.state, node.down_ms) {
+        (OperatorState::Lost, _) => Some(PlacementReason::NodeLost { node: id }),
+        (_, Some(down_ms)) if down_ms > policy.grace_ms => {
+            Some(PlacementReason::NodeDown { node: id, down_ms })
+        }
+        (OperatorState::Decommissioning, _) => Some(PlacementReason::NodeDecommissioning { node: id }),
+        (OperatorState::Active | OperatorState::Draining, _) => None,
     }
 }
 

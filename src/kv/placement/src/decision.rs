@@ -33,7 +33,13 @@ pub enum PlacementAction {
         /// The new leader, which is a voter.
         to: NodeId,
     },
+    /// Divides the requests of a busy shard, or splits a shard for an operator.
     Split,
+    /// Divides the data of the shard.
+    SplitData {
+        /// The part of the data before the split key.
+        percent: u64,
+    },
     /// Merges the shard into its left neighbour.
     Merge {
         /// The left neighbour.
@@ -55,7 +61,8 @@ impl fmt::Display for PlacementAction {
                 f.write_str("complete the interrupted change of replicas")
             }
             Self::TransferLeader { to } => write!(f, "transfer the leadership to node {to}"),
-            Self::Split => f.write_str("split the shard in two"),
+            Self::Split | Self::SplitData { percent: 50 } => f.write_str("split the shard in two"),
+            Self::SplitData { percent } => write!(f, "split the shard after {percent} % of its data"),
             Self::Merge { into } => write!(f, "merge the shard into shard {into}"),
         }
     }
@@ -102,6 +109,11 @@ pub enum PlacementReason {
     /// A node has at least two replicas more than another one.
     #[display("node {from} has {from_replicas} replicas, but node {to} has {to_replicas}")]
     UnevenReplicas { from: NodeId, from_replicas: usize, to: NodeId, to_replicas: usize },
+    /// A node stores much more than another one.
+    #[display("node {from} stores {} MiB, but node {to} stores {} MiB", from_bytes >> 20, to_bytes >> 20)]
+    UnevenData { from: NodeId, from_bytes: u64, to: NodeId, to_bytes: u64 },
+    #[display("node {leader} leads several busy shards, but node {to} has no replica of any busy shard")]
+    IdleNode { leader: NodeId, to: NodeId },
     /// A node leads many more shards than another one.
     #[display("node {from} leads {from_leaders} shards, but node {to} leads {to_leaders}")]
     UnevenLeaders { from: NodeId, from_leaders: usize, to: NodeId, to_leaders: usize },
@@ -113,15 +125,20 @@ pub enum PlacementReason {
     /// The shard is larger than the policy allows.
     #[display("its size is {} MiB, but the limit is {} MiB", bytes.div_ceil(1 << 20), max_bytes >> 20)]
     ShardSize { bytes: u64, max_bytes: u64 },
+    /// The shard is too large to distribute the data over all nodes.
+    #[display("its size is {} MiB, but each node should lead about {} MiB", bytes >> 20, share_bytes >> 20)]
+    ShardShare { bytes: u64, share_bytes: u64 },
     /// Applying the writes of the shard needs most of one core.
     #[display("its writes need {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %")]
     ShardLoad { busy_percent: u64 },
     /// The shard receives so many reads that more nodes should serve them.
     #[display("it receives {reads_per_s} reads/s, but the limit is {MAX_READS_PER_S}")]
     ShardReads { reads_per_s: u64 },
-    /// The shard and its left neighbour are small.
-    #[display("the total size of both shards is only {} MiB", bytes.div_ceil(1 << 20))]
-    SmallShards { bytes: u64 },
+    /// Neither the load nor the distribution of the data needs the boundary between two shards.
+    #[display("one shard is enough for the load and the {} MiB of both", bytes.div_ceil(1 << 20))]
+    UnneededBoundary { bytes: u64 },
+    #[display("a merge with shard {neighbour} needs the replicas of both on the same nodes")]
+    Alignment { neighbour: ShardId },
     /// The leader is far from the timestamp oracle, which delays each write.
     #[display("a round trip from node {node} to the timestamp oracle takes {round_trip_ms} ms")]
     FarFromOracle { node: NodeId, round_trip_ms: u64 },

@@ -23,6 +23,7 @@
 //! | `proximity` | whether leaders should be near the timestamp oracle |
 //! | `cluster` | the state and load of the nodes, and the best node for a new replica or leader |
 //! | `replicas` | the rules for changes of a shard's replicas |
+//! | `sizes`, `boundaries` | the limits and the rules for splits and merges |
 //! | `leaders` | the transfers that balance the leaders and their load |
 //! | `planner` | applies the rules by urgency, and limits the number of decisions |
 //! | `decommission` | the check before a node is decommissioned |
@@ -32,6 +33,7 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod boundaries;
 mod cluster;
 mod decision;
 mod decommission;
@@ -42,6 +44,7 @@ mod policy;
 mod proximity;
 mod redundancy;
 mod replicas;
+mod sizes;
 mod stop;
 mod view;
 

@@ -1,12 +1,11 @@
 //! Applies the placement rules in order of urgency, and limits the number of decisions.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use super::boundaries::{self, Merge};
 use super::cluster::{ClusterLoad, majority};
-use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use super::leaders;
-use super::replicas::{RULES, ReplicaChange, even_out};
+use super::replicas::{RULES, ReplicaChange, even_out, share_load};
 use super::{
     ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy, PlacementReason,
     PlacementShard,
@@ -21,10 +20,6 @@ pub const MAX_TRANSFERS: usize = 8;
 /// The maximum number of shards that are split at the same time.
 pub const MAX_SPLITS: usize = 4;
 
-/// Two shards are merged if their total size is less than the maximum size of a shard divided by this number.
-/// The merged shard must then grow at least by this factor before it is split again.
-const MERGE_SIZE_DIVISOR: u64 = 4;
-
 /// Decides which replicas and leaders should move, and which shards should be split or merged. The most urgent
 /// decisions come first. The result contains at most one decision for each shard, and depends only on the
 /// arguments.
@@ -34,14 +29,27 @@ const MERGE_SIZE_DIVISOR: u64 = 4;
 pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecision> {
     let mut planner = Planner::new(view, policy);
     planner.change_replicas();
-    planner.balance_replicas();
     planner.relieve_leaders();
     planner.split_shards(view);
+    let is_active = policy.max_moves > 0;
+    let merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards())
+        .filter(|_| is_active && planner.cluster.knows_sizes);
+    if let Some(merge) = merge.as_ref().filter(|merge| merge.is_urgent && planner.is_idle(view)) {
+        planner.merge(merge);
+        return planner.decisions;
+    }
+    planner.balance_replicas();
     planner.gather_leaders();
-    if view.is_settled && policy.max_moves > 0 {
+    if is_active {
+        planner.split_slice(view);
+}
+if is_active && view.is_settled {
         planner.balance_leaders();
         planner.balance_load(view);
-        planner.merge_shards(view);
+        planner.share_load(view);
+    }
+    if let Some(merge) = merge.filter(|_| planner.is_idle(view)) {
+        planner.merge(&merge);
     }
     planner.decisions
 }
@@ -113,73 +121,74 @@ impl<'a> Planner<'a> {
 
     /// Splits the busiest shards first, and then the largest.
     fn split_shards(&mut self, view: &ClusterView) {
-        // A shard can't be split while its replicas are changing.
-        let shards = self.free_shards().into_iter().filter(|shard| shard.learners.is_empty());
-        let mut candidates: Vec<_> =
-            shards.filter_map(|shard| Some((shard, self.why_split(shard)?))).collect();
-        let load = |shard: &PlacementShard| shard.busy_percent.max(MAX_BUSY_PERCENT);
-        candidates.sort_by_key(|(shard, _)| (Reverse(load(shard)), Reverse(shard.bytes), shard.id));
+        let mut shards = self.stable_shards();
+        let mut splits = boundaries::load_splits(&self.cluster, view, &shards);
+        shards.retain(|shard| splits.iter().all(|split| split.shard != shard.id));
+        shards.sort_by_key(|shard| (Reverse(shard.bytes), shard.id));
+        splits.extend(shards.iter().filter_map(|shard| boundaries::size_split(&self.cluster, shard)));
         let running = view.shards.iter().filter(|shard| shard.is_splitting).count();
         let allowed = match self.max_changes {
             0 => 0,
             _ => MAX_SPLITS.min(MAX_SHARDS.saturating_sub(view.shards.len())).saturating_sub(running),
         };
-        for (shard, reason) in candidates.into_iter().take(allowed) {
-            self.decide(shard.id, PlacementAction::Split, reason);
+        splits.truncate(allowed);
+        self.cluster.knows_sizes &= splits.is_empty();
+        self.decisions.extend(splits);
+    }
+
+    /// Splits off a slice if nothing else can move. After a failure, an earlier slice may still be waiting.
+    fn split_slice(&mut self, view: &ClusterView) {
+        if self.is_idle(view) && self.shards.len() == view.shards.len() && view.shards.len() < MAX_SHARDS {
+            self.decisions.extend(boundaries::slice(&self.cluster, view, &self.stable_shards()));
         }
     }
 
-    /// Returns why a shard should be split, or `None` if it should stay as it is.
-    fn why_split(&self, shard: &PlacementShard) -> Option<PlacementReason> {
-        let PlacementShard { bytes, busy_percent, reads_per_s, .. } = *shard;
-        let max_bytes = self.cluster.policy.max_shard_bytes;
-        if busy_percent > MAX_BUSY_PERCENT {
-            Some(PlacementReason::ShardLoad { busy_percent })
-        } else if reads_per_s > MAX_READS_PER_S && self.cluster.available().count() > shard.voters.len() {
-            Some(PlacementReason::ShardReads { reads_per_s })
-        } else {
-            (bytes > max_bytes && shard.can_split).then_some(PlacementReason::ShardSize { bytes, max_bytes })
-        }
-    }
-
-    /// Merges the two neighbouring shards with the smallest total size. Waits until all other changes are
-    /// complete, so there is only one merge at a time.
-    fn merge_shards(&mut self, view: &ClusterView) {
-        if !self.is_idle(view) {
+    /// Plans the next step of a merge, as soon as the load of both shards is known.
+    fn merge(&mut self, merge: &Merge<'_>) {
+        let Merge { left, right, alignment, .. } = *merge;
+        if left.requests_per_s.is_none() || right.requests_per_s.is_none() {
             return;
         }
-        let max_bytes = self.cluster.policy.max_shard_bytes / MERGE_SIZE_DIVISOR;
-        let can_merge = |shard: &PlacementShard| {
-            let all_reply = shard.voters.iter().all(|id| self.cluster.replies(*id));
-            !shard.is_joint && shard.learners.is_empty() && shard.diverged.is_empty() && all_reply
-        };
-        let voters = |shard: &PlacementShard| shard.voters.iter().copied().collect::<BTreeSet<_>>();
-        let pairs = self.shards.iter().filter_map(|right| {
-            let left = self.shards.iter().find(|left| Some(left.id) == right.merge_into)?;
-            let bytes = left.bytes + right.bytes;
-            let is_possible = can_merge(left) && can_merge(right) && voters(left) == voters(right);
-            (is_possible && bytes < max_bytes).then_some((bytes, right.id, left.id))
-        });
-        if let Some((bytes, shard, into)) = pairs.min() {
-            self.decide(shard, PlacementAction::Merge { into }, PlacementReason::SmallShards { bytes });
+        if let Some((shard, change)) = alignment {
+            self.change(shard, &change);
+        } else {
+            let reason = PlacementReason::UnneededBoundary { bytes: left.bytes + right.bytes };
+            self.decide(right.id, PlacementAction::Merge { into: left.id }, reason);
         }
     }
 
-    /// Moves replicas from nodes with many replicas to nodes with few. Waits until all other changes are
-    /// complete, because the number of replicas on each node is only then known exactly. Otherwise, replicas
-    /// could move back and forth.
+    /// Gives an idle node a replica of the smallest loaded shard. Waits until all loads are known.
+    fn share_load(&mut self, view: &ClusterView) {
+        if !self.is_idle(view) || view.shards.iter().any(|shard| shard.requests_per_s.is_none()) {
+            return;
+        }
+        let mut loaded = self.stable_shards();
+        loaded.retain(|shard| shard.is_loaded());
+        loaded.sort_by_key(|shard| shard.bytes);
+        let next = loaded.iter().find_map(|shard| Some((*shard, share_load(&self.cluster, shard, &loaded)?)));
+        if let Some((shard, change)) = next {
+            self.change(shard, &change);
+        }
+    }
+
+    /// Moves replicas from nodes with much data to nodes with little. Waits until all other changes are
+    /// complete, because the data on each node is only then known. Otherwise, replicas could move back and forth.
     fn balance_replicas(&mut self) {
-        if self.changes > 0 {
+        if self.changes > 0 || !self.cluster.knows_sizes {
             return;
         }
         while self.changes < self.max_changes {
-            let fewest = self.cluster.available().map(|id| self.cluster.replicas(id)).min().unwrap_or(0);
-            let is_crowded = |id: &NodeId| self.cluster.replicas(*id) >= fewest + 2;
-            let shards = self.shards.iter().filter(|shard| shard.voters.iter().any(is_crowded));
+            let cluster = &self.cluster;
+            let least = cluster.available().map(|id| cluster.weight(id)).min().unwrap_or(0);
+            let shards = self.shards.iter().filter(|shard| {
+                let mut gaps = shard.voters.iter().map(|id| cluster.weight(*id).saturating_sub(least));
+                gaps.any(|gap_bytes| cluster.sizes.is_worth_moving(shard, gap_bytes))
+            });
             let moves = shards.filter_map(|shard| Some((*shard, even_out(&self.cluster, shard)?)));
             let moves = moves.filter(|(shard, (_, change))| self.is_possible(shard, change));
-            let best = moves.min_by_key(|(shard, (difference, change))| {
-                (change.remove == shard.leader, Reverse(*difference), shard.bytes, shard.id)
+            let best = moves.min_by_key(|(shard, (gap_bytes, change))| {
+                let gap_after = gap_bytes.abs_diff(2 * cluster.sizes.weight(shard));
+                (Reverse(*gap_bytes), change.remove == shard.leader, gap_after, shard.bytes, shard.id)
             });
             let Some((shard, (_, change))) = best else { return };
             self.change(shard, &change);
@@ -253,6 +262,11 @@ impl<'a> Planner<'a> {
     /// Returns the shards that have no decision yet, and are not in joint consensus.
     fn free_shards(&self) -> Vec<&'a PlacementShard> {
         self.shards.iter().copied().filter(|shard| self.is_undecided(shard) && !shard.is_joint).collect()
+    }
+
+    /// Returns the free shards without learners. Only these can be split and merged.
+    fn stable_shards(&self) -> Vec<&'a PlacementShard> {
+        self.free_shards().into_iter().filter(|shard| shard.learners.is_empty()).collect()
     }
 
     fn is_undecided(&self, shard: &PlacementShard) -> bool {

@@ -20,13 +20,14 @@ pub struct PlacementPolicy {
     /// automatic splits and merges, and the balancing of leaderships. The driver still transfers leaderships
     /// away from drained nodes.
     pub max_moves: u32,
-    /// A shard is split when its current data takes up more than this on disk, in bytes.
+    /// A shard is split when its current data takes up more than this on disk, in bytes. This is only an upper
+    /// limit: below it, the number of shards follows the nodes and the load.
     pub max_shard_bytes: u64,
 }
 
 impl Default for PlacementPolicy {
     fn default() -> Self {
-        Self { replicas: 3, grace_ms: 300_000, max_moves: 2, max_shard_bytes: 512 << 20 }
+        Self { replicas: 3, grace_ms: 300_000, max_moves: 2, max_shard_bytes: 256 << 30 }
     }
 }
 

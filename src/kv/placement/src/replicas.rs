@@ -142,7 +142,7 @@ fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<R
     let remove = shard.voters.iter().copied().min_by_key(|id| {
         let is_leader = shard.leader == Some(*id);
         let shares_zone = cluster.voter_in_same_zone(*id, shard, None).is_some();
-        let load = (cluster.replicas(*id), cluster.store_bytes(*id));
+        let load = (cluster.weight(*id), cluster.store_bytes(*id));
         (cluster.is_alive(*id), is_leader, !shares_zone, Reverse(load), *id)
     });
     Some(ReplicaChange { add: None, remove, reason: PlacementReason::ReplicaCount { actual, wanted } })
@@ -153,7 +153,7 @@ fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Optio
     let pairs = movable_voters(cluster, shard)
         .filter_map(|id| Some((id, cluster.voter_in_same_zone(id, shard, None)?)));
     let (node, other) =
-        pairs.min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.replicas(*id)), *id))?;
+        pairs.min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.weight(*id)), *id))?;
     let add = cluster.best_candidate(shard, Some(node))?;
     let is_new_zone = cluster.voter_in_same_zone(add, shard, Some(node)).is_none();
     let reason = PlacementReason::SharedZone { node, other };
@@ -181,22 +181,90 @@ fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Re
 /// it.
 fn balancing_target(cluster: &ClusterLoad<'_>, shard: &PlacementShard, from: NodeId) -> Option<NodeId> {
     let to = cluster.best_candidate_below(BALANCE_PERCENT, shard, Some(from))?;
-    let keeps_zones = cluster.voter_in_same_zone(to, shard, Some(from)).is_none()
-        || cluster.voter_in_same_zone(from, shard, None).is_some();
-    keeps_zones.then_some(to)
+    keeps_zones(cluster, shard, from, to).then_some(to)
 }
 
-/// Moves a replica from one node to another that has at least two replicas fewer. Also returns the difference
-/// between the two nodes.
-pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<(usize, ReplicaChange)> {
+fn keeps_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard, from: NodeId, to: NodeId) -> bool {
+    cluster.voter_in_same_zone(to, shard, Some(from)).is_none()
+        || cluster.voter_in_same_zone(from, shard, None).is_some()
+}
+
+/// Moves a replica to a node with much less data. Also returns the difference between the weights of the nodes.
+/// A small shard moves only to a node that has at least two replicas fewer.
+pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<(u64, ReplicaChange)> {
     let moves = movable_voters(cluster, shard).filter_map(|from| {
         let to = balancing_target(cluster, shard, from)?;
+        let (from_bytes, to_bytes) = (cluster.weight(from), cluster.other_weight(to, shard));
+        let gap_bytes = from_bytes.saturating_sub(to_bytes);
+        // `share_load` would reverse such a move.
+        let gathers_load =
+            shard.is_loaded() && cluster.loaded_replicas(from) == 1 && cluster.loaded_replicas(to) > 0;
+        if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
+            return None;
+        }
         let (from_replicas, to_replicas) = (cluster.replicas(from), cluster.other_replicas(to, shard));
-        let difference = from_replicas.checked_sub(to_replicas).filter(|difference| *difference >= 2)?;
-        let reason = PlacementReason::UnevenReplicas { from, from_replicas, to, to_replicas };
-        Some((difference, ReplicaChange { add: Some(to), remove: Some(from), reason }))
+        let reason = if shard.bytes > cluster.sizes.resolution_bytes {
+            PlacementReason::UnevenData { from, from_bytes, to, to_bytes }
+        } else if from_replicas >= to_replicas + 2 {
+            PlacementReason::UnevenReplicas { from, from_replicas, to, to_replicas }
+        } else {
+            return None;
+        };
+        Some((gap_bytes, ReplicaChange { add: Some(to), remove: Some(from), reason }))
     });
-    moves.min_by_key(|(difference, change)| (change.remove == shard.leader, Reverse(*difference)))
+    moves.min_by_key(|(gap_bytes, change)| (Reverse(*gap_bytes), change.remove == shard.leader))
+}
+
+/// Moves a replica of a loaded shard to a node without any, if the leader also leads another one of `loaded`.
+/// Busy shards can be too small to matter for [`even_out`].
+pub(super) fn share_load(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    loaded: &[&PlacementShard],
+) -> Option<ReplicaChange> {
+    let leader = shard.leader?;
+    loaded.iter().find(|other| other.id != shard.id && other.leader == shard.leader)?;
+    let is_idle = |id: &NodeId| cluster.loaded_replicas(*id) == 0 && cluster.accepts(*id, shard);
+    let targets: Vec<NodeId> = cluster.available().filter(is_idle).collect();
+    // A new leader would have to measure the load again, so the leader's replica stays.
+    let can_leave = |id| (id != leader || shard.voters.len() == 1) && cluster.loaded_replicas(id) > 1;
+    let (from, to) = best_move(cluster, shard, can_leave, &targets)?;
+    Some(ReplicaChange {
+        add: Some(to),
+        remove: Some(from),
+        reason: PlacementReason::IdleNode { leader, to },
+    })
+}
+
+/// Moves a replica to a node of `neighbour`, if all replicas can get there. Those on common nodes stay.
+pub(super) fn align(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    neighbour: &PlacementShard,
+) -> Option<ReplicaChange> {
+    let targets: Vec<NodeId> =
+        neighbour.voters.iter().copied().filter(|id| !shard.voters.contains(id)).collect();
+    let is_possible = targets.iter().all(|id| cluster.accepts(*id, shard))
+        && shard.voters.iter().all(|id| cluster.is_available(*id));
+    let (from, to) = best_move(cluster, shard, |id| !neighbour.voters.contains(&id), &targets)?;
+    let reason = PlacementReason::Alignment { neighbour: neighbour.id };
+    is_possible.then_some(ReplicaChange { add: Some(to), remove: Some(from), reason })
+}
+
+/// Returns a voter that can leave, and the target that replaces it.
+fn best_move(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    can_leave: impl Fn(NodeId) -> bool,
+    targets: &[NodeId],
+) -> Option<(NodeId, NodeId)> {
+    movable_voters(cluster, shard)
+        .filter(|from| can_leave(*from))
+        .flat_map(|from| targets.iter().map(move |to| (from, *to)))
+        .filter(|&(from, to)| keeps_zones(cluster, shard, from, to))
+        .min_by_key(|&(from, to)| {
+            (shard.leader == Some(from), Reverse(cluster.weight(from)), cluster.weight(to))
+        })
 }
 
 /// Returns the voters that can move to a better node. Only voters on active nodes can move. If any voter is

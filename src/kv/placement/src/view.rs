@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// The state of a cluster at one moment.
@@ -115,8 +116,10 @@ pub struct PlacementShard {
     pub requests_per_s: Option<u64>,
     /// The nodes whose replicas differ from the majority.
     pub diverged: Vec<NodeId>,
+    /// Whether an automatic split has created the shard.
+    pub is_automatic: bool,
     /// The left neighbour, if the shard may be merged into it automatically. `None` if the boundary between
-    /// the shards is new or was chosen by an operator, or if one of the shards receives many requests.
+    /// the shards is new or was chosen by an operator, or if one of the shards has a load that can't be divided.
     pub merge_into: Option<ShardId>,
 }
 
@@ -124,6 +127,16 @@ impl PlacementShard {
     /// Returns the disk space that a replica uses, in bytes.
     pub(super) fn replica_bytes(&self) -> u64 {
         self.bytes.saturating_add(self.old_bytes)
+    }
+
+    /// Returns whether the load is more than a third of that at which a shard is split.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.busy_percent > MAX_BUSY_PERCENT / 3 || self.reads_per_s > MAX_READS_PER_S / 3
+    }
+
+    /// Returns the shard as it would be with a percentage of its data.
+    pub(super) fn part(&self, percent: u64) -> Self {
+        Self { bytes: self.bytes * percent / 100, old_bytes: self.old_bytes * percent / 100, ..self.clone() }
     }
 
     /// Creates a shard whose leader has not reported anything.

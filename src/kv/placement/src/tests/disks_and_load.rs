@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::notation::{check, cluster};
+use super::notation::{check, cluster, decisions};
 use crate::{
     ClusterView, PlacementAction, PlacementPolicy, check_decommission, check_space, plan, plan_rebalance,
 };
@@ -103,7 +103,8 @@ fn an_operator_can_rebalance_while_automatic_changes_are_paused() {
 }
 
 #[test]
-fn small_neighbours_are_merged() {
-    let view = cluster("1, 2, 3", &["1* 2 3", "1 2* 3 into=1"]);
-    assert_eq!(plan(&view, &PlacementPolicy::default()).len(), 1);
+fn an_idle_node_receives_a_busy_shard() {
+    let shards = ["1* busy=50 rate=9", "1* busy=50 rate=9", "1* mib=9000 rate=0", "2* mib=9000 rate=0"];
+    let reason = "node 1 leads several busy shards, but node 2 has no replica of any busy shard";
+    assert_eq!(decisions(1, "1, 2", &shards), [format!("1: move a replica from node 1 to node 2: {reason}")]);
 }

@@ -47,7 +47,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
         if let Some((name, value)) = word.split_once('=') {
             let value: u64 = value.parse().expect("a number");
             match name {
-                "into" => shard.merge_into = Some(ShardId(value)),
+                "into" => (shard.merge_into, shard.is_automatic) = (Some(ShardId(value)), true),
                 "diverged" => shard.diverged.push(NodeId(value)),
                 "busy" => shard.busy_percent = value,
                 "reads" => shard.reads_per_s = value,
@@ -86,7 +86,10 @@ pub(super) fn cluster(nodes: &str, shards: &[&str]) -> ClusterView {
 
 /// Plans with the default policy and this number of replicas. Returns each decision as text.
 pub(super) fn decisions(replicas: u32, nodes: &str, shards: &[&str]) -> Vec<String> {
-    let policy = PlacementPolicy { replicas, ..PlacementPolicy::default() };
+    decisions_with(PlacementPolicy { replicas, ..PlacementPolicy::default() }, nodes, shards)
+}
+
+pub(super) fn decisions_with(policy: PlacementPolicy, nodes: &str, shards: &[&str]) -> Vec<String> {
     let decisions = plan(&cluster(nodes, shards), &policy);
     let show = |decision: &crate::PlacementDecision| {
         format!("{}: {}: {}", decision.shard, decision.action, decision.reason)

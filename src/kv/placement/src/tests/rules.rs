@@ -1,6 +1,6 @@
 //! Examples for each rule. `notation.rs` defines the notation.
 
-use super::notation::{check, cluster, decisions};
+use super::notation::{check, cluster, decisions, decisions_with};
 use crate::{
     ClusterView, FailedChange, MAX_SPLITS, MAX_TRANSFERS, OperatorState, PlacementAction, PlacementNode,
     PlacementPolicy, PlacementShard, check_decommission, plan,
@@ -244,33 +244,50 @@ fn leaders_are_not_balanced_during_elections_or_while_changes_are_paused() {
 
 #[test]
 fn large_shards_are_split() {
+    let policy = PlacementPolicy { max_shard_bytes: 512 << 20, ..PlacementPolicy::default() };
     let split =
         |id, mib| format!("{id}: split the shard in two: its size is {mib} MiB, but the limit is 512 MiB");
     let shards = ["1* 2 3 mib=512", "1* 2 3 mib=600", "1 2* 3 mib=700", "1 2* 3 +4 mib=900", "1 2 3 mib=900"];
     let expected = [split(3, 700), split(2, 600)];
-    let decisions = decisions(3, "1, 2, 3, 4 draining", &shards);
+    let decisions = decisions_with(policy, "1, 2, 3, 4 draining", &shards);
     assert_eq!(
         decisions.iter().filter(|text| text.contains("split")).collect::<Vec<_>>(),
         expected.each_ref()
     );
     // Running splits are limited, but don't delay the replacement of replicas.
     let busy = [vec!["1* 2 3 splitting"; MAX_SPLITS - 1], vec!["1* 2 3 mib=600", "1* 2 3 mib=600"]].concat();
-    let actions: Vec<String> = super::notation::decisions(3, "1, 2, 3 lost, 4", &busy);
+    let actions: Vec<String> = decisions_with(policy, "1, 2, 3 lost, 4", &busy);
     assert_eq!(actions.iter().filter(|text| text.contains("move a replica")).count(), 2, "{actions:?}");
-    let actions: Vec<String> = super::notation::decisions(3, "1, 2, 3", &busy);
+    let actions: Vec<String> = decisions_with(policy, "1, 2, 3", &busy);
     assert_eq!(actions.iter().filter(|text| text.contains("split")).count(), 1, "{actions:?}");
     let mut view = cluster("1, 2, 3", &["1* 2 3 mib=600"]);
-    let paused = PlacementPolicy { max_moves: 0, ..PlacementPolicy::default() };
+    let paused = PlacementPolicy { max_moves: 0, ..policy };
     assert_eq!(plan(&view, &paused), []);
     view.shards[0].can_split = false;
-    assert_eq!(plan(&view, &PlacementPolicy::default()), []);
+    assert_eq!(plan(&view, &policy), []);
 }
 
 #[test]
-fn busy_shards_are_split_before_large_ones() {
+fn busy_shards_are_split_until_each_node_has_one() {
     let busy = "2: split the shard in two: its writes need 75 % of a core, but the limit is 60 %";
-    let large = "1: split the shard in two: its size is 600 MiB, but the limit is 512 MiB";
-    check("1, 2, 3", &["1* 2 3 mib=600 busy=60", "1 2* 3 busy=75", "1 2 3* busy=60"], &[busy, large]);
+    check("1, 2, 3", &["1* 2 3 busy=70", "1 2* 3 busy=75", "1 2 3* rate=0"], &[busy]);
+    check("1, 2, 3", &["1* 2 3 busy=70", "1 2* 3 busy=75", "1 2 3* busy=21 rate=9"], &[]);
+    check("1, 2, 3", &["1* 2 3 busy=60"], &[]);
+}
+
+#[test]
+fn a_slice_is_split_off_next_to_the_neighbour_that_can_absorb_it() {
+    let reason = "node 1 stores 1200 MiB, but node 2 stores 800 MiB";
+    let split = |shard, percent| format!("{shard}: split the shard after {percent} % of its data: {reason}");
+    assert_eq!(decisions(1, "1, 2", &["1* mib=1200", "2* mib=800 into=1"]), [split(1, 87)]);
+    assert_eq!(decisions(1, "1, 2", &["2* mib=800", "1* mib=1200 into=1"]), [split(2, 13)]);
+    assert!(decisions(1, "1, 2", &["1* mib=1070", "2* mib=930 into=1"]).is_empty());
+}
+
+#[test]
+fn a_shard_is_split_if_no_disk_has_space_for_all_of_it() {
+    let split = "1: split the shard after 16 % of its data: the data of node 3 is lost";
+    check("1, 2, 3 lost, 4 disk=600/1000, 5 disk=600/1000", &["1* 2 3 mib=400"], &[split]);
 }
 
 #[test]
@@ -289,7 +306,7 @@ fn decommissioning_needs_enough_other_nodes() {
 
 #[test]
 fn policies_are_checked_and_stored() {
-    let policy = PlacementPolicy::default();
+    let policy = PlacementPolicy { max_shard_bytes: 512 << 20, ..PlacementPolicy::default() };
     assert_eq!(policy.check(), Ok(()));
     assert!(PlacementPolicy { replicas: 0, ..policy }.check().is_err());
     assert!(PlacementPolicy { replicas: 8, ..policy }.check().is_err());
@@ -323,17 +340,22 @@ fn after_a_failure_other_shards_and_other_nodes_come_first() {
 }
 
 #[test]
-fn small_shards_are_merged_when_nothing_else_changes() {
-    let merge = |right, left, mib| {
-        format!("{right}: merge the shard into shard {left}: the total size of both shards is only {mib} MiB")
-    };
-    let nodes = "1, 2, 3";
-    check(nodes, &["1* 2 3 mib=60", "3 2* 1 mib=60 into=1", "1 2 3* mib=20 into=2"], &[&merge(3, 2, 80)]);
-    check(nodes, &["1* 2 3 mib=60", "1 2* 3 mib=68 into=1"], &[]);
-    check(nodes, &["1* 2 3", "1 2* 3"], &[]);
-    check(nodes, &["1* 2 3", "1 2* 3 into=1", "1 2 3* changing"], &[]);
-    check("1, 2, 3 down=1", &["1* 2 3", "1 2* 3 into=1"], &[]);
-    check("1, 2, 3, 4", &["1* 2 3", "2* 3 4 into=1", "3* 4 1", "4* 1 2"], &[]);
-    let split = "2: split the shard in two: its size is 600 MiB, but the limit is 512 MiB";
-    check(nodes, &["1* 2 3", "1 2* 3 mib=600", "1 2 3* into=1"], &[split]);
+fn shards_are_merged_under_load_when_nothing_else_changes() {
+    let merge = "2: merge the shard into shard 1: one shard is enough for the load and the 6000 MiB of both";
+    let (left, right) = ("1* 2 3 mib=3000 rate=9000 busy=20", "3 2* 1 mib=3000 rate=9000 busy=20 into=1");
+    check("1, 2, 3", &[left, right], &[merge]);
+    check("1, 2, 3", &[left, &format!("{right} busy=21")], &[]);
+    check("1, 2, 3", &[left, "1 2* 3 rate=0"], &[]);
+    // The load is not known yet.
+    check("1, 2, 3", &[left, "1 2* 3 into=1"], &[]);
+    check("1, 2, 3", &[left, right, "1 2 3* changing"], &[]);
+    check("1, 2, 3 down=1", &[left, right], &[]);
+}
+
+#[test]
+fn a_tiny_shard_moves_to_its_neighbour() {
+    let reason = "a merge with shard 2 needs the replicas of both on the same nodes";
+    let shards = ["1 2* 3 rate=0", "2 3* 4 mib=100 rate=0 into=1"];
+    check("1, 2, 3, 4", &shards, &[&format!("1: move a replica from node 1 to node 4: {reason}")]);
+    check("1, 2, 3, 4 disk=700/1000", &shards, &[]);
 }

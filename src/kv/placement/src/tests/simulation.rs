@@ -146,7 +146,9 @@ impl SimulatedCluster {
         let shard = shards.iter_mut().find(|shard| shard.id == decision.shard).expect("a shard");
         match decision.action {
             PlacementAction::TransferLeader { to } => shard.leader = Some(to),
-            PlacementAction::Split | PlacementAction::Merge { .. } => unreachable!("the sizes are unknown"),
+            PlacementAction::Split | PlacementAction::SplitData { .. } | PlacementAction::Merge { .. } => {
+                unreachable!("the sizes are unknown")
+            }
             PlacementAction::ChangeReplicas { add, remove } => {
                 shard.is_changing = true;
                 let (result, rounds) = self.results.pop().unwrap_or((ChangeResult::Complete, 0));
@@ -183,7 +185,7 @@ impl SimulatedCluster {
                 assert!(shard.voters.contains(&to) && self.is_alive(to), "{context}");
                 assert!(shard.leader != Some(to) && !shard.is_joint, "{context}");
             }
-            PlacementAction::Split | PlacementAction::Merge { .. } => {
+            PlacementAction::Split | PlacementAction::SplitData { .. } | PlacementAction::Merge { .. } => {
                 panic!("the sizes are unknown: {context}")
             }
             PlacementAction::ChangeReplicas { add: None, remove: None } => {

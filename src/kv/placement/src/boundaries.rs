@@ -1,0 +1,166 @@
+//! The rules for splits and merges.
+//!
+//! Each Raft group forms its own batches, so a cluster should have about one shard for each node. If no whole
+//! shard can even out two nodes, a slice is split off. Here, data moves from node 1 to node 4:
+//!
+//! ```text
+//!          [ nodes 1 2 3                 ][ nodes 2 3 4 ]
+//! split    [ nodes 1 2 3 ][ nodes 1 2 3  ][ nodes 2 3 4 ]
+//! move     [ nodes 1 2 3 ][ nodes 2 3 4  ][ nodes 2 3 4 ]
+//! merge    [ nodes 1 2 3 ][ nodes 2 3 4                 ]
+//! ```
+//!
+//! A slice that matches no neighbour remains a shard, because a merge would copy it again. Replicas move for a merge
+//! only if the shard is tiny, or if there are too many shards.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::cluster::ClusterLoad;
+use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
+use super::replicas::{self, RULES, ReplicaChange};
+use super::{ClusterView, PlacementAction, PlacementDecision, PlacementReason, PlacementShard};
+
+/// No slices are split off once automatic splits have added this number of shards for each node.
+const MAX_SHARDS_PER_NODE: usize = 2;
+
+/// Compares the number of shards that automatic splits have added with its limit.
+fn compare_with_limit(cluster: &ClusterLoad<'_>, view: &ClusterView) -> std::cmp::Ordering {
+    let added = view.shards.iter().filter(|shard| shard.is_automatic).count();
+    added.cmp(&(MAX_SHARDS_PER_NODE * cluster.staying_nodes))
+}
+
+/// Returns the splits for load, busiest shard first. They end when there is a loaded shard for each node.
+pub(super) fn load_splits(
+    cluster: &ClusterLoad<'_>,
+    view: &ClusterView,
+    shards: &[&PlacementShard],
+) -> Vec<PlacementDecision> {
+    let nodes = cluster.available().count();
+    // The load of both parts is unknown for some seconds after a split.
+    let loaded = view.shards.iter().filter(|shard| shard.is_loaded() || shard.requests_per_s.is_none());
+    let loaded: usize = loaded.map(|shard| 1 + usize::from(shard.is_splitting)).sum();
+    let mut shards = shards.to_vec();
+    shards.sort_by_key(|shard| (Reverse((shard.busy_percent, shard.reads_per_s)), shard.id));
+    let splits = shards.into_iter().filter_map(|shard| {
+        let PlacementShard { busy_percent, reads_per_s, .. } = *shard;
+        let reason = if busy_percent > MAX_BUSY_PERCENT {
+            PlacementReason::ShardLoad { busy_percent }
+        } else if reads_per_s > MAX_READS_PER_S && nodes > shard.voters.len() {
+            PlacementReason::ShardReads { reads_per_s }
+        } else {
+            return None;
+        };
+        Some(PlacementDecision { shard: shard.id, action: PlacementAction::Split, reason })
+    });
+    splits.take(nodes.saturating_sub(loaded)).collect()
+}
+
+/// Splits a shard that exceeds the limit of the policy, or that is much larger than a share. A node then has
+/// replicas of several shards, which different nodes can rebuild.
+pub(super) fn size_split(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<PlacementDecision> {
+    let (bytes, max_bytes) = (shard.bytes, cluster.policy.max_shard_bytes);
+    let (percent, reason) = if bytes > max_bytes {
+        (50, PlacementReason::ShardSize { bytes, max_bytes })
+    } else {
+        let share_bytes = cluster.sizes.exceeded_share(shard).filter(|_| cluster.knows_sizes)?;
+        // Both parts get a whole number of shares.
+        let shares = (bytes + share_bytes / 2) / share_bytes;
+        (shares / 2 * 100 / shares, PlacementReason::ShardShare { bytes, share_bytes })
+    };
+    let action = PlacementAction::SplitData { percent };
+    shard.can_split.then_some(PlacementDecision { shard: shard.id, action, reason })
+}
+
+/// Splits off a slice that the next plan can move. Must be called only if no whole shard can move.
+pub(super) fn slice(
+    cluster: &ClusterLoad<'_>,
+    view: &ClusterView,
+    shards: &[&PlacementShard],
+) -> Option<PlacementDecision> {
+    if compare_with_limit(cluster, view).is_ge() {
+        return None;
+    }
+    let min_bytes = cluster.sizes.min_slice_bytes();
+    let shards = || shards.iter().copied().filter(|shard| shard.can_split && shard.bytes > min_bytes);
+    let split = |shard: &PlacementShard, percent, reason| PlacementDecision {
+        shard: shard.id,
+        action: PlacementAction::SplitData { percent },
+        reason,
+    };
+    // A replica may have to move although no disk has space for all of it.
+    let necessary = shards().filter(|shard| shard.bytes >= 2 * min_bytes).find_map(|shard| {
+        let percent = (min_bytes * 100).div_ceil(shard.bytes);
+        let change = |shard: &PlacementShard| RULES.iter().find_map(|rule| rule(cluster, shard));
+        let change = change(&shard.part(percent)).filter(|_| change(shard).is_none())?;
+        Some(split(shard, percent, change.reason))
+    });
+    let balancing = shards().filter_map(|shard| {
+        let (gap_bytes, _) = replicas::even_out(cluster, &shard.part(min_bytes * 100 / shard.bytes))?;
+        // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
+let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
+        let (_, change) = replicas::even_out(cluster, &shard.part(percent))?;
+        let [left, right] = matching_neighbours(view, shard, &change);
+        let decision = split(shard, if right { 100 - percent } else { percent }, change.reason);
+        (gap_bytes >= 2 * min_bytes).then_some(((gap_bytes, left || right, shard.bytes), decision))
+    });
+    necessary.or_else(|| balancing.max_by_key(|(rank, _)| *rank).map(|(_, decision)| decision))
+}
+
+/// Returns whether the shard could be merged with its left and its right neighbour after the change.
+fn matching_neighbours(view: &ClusterView, shard: &PlacementShard, change: &ReplicaChange) -> [bool; 2] {
+    let matches = |other: &PlacementShard| {
+        let staying = shard.voters.iter().filter(|id| Some(**id) != change.remove);
+        staying.chain(&change.add).all(|id| other.voters.contains(id))
+    };
+    [
+        view.shards.iter().any(|left| shard.merge_into == Some(left.id) && matches(left)),
+        view.shards.iter().any(|right| right.merge_into == Some(shard.id) && matches(right)),
+    ]
+}
+
+/// Two neighbours that should be merged.
+pub(super) struct Merge<'a> {
+    pub(super) left: &'a PlacementShard,
+    pub(super) right: &'a PlacementShard,
+    /// The next move, if the replicas are not on the same nodes yet.
+    pub(super) alignment: Option<(&'a PlacementShard, ReplicaChange)>,
+    /// Whether the merge precedes balancing, which could otherwise reverse the alignment.
+    pub(super) is_urgent: bool,
+}
+
+/// Returns the merge that copies the least data. Each move makes it cheaper, so the next plan continues it.
+pub(super) fn next_merge<'a>(
+    cluster: &ClusterLoad<'_>,
+    view: &ClusterView,
+    shards: &[&'a PlacementShard],
+) -> Option<Merge<'a>> {
+    let is_crowded = compare_with_limit(cluster, view).is_gt();
+    let is_healthy = |shard: &&PlacementShard| {
+        shard.diverged.is_empty() && shard.voters.iter().all(|id| cluster.replies(*id))
+    };
+    let shards: BTreeMap<_, _> = shards.iter().copied().filter(is_healthy).map(|it| (it.id, it)).collect();
+    let merges = shards.values().filter_map(|&right| {
+        let left = *shards.get(&right.merge_into?).filter(|left| fit_together(cluster, left, right))?;
+        let weight = |shard| cluster.sizes.weight(shard);
+        let (small, large) = if weight(left) < weight(right) { (left, right) } else { (right, left) };
+        let is_urgent = is_crowded || cluster.sizes.is_tiny(left) || cluster.sizes.is_tiny(right);
+        let copies = large.voters.iter().filter(|id| !small.voters.contains(id)).count() as u64;
+        let alignment = match copies {
+            0 => None,
+            _ if is_urgent => Some((small, replicas::align(cluster, small, large)?)),
+            _ => return None,
+        };
+        let rank = (!is_urgent, copies * weight(small), left.bytes + right.bytes);
+        Some((rank, Merge { left, right, alignment, is_urgent }))
+    });
+    merges.min_by_key(|(rank, _)| *rank).map(|(_, merge)| merge)
+}
+
+/// Returns whether the merged shard would be well below the limits at which it is split.
+fn fit_together(cluster: &ClusterLoad<'_>, left: &PlacementShard, right: &PlacementShard) -> bool {
+    left.voters.len() == right.voters.len()
+        && cluster.sizes.allows_merge(left.bytes + right.bytes)
+        && left.busy_percent + right.busy_percent <= MAX_BUSY_PERCENT * 2 / 3
+        && left.reads_per_s + right.reads_per_s <= MAX_READS_PER_S * 2 / 3
+}
