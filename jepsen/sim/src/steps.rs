@@ -42,6 +42,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
         name: "merge",
         trigger: Some(Nemesis::Merge),
         steps: &[
+            "freeze_prepared",
             "shard_frozen",
             "freeze_synced",
             "freeze_confirmed",

@@ -8,6 +8,7 @@ use kvorum_sim::plan::ExtremeSettings;
 use kvorum_sim_hosts::{DiskBehavior, tune};
 
 /// The lowest limit that a cluster accepts. For smaller shards, the disks exaggerate the size of their rows.
+/// The size of the smallest slice follows this limit, so these seeds also balance their nodes by data.
 const MIN_SHARD_BYTES: u64 = 1 << 20;
 
 /// Changes limits that are constants in a real node.

@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod commit_costs;
+mod growth;
 mod narrow_links;
 mod readiness;
 mod support;

@@ -64,6 +64,12 @@ impl Scenario {
         cluster
     }
 
+    pub fn add_node(&mut self) {
+        self.machines.push(Machine::add());
+        self.probes.borrow_mut().push(NodeProbe::default());
+        self.start_node(self.machines.len() - 1);
+    }
+
     pub fn start_node(&self, at: usize) {
         let (mut config, probes) = (self.machines[at].node_config(), self.probes.clone());
         (config.join, config.max_requests) = (self.addresses(), MAX_REQUESTS);

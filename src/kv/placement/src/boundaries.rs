@@ -98,7 +98,7 @@ pub(super) fn slice(
     let balancing = shards().filter_map(|shard| {
         let (gap_bytes, _) = replicas::even_out(cluster, &shard.part(min_bytes * 100 / shard.bytes))?;
         // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
-let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
+        let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
         let (_, change) = replicas::even_out(cluster, &shard.part(percent))?;
         let [left, right] = matching_neighbours(view, shard, &change);
         let decision = split(shard, if right { 100 - percent } else { percent }, change.reason);

@@ -42,8 +42,8 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     planner.gather_leaders();
     if is_active {
         planner.split_slice(view);
-}
-if is_active && view.is_settled {
+    }
+    if is_active && view.is_settled {
         planner.balance_leaders();
         planner.balance_load(view);
         planner.share_load(view);

@@ -51,6 +51,30 @@ impl KeySampler {
     /// Returns a key that divides the work of the recent requests; see [`shard::split_key_for_load`].
     pub fn middle(&self, range: &KeyRange) -> Option<Bytes> {
         let sample: Vec<KeyRange> = self.sample.lock().iter().cloned().collect();
-        shard::split_key_for_load(&sample, range)
+        let at = shard::split_key_for_load(&sample, range)?;
+        // If keys are written in order, the newest requests and all later ones are on one side.
+        let newest = &sample[sample.len() * 7 / 8..];
+        let before = newest.iter().filter(|span| span.start < at).count();
+        (1..newest.len()).contains(&before).then_some(at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::codec::keyspace;
+
+    #[test]
+    fn appended_keys_are_not_divided() {
+        let middle = |step: u64| {
+            let sampler = KeySampler::default();
+            for number in 0..8_000 {
+                let key = keyspace::user_key(format!("k{:04}", number * step % 8_001).as_bytes());
+                sampler.record(|| Some(&key));
+            }
+            sampler.middle(&KeyRange::all())
+        };
+        assert_eq!(middle(1), None);
+        assert!(middle(101).is_some());
     }
 }

@@ -49,6 +49,7 @@ pub enum CallKind {
     Sample = 30,
     LastReport = 31,
     EtcdList = 45,
+    PrepareFreeze = 47,
     DiskState = 50,
     DiscardVersions = 51,
     AdvanceTime = 60,

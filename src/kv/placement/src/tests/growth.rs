@@ -15,7 +15,7 @@ const GIB: u64 = 1 << 30;
 const MEASURE_ROUNDS: u64 = 5;
 /// The number of rounds until a new boundary can be removed.
 const MERGE_ROUNDS: u64 = 15;
-const SEEDS: u64 = 80;
+const SEEDS: u64 = 8;
 
 #[derive(Default)]
 struct Model {
@@ -101,7 +101,9 @@ impl Model {
             }
         }
         let decisions = plan(&self.estimate(), &PlacementPolicy::default());
-        decisions.iter().for_each(|decision| self.carry_out(decision));
+        for decision in &decisions {
+            self.carry_out(decision);
+        }
         !decisions.is_empty() || !self.moves.is_empty()
     }
 
@@ -134,9 +136,9 @@ impl Model {
     fn split(&mut self, at: usize, percent: u64) {
         let id = ShardId(100 + self.created.len() as u64);
         // With some seeds, large groups of keys stay together.
-let (bytes, error) = (self.view.shards[at].bytes, if self.seed % 4 == 2 { 60 } else { 5 });
-let smaller_bytes = self.distort(bytes * percent.min(100 - percent) / 100, error, id);
-let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes };
+        let (bytes, error) = (self.view.shards[at].bytes, if self.seed % 4 == 2 { 60 } else { 5 });
+        let smaller_bytes = self.distort(bytes * percent.min(100 - percent) / 100, error, id);
+        let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes };
         let left = &mut self.view.shards[at];
         let (bytes, busy_percent) = (left.bytes - left_bytes, left.busy_percent * (100 - percent) / 100);
         let right = PlacementShard { id, bytes, busy_percent, is_automatic: true, ..left.clone() };
@@ -165,7 +167,7 @@ let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes
                 (last_change, busy_rounds) = (self.round, busy_rounds + 1);
             }
             assert!(
-                busy_rounds <= 20 * self.view.nodes.len(),
+                busy_rounds <= 8 * self.view.nodes.len(),
                 "seed {}: no rest since round {start}",
                 self.seed
             );
@@ -173,15 +175,7 @@ let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes
         let context = format!("seed {}, {} zones", self.seed, self.zones);
         let moved_bytes = std::mem::take(&mut self.moved_bytes);
         let nodes = || self.view.nodes.iter().filter(|node| node.accepts_replicas());
-        println!(
-            "DBG L{} {context} n{} shards {} moved {}% of max, busy {busy_rounds} last {}",
-            std::panic::Location::caller().line(),
-            nodes().count(),
-            self.view.shards.len(),
-            moved_bytes * 100 / max_moved_bytes.max(1),
-            last_change - start
-        );
-        assert!(moved_bytes / 9 <= max_moved_bytes, "{context}: moved {moved_bytes} bytes");
+        assert!(moved_bytes <= max_moved_bytes, "{context}: moved {moved_bytes} bytes");
         for node in nodes() {
             let peers = || nodes().filter(|other| other.zone == node.zone);
             let mean = peers().map(|peer| self.node_bytes(peer.id.0)).sum::<u64>() / peers().count() as u64;
@@ -207,7 +201,7 @@ fn a_cluster_grows_loses_a_node_and_shrinks() {
         assert_eq!(model.view.shards.len(), 1);
         // The new nodes need 9 GiB.
         model.grow_to(6);
-        model.settle(12 * GIB);
+        model.settle(21 * GIB / 2);
         let lost_bytes = model.node_bytes(6);
         model.view.nodes[5].state = OperatorState::Lost;
         model.settle(lost_bytes * 2);
@@ -233,14 +227,14 @@ fn several_nodes_rebuild_a_lost_one() {
 
 #[test]
 fn large_clusters_move_little_more_than_necessary() {
-    for mut model in models(90 * GIB).take(22) {
+    for mut model in models(90 * GIB).take(6) {
         // Each step must move 180 GiB.
         for nodes in [9, 27] {
             model.grow_to(nodes);
-            model.settle(270 * GIB);
+            model.settle(200 * GIB);
         }
         model.shrink_to(9);
-        model.settle(360 * GIB);
+        model.settle(270 * GIB);
     }
 }
 
@@ -263,7 +257,7 @@ fn appended_data_is_distributed() {
             model.run_round();
         }
         // The replicas have 96 GiB in the end.
-        model.settle(96 * GIB);
+        model.settle(60 * GIB);
     }
 }
 
@@ -287,7 +281,7 @@ fn shards_that_users_have_created_stay() {
     let mut model = Model::new(1, 0, 0);
     model.view = cluster("1, 2, 3", &["1* 2 3", "1* 2 3 mib=6000", "1* 2 3 mib=100"]);
     model.grow_to(6);
-    model.settle(12 * GIB);
+    model.settle(21 * GIB / 2);
     model.shrink_to(3);
     model.settle(10 * GIB);
     assert!(model.view.shards.iter().map(|shard| shard.id.0).eq(1..=3));

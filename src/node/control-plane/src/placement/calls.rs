@@ -1,6 +1,6 @@
 //! The calls between nodes about the placement of replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use kvorum_protocol::v1;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
 use kvorum_shard::RowsChecksum;
 use kvorum_types::{
-    ClusterVersion, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
+    ClusterVersion, Epoch, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
 };
 
 /// Requests a [`NodeReport`]. Every node can answer.
@@ -37,6 +37,8 @@ pub const CHANGE_PLACEMENT: PeerCall<
     Protobuf<v1::ChangePlacementRequest>,
     Protobuf<v1::ChangePlacementReply>,
 > = PeerCall::new(CallKind::ChangePlacement);
+/// Asks a node to apply the log of a shard up to a closed timestamp, and to sync its rows.
+pub const PREPARE_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallKind::PrepareFreeze);
 /// Asks a node to confirm that its replica of a shard is frozen.
 pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallKind::ConfirmFreeze);
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
@@ -90,6 +92,8 @@ pub struct NodeReport {
     /// See [`MultiRaft::serving_shards`](kvorum_multiraft::MultiRaft::serving_shards).
     pub serving: BTreeSet<ShardId>,
     pub is_damaged: bool,
+    /// The approximate size of each replica in bytes, by its shard and epoch.
+    pub sizes: BTreeMap<(ShardId, Epoch), u64>,
     /// The shards that this node leads.
     pub led: Vec<ShardReport>,
 }
@@ -110,8 +114,6 @@ pub struct ShardReport {
     pub failed: Option<FailedChange>,
     /// The error message of this failure, unless a later command has begun.
     pub last_error: Option<String>,
-    /// The approximate size of the latest versions of all keys in the shard, in bytes.
-    pub size_bytes: u64,
     /// See [`PlacementShard::old_bytes`](kvorum_placement::PlacementShard::old_bytes).
     pub old_bytes: u64,
     /// See [`PlacementShard::can_split`](kvorum_placement::PlacementShard::can_split).

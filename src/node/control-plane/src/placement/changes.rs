@@ -26,7 +26,7 @@ use kvorum_types::{Error, NodeId, Result, ShardId};
 const VOTER_LAG_ENTRIES: u64 = 500;
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// If the load of a shard could not be divided, the next attempt is made after this time.
-const HOT_PAUSE: Duration = Duration::from_secs(600);
+const HOT_PAUSE: Duration = Duration::from_secs(120);
 /// A change is abandoned if the node with the new replica is disconnected for this long.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// A change is abandoned after this number of failed snapshot transfers.
@@ -98,8 +98,9 @@ impl ReplicaChanges {
         let load = self.loads.of(replica);
         let mut hot = self.hot.lock();
         hot.retain(|_, noticed| noticed.elapsed() < HOT_PAUSE);
-        if hot.contains_key(&replica.group().id()) {
-            ShardLoad { busy_percent: 0, reads_per_s: 0, ..load }
+        let is_busy = load.busy_percent > MAX_BUSY_PERCENT || load.reads_per_s > MAX_READS_PER_S;
+        if is_busy && hot.contains_key(&replica.group().id()) {
+            ShardLoad { busy_percent: 0, reads_per_s: 0, is_indivisible: true, ..load }
         } else {
             load
         }
@@ -128,8 +129,10 @@ impl ReplicaChanges {
                 PlacementAction::ChangeReplicas { add, remove } => {
                     change_replicas(&member, group, add, remove).await
                 }
-                PlacementAction::Split => {
-                    running.changes.split(&member, &replica, split_at, by_operator).await
+                PlacementAction::Split if !by_operator => running.changes.split_load(&member, &replica).await,
+                PlacementAction::Split => running.changes.split(&member, &replica, split_at, 50, true).await,
+                PlacementAction::SplitData { percent } => {
+                    running.changes.split(&member, &replica, None, percent, false).await
                 }
                 PlacementAction::Merge { into } => match upgrade(&member) {
                     Ok(member) => merge::merge(&member, &replica, into).await,
@@ -140,7 +143,9 @@ impl ReplicaChanges {
                 Ok(()) => {
                     tracing::info!(%shard, %action, took = ?began.elapsed(), "changed the shard");
                     // Otherwise, a shard that was split would still seem busy, and would be split again.
-                    running.changes.loads.forget(shard);
+                    if !matches!(action, PlacementAction::ChangeReplicas { .. }) {
+                        running.changes.loads.forget(shard);
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
@@ -171,32 +176,32 @@ impl ReplicaChanges {
         Ok(RunningChange { changes: self.clone(), shard })
     }
 
+    /// Splits a shard at a key that divides its requests.
+    async fn split_load(&self, member: &Weak<Member>, replica: &Arc<Replica>) -> Result<()> {
+        let requests = match self.load(replica) {
+            load if load.busy_percent > MAX_BUSY_PERCENT => &replica.recent_writes,
+            load if load.reads_per_s > MAX_READS_PER_S => &replica.recent_reads,
+            _ => return Ok(()),
+        };
+        let at = requests.middle(&replica.group().state().descriptor.range);
+        if at.is_none() {
+            tracing::warn!(shard = %replica.group().id(), "most requests use the same key, append keys, or would cross any split key, so a split would not help");
+            self.hot.lock().insert(replica.group().id(), Instant::now());
+            return Ok(());
+        }
+        self.split(member, replica, at, 50, false).await
+    }
+
+    /// Splits a shard at the key `at`, or else after `percent` of its data.
     async fn split(
         &self,
         member: &Weak<Member>,
         replica: &Arc<Replica>,
         at: Option<Bytes>,
+        percent: u64,
         by_operator: bool,
     ) -> Result<()> {
-        // The requests that the split should divide. If there are none, it divides the data.
-        let requests = match self.load(replica) {
-            _ if by_operator => None,
-            load if load.busy_percent > MAX_BUSY_PERCENT => Some(&replica.recent_writes),
-            load => (load.reads_per_s > MAX_READS_PER_S).then_some(&replica.recent_reads),
-        };
-        let at = match (at, requests) {
-            (Some(at), _) => Some(at),
-            (None, Some(requests)) => {
-                let at = requests.middle(&replica.group().state().descriptor.range);
-                if at.is_none() {
-                    tracing::warn!(shard = %replica.group().id(), "most requests use the same key or would cross any split key, so a split would not help");
-                    self.hot.lock().insert(replica.group().id(), Instant::now());
-                    return Ok(());
-                }
-                at
-            }
-            (None, None) => split::middle_key(replica).await?,
-        };
+        let at = if at.is_some() { at } else { split::key_at(replica, percent).await? };
         reached("split_key_found");
         let member = upgrade(member)?;
         let group = replica.group();

@@ -9,9 +9,7 @@ use kvorum_placement::{ClusterView, PlacementNode, PlacementShard, stop_obstacle
 use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// The minimum age of the boundary between two shards before they are merged automatically.
-const MERGE_AFTER_MS: u64 = 60_000;
-/// Shards are merged automatically only if each receives at most this number of requests per second.
-const MAX_QUIET_PER_S: u64 = 100;
+const MERGE_AFTER_MS: u64 = 30_000;
 
 /// The state of the cluster, as collected from all nodes.
 #[derive(Clone)]
@@ -76,8 +74,6 @@ pub fn shards(
         catalogue.into_iter().map(|descriptor| (descriptor.id, descriptor)).collect();
     known.extend(led.iter().map(|(id, (_, shard))| (*id, shard.descriptor.clone())));
     let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
-    let is_quiet =
-        |shard: &ShardReport| shard.load.requests_per_s.is_some_and(|rate| rate <= MAX_QUIET_PER_S);
     // The left neighbour into which a shard may be merged automatically.
     let neighbours: BTreeMap<ShardId, ShardId> = known
         .windows(2)
@@ -85,7 +81,7 @@ pub fn shards(
         .filter_map(|pair| {
             let ((_, left), (_, right)) = (led.get(&pair[0].id)?, led.get(&pair[1].id)?);
             let is_old = left.end_age_ms >= MERGE_AFTER_MS;
-            (is_old && !right.is_start_fixed && is_quiet(left) && is_quiet(right))
+            (is_old && !right.is_start_fixed && !left.load.is_indivisible && !right.load.is_indivisible)
                 .then_some((pair[1].id, pair[0].id))
         })
         .collect();
@@ -104,7 +100,7 @@ pub fn shards(
             is_changing: shard.is_changing,
             is_splitting: shard.is_splitting,
             failed: shard.failed,
-            bytes: shard.size_bytes,
+            bytes: median_bytes(&descriptor, reports),
             old_bytes: shard.old_bytes,
             can_split: shard.can_split,
             busy_percent: shard.load.busy_percent,
@@ -112,9 +108,19 @@ pub fn shards(
             writes_per_s: shard.load.writes_per_s,
             requests_per_s: shard.load.requests_per_s,
             diverged: diverged(descriptor.id),
+            is_automatic: !shard.is_start_fixed,
             merge_into: neighbours.get(&descriptor.id).copied(),
         },
         None => PlacementShard::new(descriptor.id, descriptor.replicas),
     };
     (known.into_iter().map(shard).collect(), ranges)
+}
+
+/// Returns the median of the replicas' sizes. These differ, because each node flushes and compacts at its own times.
+fn median_bytes(shard: &ShardDescriptor, reports: &BTreeMap<NodeId, NodeReport>) -> u64 {
+    let sizes =
+        shard.replicas.iter().filter_map(|node| reports.get(node)?.sizes.get(&(shard.id, shard.epoch)));
+    let mut sizes: Vec<u64> = sizes.copied().collect();
+    sizes.sort_unstable();
+    sizes.get(sizes.len() / 2).copied().unwrap_or(0)
 }

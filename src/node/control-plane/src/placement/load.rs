@@ -19,6 +19,8 @@ pub struct ShardLoad {
     pub writes_per_s: u64,
     /// The CPU time for evaluating and applying writes, as a percentage of one core.
     pub busy_percent: u64,
+    /// Whether the shard is busy, but no split would divide its load.
+    pub is_indivisible: bool,
 }
 
 /// The work that a replica has done since it was started.
@@ -77,6 +79,7 @@ impl ShardLoads {
                 writes_per_s,
                 reads_per_s,
                 busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
+                is_indivisible: false,
             };
             *last = MeasuredLoad { measured: now, totals, load };
         }
@@ -102,6 +105,7 @@ mod tests {
             reads_per_s: 200,
             writes_per_s: 8_500,
             busy_percent: 70,
+            is_indivisible: false,
         };
         assert_eq!(at(10, 3_000, 90_000, 107), busy);
         assert_eq!(at(15, 3_000, 90_000, 107), busy);

@@ -1,6 +1,7 @@
 //! Merges a shard that this node leads into its left neighbour, which absorbs it.
 //!
 //! ```text
+//! prepare all replicas                 each one catches up and syncs its rows, so that the freeze is short
 //! freeze the shard                     it refuses all requests from now on
 //! wait for all replicas                each one has applied the freeze, and synced its rows
 //! send the final state to the leader   this leader executes the merge. No rows are copied, because both
@@ -34,6 +35,7 @@ use kvorum_types::{
     Error, ErrorKind, MergeRefusalReason, NodeId, Operation, Outcome, Refusal, Result, ShardId, Timestamp,
 };
 
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader waits for all replicas to apply the freeze. The neighbour needs the remaining time
 /// before the deadline of the merge.
@@ -48,6 +50,9 @@ const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// `Conflict` or `Unavailable` if the shards can't be merged now. `Undetermined` if they may have been merged.
 pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) -> Result<()> {
     let group = replica.group();
+    check(member, group, into)?;
+    prepare_freeze(member, group).await?;
+    reached("freeze_prepared");
     let neighbour = check(member, group, into)?;
     let at = match execute(member, replica, Operation::Freeze { into }).await? {
         Outcome::Frozen { at } => at,
@@ -121,6 +126,33 @@ fn unexpected(outcome: &Outcome) -> Error {
     Error::corrupt(format!("unexpected outcome of a merge: {outcome:?}"))
 }
 
+/// Does most of the work of [`confirm_freeze`] while the shard still serves requests. Under load, a sync has to
+/// flush all write buffers of the store.
+async fn prepare_freeze(member: &Member, group: &Group) -> Result<()> {
+    let state = group.state();
+    let request = (group.id(), state.closed);
+    let prepare = |node| calls::PREPARE_FREEZE.send(member.multiraft(), node, &request, PREPARE_TIMEOUT);
+    try_join_all(state.descriptor.replicas.iter().copied().map(prepare)).await.map(drop)
+}
+
+/// Answers [`calls::PREPARE_FREEZE`].
+pub async fn answer_prepare_freeze(member: Arc<Member>, (shard, at): (ShardId, Timestamp)) -> Result<()> {
+    let group = member.group(shard)?;
+    if !applies_in_time(&group, at).await {
+        return Err(Error::unavailable(format!(
+            "the replica of shard {shard} on node {} has not caught up within {CONFIRM_TIMEOUT:?}: retry later",
+            member.record.id
+        )));
+    }
+    store::sync(group.engine()).await
+}
+
+async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
+    let mut applied = group.watch_applied();
+    let is_applied = applied.wait_for(|progress| progress.closed >= at);
+    matches!(tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await, Ok(Ok(_)))
+}
+
 /// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
 /// of them serves a request, even after a crash.
 async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
@@ -132,9 +164,7 @@ async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result
 /// Answers [`calls::CONFIRM_FREEZE`].
 pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, Timestamp)) -> Result<()> {
     let group = member.group(shard)?;
-    let mut applied = group.watch_applied();
-    let is_applied = applied.wait_for(|progress| progress.closed >= at);
-    let is_applied = matches!(tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await, Ok(Ok(_)));
+    let is_applied = applies_in_time(&group, at).await;
     if !is_applied || group.state().frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
         return Err(Error::unavailable(format!(
             "the replica of shard {shard} on node {} is not frozen",

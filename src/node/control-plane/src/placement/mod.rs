@@ -122,6 +122,7 @@ impl Placement {
         handlers.add(calls::REMOVAL_VOTE, &self.member, |member, (shard, node)| async move {
             member.group(shard)?.removal_vote(node).await
         });
+        handlers.add(calls::PREPARE_FREEZE, &self.member, merge::answer_prepare_freeze);
         handlers.add(calls::CONFIRM_FREEZE, &self.member, merge::answer_confirm_freeze);
         handlers.add(calls::ABSORB, &self.member, merge::answer_absorb);
         handlers.add(calls::FIND_MERGE, &self.member, merge::answer_find_merge);

@@ -1,9 +1,11 @@
 //! The report with which a node answers the placement driver.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Placement;
 use super::calls::{NodeReport, ReportRequest, ShardReport};
+use kvorum_node::measurements::now_unix_ms;
 use kvorum_node::member::Member;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::task::run_blocking;
@@ -38,16 +40,21 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
     let usable = member.disk.own().usage.map(|usage| usage.spare_bytes().saturating_sub(usage.limit_bytes()));
     let by_disk = usable.map(|usable| usable.saturating_add(store_bytes).max(1));
     let capacity_bytes = by_disk.into_iter().chain(config.max_disk_bytes).min();
-    let groups = member.multiraft().groups().into_iter();
-    let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
-        let (members, state) = (group.members(), group.state());
+    let mut sizes = BTreeMap::new();
+    let led = member.multiraft().groups().into_iter().filter_map(|group| {
+        let state = group.state();
+        let size_bytes = mvcc::approximate_bytes(&**group.engine(), state.stored_range());
+        sizes.insert((group.id(), state.descriptor.epoch), size_bytes);
+        group.leadership().token().is_some().then_some((group, state, size_bytes))
+    });
+    let led = led.map(|(group, state, size_bytes)| {
+        let members = group.members();
         let descriptor = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
-        let now = member.timestamps.newest_seen();
+        // An idle node receives no timestamps.
+        let now_ms = member.timestamps.newest_seen().unix_ms().max(now_unix_ms());
         let replica = member.replicas().of(group.id());
         let load = replica.map(|replica| changes.load(&replica)).unwrap_or_default();
-        let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
         ShardReport {
-            size_bytes,
             old_bytes: match state.changes.size_bytes.min(config.changelog.size_bytes) {
                 // Measuring takes time, and matters only for a large history.
                 written_bytes if written_bytes < 1 << 20 => written_bytes.min(table_bytes),
@@ -63,9 +70,12 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
             is_joint: members.is_joint,
             is_changing: changes.running(group.id()).is_some() || state.frozen.is_some(),
             is_start_fixed: state.is_start_fixed,
-            end_age_ms: now.ms().saturating_sub(state.end_since.ms()),
+            end_age_ms: now_ms.saturating_sub(state.end_since.unix_ms()),
             load,
-            is_splitting: changes.running(group.id()) == Some(PlacementAction::Split),
+            is_splitting: matches!(
+                changes.running(group.id()),
+                Some(PlacementAction::Split | PlacementAction::SplitData { .. })
+            ),
             failed: changes.failed(group.id()),
             last_error: changes.last_error(group.id()),
         }
@@ -77,5 +87,15 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
     let diverged =
         all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
     let (serving, is_damaged) = (member.multiraft().serving_shards(), member.multiraft().damage().is_some());
-    Ok(NodeReport { store_bytes, capacity_bytes, max_version, replicas, diverged, serving, is_damaged, led })
+    Ok(NodeReport {
+        store_bytes,
+        capacity_bytes,
+        max_version,
+        replicas,
+        diverged,
+        serving,
+        is_damaged,
+        sizes,
+        led,
+    })
 }

@@ -30,13 +30,13 @@ use kvorum_types::{Error, Expect, Operation, Outcome, Result, ShardId};
 const ID_OFFSET: u64 = 10_000;
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the key that splits the shard into two parts of about the same size, or `None` if the shard can't
+/// Returns the key before which the shard has about `percent` of its data, or `None` if the shard can't
 /// be split.
-pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
+pub async fn key_at(replica: &Replica, percent: u64) -> Result<Option<Bytes>> {
     let (data, engine) = (replica.group().replica(), replica.group().engine().clone());
     let search = move || {
         let (state, view) = data.state_and_view(|_| true)?;
-        shard::split_key_for_size(&*view, &state.descriptor.range, 0.5, &|keys| {
+        shard::split_key_for_size(&*view, &state.descriptor.range, percent as f64 / 100.0, &|keys| {
             mvcc::approximate_bytes(&*engine, keys)
         })
     };

@@ -41,7 +41,7 @@ pub enum Command {
     Recover(recover::Args),
     /// Move a replica of a shard to another node.
     Move(shards::MoveArgs),
-    /// Split a shard in two. Large shards are split automatically.
+    /// Split a shard in two. Busy shards are split automatically.
     Split(shards::SplitArgs),
     /// Merge a shard with the next one.
     Merge(shards::MergeArgs),
