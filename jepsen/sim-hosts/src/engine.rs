@@ -149,22 +149,29 @@ impl Engine for SimulatedEngine {
         Ok(Box::new(SimulatedStaging { rows, batch: WriteBatch::new(), last_keys }))
     }
 
-    fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
-        let found = self.rows.lock().staged.get(staged).cloned();
-        let rows = found.ok_or_else(|| Error::corrupt(format!("no staged rows named {staged:?}")))?;
-        let mut deletions = WriteBatch::new();
-        for (family, range) in replaced {
-            deletions.delete_range(*family, range.clone());
-        }
-        self.write(deletions, Durability::Synced)?;
-        reached("install_rows_deleted");
-        // RocksDB ingests one family at a time.
-        for family in Family::ALL {
-            let mut batch = WriteBatch::new();
-            for (key, value) in rows.puts(family) {
-                batch.put(family, key.to_vec(), value.to_vec());
+    fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
+        Ok(self.rows.lock().staged.iter().map(|(name, (label, _))| (name.clone(), label.clone())).collect())
+    }
+
+    fn ingest(&self, staged: &[StagedName]) -> Result<()> {
+        for name in staged {
+            let found = self.rows.lock().staged.get(name).cloned();
+            let (_, rows) = found.ok_or_else(|| Error::corrupt(format!("no staged rows named {name:?}")))?;
+            change_files("remove the label of staged rows", 0)?;
+            self.rows.lock().staged.insert(name.clone(), (None, rows.clone()));
+            // RocksDB ingests one family at a time.
+            for family in Family::ALL {
+                let mut batch = WriteBatch::new();
+                for (key, value) in rows.puts(family) {
+                    batch.put(family, key.to_vec(), value.to_vec());
+                }
+                if !batch.is_empty() {
+                    self.write(batch, Durability::Synced)?;
+                }
             }
-            self.write(batch, Durability::Synced)?;
+            change_files("remove ingested rows", 0)?;
+            self.rows.lock().staged.insert(name.clone(), (None, WriteBatch::new()));
+            reached("install_range_ingested");
         }
         Ok(())
     }
@@ -172,12 +179,6 @@ impl Engine for SimulatedEngine {
     fn discard_staged(&self, staged: &str) -> Result<()> {
         change_files("discard staged rows", 0)?;
         self.rows.lock().staged.remove(staged);
-        Ok(())
-    }
-
-    fn discard_all_staged(&self) -> Result<()> {
-        change_files("discard staged rows", 0)?;
-        self.rows.lock().staged.clear();
         Ok(())
     }
 
@@ -287,10 +288,10 @@ impl Staging for SimulatedStaging {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<StagedName> {
+    fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName> {
         change_files("stage rows", self.batch.size_bytes() as u64)?;
         let name = format!("{:020}", rand::random::<u64>());
-        self.rows.lock().staged.insert(name.clone(), self.batch);
+        self.rows.lock().staged.insert(name.clone(), (Some(Bytes::copy_from_slice(label)), self.batch));
         Ok(name)
     }
 }

@@ -19,7 +19,8 @@ pub struct NumberedRows {
     pub durable_batch: u64,
     /// The batches at which open views read.
     pub views: Vec<u64>,
-    pub staged: BTreeMap<StagedName, WriteBatch>,
+    /// The label and the rows of each set.
+    pub staged: BTreeMap<StagedName, (Option<Bytes>, WriteBatch)>,
     /// The size of the rows at the last compaction.
     pub size_bytes: u64,
     /// A key of [`Family::Current`] that is in a damaged block.

@@ -76,12 +76,19 @@ pub const PROCEDURES: &[CrashProcedure] = &[
         name: "snapshot",
         trigger: Some(Nemesis::MoveReplicas),
         steps: &[
+            "snapshot_offered",
             "snapshot_chunk_sent",
             "snapshot_chunk_staged",
+            "snapshot_range_staged",
+            "snapshot_range_sent",
+            "snapshot_resumed",
+            "snapshot_range_kept",
+            "snapshot_range_discarded",
             "snapshot_staged",
             "install_recorded",
             "install_histories_deleted",
             "install_rows_deleted",
+            "install_range_ingested",
             "install_rows_replaced",
             "install_finished",
             "install_resumed",
@@ -117,7 +124,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
 ];
 
 /// The steps that nodes reach only after an earlier fault. Each `crash-at-step` also waits for some of them.
-pub const RECOVERY_STEPS: [&str; 9] = [
+pub const RECOVERY_STEPS: [&str; 12] = [
     "abort",
     "write-marker",
     "recovery_from_lock",
@@ -125,6 +132,9 @@ pub const RECOVERY_STEPS: [&str; 9] = [
     "merge_abandoned",
     "leftover_removing",
     "joint_voters_resumed",
+    "snapshot_resumed",
+    "snapshot_range_kept",
+    "snapshot_range_discarded",
     "install_resumed",
     "install_merges_shards",
 ];

@@ -37,6 +37,8 @@ pub fn placement(settings: &ExtremeSettings) -> PlacementSettings {
 
 pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     let timing = &mut config.timing;
+    // Even the snapshots of a light load have several ranges.
+    timing.snapshot_range_bytes = 2048;
     replace(&mut timing.hibernate_after, settings.hibernate_after_ms.map(Duration::from_millis));
     replace(&mut timing.log_keep_entries, settings.log_keep_entries);
     replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);

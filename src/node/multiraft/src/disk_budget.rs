@@ -1,7 +1,8 @@
 //! Keeps replication from filling the disk. Refusing the writes of clients is not enough: a follower that is behind
 //! still receives the writes that were accepted earlier.
 //!
-//! An entry is written twice: to the log, and to the store. So is a snapshot: it is staged, and then copied.
+//! An entry is written twice: to the log, and to the store. A snapshot needs its space once, and that of one more range
+//! while it is installed.
 
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
@@ -22,8 +23,8 @@ pub(super) struct DiskBudget(Mutex<BudgetState>);
 struct BudgetState {
     /// The last measurement, less what has been accepted since. `None` if the space is unknown.
     left_bytes: Option<u64>,
-    /// The size of the snapshots that have yet to be copied.
-    staged_bytes: u64,
+    /// The space that is held for the installation of snapshots.
+    held_bytes: u64,
     /// The part of `left_bytes` that is only for uncommitted entries, because their shard may be waiting for this node.
     margin_bytes: u64,
     /// When entries were last refused, and the number of missing bytes.
@@ -35,7 +36,7 @@ impl BudgetState {
     fn take(&mut self, size_bytes: u64, backlog_bytes: u64) -> std::result::Result<(), u64> {
         let Some(left_bytes) = self.left_bytes else { return Ok(()) };
         let cautious_bytes = if backlog_bytes > 0 { backlog_bytes + self.margin_bytes } else { 0 };
-        let needed_bytes = size_bytes.max(cautious_bytes) + self.staged_bytes;
+        let needed_bytes = size_bytes.max(cautious_bytes) + self.held_bytes;
         if needed_bytes > left_bytes {
             return Err(needed_bytes - left_bytes);
         }
@@ -79,41 +80,42 @@ impl DiskBudget {
         refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
     }
 
-    pub fn for_snapshot(&self) -> SnapshotReservation<'_> {
-        SnapshotReservation { budget: self, size_bytes: 0 }
+    /// Returns by how much `size_bytes` exceeds the space that is left.
+    pub fn excess_bytes(&self, size_bytes: u64) -> u64 {
+        self.0.lock().left_bytes.map_or(0, |left_bytes| size_bytes.saturating_sub(left_bytes))
+    }
+
+    /// Takes the space for a chunk of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if it doesn't fit.
+    pub fn admit_chunk(&self, size_bytes: u64) -> Result<()> {
+        self.0.lock().take(size_bytes, size_bytes).map_err(out_of_space)
+    }
+
+    /// Holds the space for copying a range of a snapshot into the store.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if it doesn't fit.
+    pub fn hold(&self, size_bytes: u64) -> Result<SnapshotReservation<'_>> {
+        let mut state = self.0.lock();
+        state.take(0, size_bytes).map_err(out_of_space)?;
+        state.held_bytes += size_bytes;
+        Ok(SnapshotReservation { budget: self, size_bytes })
     }
 }
 
-/// Holds the space for the copy of a snapshot until it is dropped.
+/// Holds the space for the installation of a snapshot until it is dropped.
 pub(super) struct SnapshotReservation<'a> {
     budget: &'a DiskBudget,
     size_bytes: u64,
 }
 
-impl SnapshotReservation<'_> {
-    /// Gives back the space that compression has saved.
-    pub fn shrink(&mut self, saved_bytes: u64) {
-        let saved_bytes = saved_bytes.min(self.size_bytes);
-        self.size_bytes -= saved_bytes;
-        self.budget.0.lock().staged_bytes -= saved_bytes;
-    }
-
-    /// Takes the space for the next chunk.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if it doesn't fit. The snapshot must then be discarded.
-    pub fn grow(&mut self, chunk_bytes: u64) -> Result<()> {
-        self.size_bytes += chunk_bytes;
-        let mut state = self.budget.0.lock();
-        state.staged_bytes += chunk_bytes;
-        state.take(chunk_bytes, chunk_bytes).map_err(out_of_space)
-    }
-}
-
 impl Drop for SnapshotReservation<'_> {
     fn drop(&mut self) {
-        self.budget.0.lock().staged_bytes -= self.size_bytes;
+        self.budget.0.lock().held_bytes -= self.size_bytes;
     }
 }
 
@@ -128,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn the_space_for_the_copy_of_a_snapshot_is_held_until_it_is_dropped() {
+    fn a_snapshot_needs_its_space_once_and_that_of_one_range() {
         let budget = DiskBudget::default();
-        budget.0.lock().left_bytes = Some(100);
-        let mut first = budget.for_snapshot();
-        first.grow(40).expect("80 bytes fit");
-        budget.for_snapshot().grow(11).expect_err("102 bytes don't fit");
-        drop(first);
-        budget.for_snapshot().grow(30).expect("60 bytes are left");
+        budget.set(Some(100), 0);
+        budget.admit_chunk(90).expect("fits");
+        let held = budget.hold(6).expect("96 bytes fit");
+        budget.admit_chunk(5).expect_err("101 bytes don't fit");
+        drop(held);
+        budget.admit_chunk(10).expect("10 bytes are left");
     }
 }

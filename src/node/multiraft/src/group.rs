@@ -54,6 +54,8 @@ pub struct Group {
     pub(super) restarts: AtomicU64,
     pub(super) activity: GroupActivity,
     pub(super) progress: GroupProgress,
+    /// The applied index at which a snapshot was refused because it doesn't fit next to the replica's rows.
+    pub(super) crowded_at: Mutex<Option<u64>>,
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     pub(super) closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
@@ -75,6 +77,7 @@ impl Group {
             restarts: AtomicU64::new(0),
             activity: GroupActivity::new(),
             progress: GroupProgress::default(),
+            crowded_at: Mutex::new(None),
             closing,
             ended: CancellationToken::new(),
         });

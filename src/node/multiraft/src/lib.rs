@@ -26,6 +26,7 @@
 //! - [`LogStore`]: the log of one group.
 //! - [`ReplicaStateMachine`]: applies committed entries to a replica's rows.
 //! - `snapshot`: reads and installs the rows of a replica.
+//! - `snapshot_ranges` and `staged_ranges`: the parts in which a snapshot is sent and stored.
 //! - `bootstrap`: creates and deletes replicas.
 //! - [`OfflineReplica`]: reads a replica of a stopped node, including the rows in its log.
 //!
@@ -35,6 +36,7 @@
 //! - `network`: openraft's interface to the transport.
 //! - `inbound` and `registry`: dispatch received frames to the groups.
 //! - `snapshot_transfer` and `snapshot_server`: send and receive snapshots.
+//! - `snapshot_copies`: the progress of the transfers, and the log entries that their receivers need.
 //! - `peers`: the addresses of other nodes.
 //! - `identity_conflicts`: duplicate nodes, and callers from other clusters.
 //!
@@ -99,13 +101,14 @@ pub use membership::GroupMembers;
 pub use multiraft::{MultiRaft, MultiRaftConfig};
 pub use net::identity_conflicts::{DuplicateNode, ForeignCallers, IdentityConflicts, process_id};
 pub use net::peers::AddressBook;
+pub use net::snapshot_copies::{CopyPhase, CopyProgress};
 pub use proposal::{Proposal, ProposeError};
 pub use registry::CallHandler;
 pub use replica::bootstrap::{create_empty_replica, create_groups, list_groups, put_group};
 pub use replica::key_subscribers::KeyChange;
 pub use replica::offline_replica::OfflineReplica;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
-pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, recover};
+pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, recover};
 pub use replica::state_machine::{ApplyProgress, NewShard, ReplicaData, ReplicaStateMachine};
 pub use status::{GroupStatus, Role};
 pub use stored_version::{StoredVersion, check_version};

@@ -22,7 +22,7 @@ use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::EmptyNode;
 
-use super::{Group, TypeConfig, Vote};
+use super::{CopyProgress, Group, TypeConfig, Vote};
 use kvorum_types::{Error, ErrorKind, NodeId, Result};
 
 /// The members of a group, as known to one of its replicas. The last change may not be committed yet.
@@ -92,6 +92,18 @@ impl Group {
     /// Returns how many snapshot transfers to a node have failed since this node was started.
     pub fn failed_snapshots(&self, node: NodeId) -> u64 {
         self.env.snapshot_sender.failures(self.id(), node)
+    }
+
+    /// Returns the progress of the snapshots that this replica is sending.
+    pub fn copies(&self) -> Vec<CopyProgress> {
+        self.env.snapshot_sender.copies.progress(self.id())
+    }
+
+    /// Whether this replica needs a snapshot that fits on the disk only without the replica's rows. The replica must then
+    /// be removed from the group, and added again.
+    pub fn is_crowded(&self) -> bool {
+        let refused_at = *self.crowded_at.lock();
+        refused_at.is_some_and(|index| index == self.applied_index())
     }
 
     /// Adds a node as a learner. The node must have an empty replica, or be a learner already.

@@ -23,7 +23,7 @@ use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
 use crate::net::snapshot_server;
 use crate::registry::{CallHandler, GroupRegistry};
 use kvorum_platform::reached;
-use kvorum_platform::{ErasedBox, KeyedLocks, task};
+use kvorum_platform::{ErasedBox, task};
 use kvorum_protocol::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_storage::engine::SharedEngine;
@@ -53,8 +53,6 @@ pub struct MultiRaft {
     pub(super) registry: Arc<GroupRegistry>,
     /// Serializes the creation of groups, so that none is started twice.
     create_lock: tokio::sync::Mutex<()>,
-    /// The shards that are currently receiving a snapshot.
-    receiving: KeyedLocks<ShardId>,
 }
 
 impl MultiRaft {
@@ -122,13 +120,13 @@ impl MultiRaft {
             let registry = Arc::new(GroupRegistry::new(Arc::clone(&env)));
             task::spawn(purge_logs(Arc::clone(&registry)));
             task::spawn(hibernation::run(Arc::clone(&registry)));
+            task::spawn(snapshot_server::discard_abandoned(Arc::clone(&registry)));
             task::spawn(health::run(Arc::clone(&registry)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
             Ok(Arc::new(Self {
                 env: ErasedBox::new(env),
                 registry,
                 create_lock: tokio::sync::Mutex::new(()),
-                receiving: KeyedLocks::default(),
             }))
         })
     }
@@ -517,16 +515,18 @@ impl MultiRaft {
         Box::pin(accept(Arc::clone(&self.env.transport), self.registry.clone(), frames))
     }
 
-    /// Serves the `Snapshot` RPC of the node service: receives, verifies and installs a snapshot.
+    /// Serves the `Snapshot` RPC of the node service: one step of the transfer of a snapshot. With `is_disk_full`, only
+    /// transfers that have already begun are accepted.
     ///
     /// # Errors
     ///
     /// The same as for [`accept_channel`](Self::accept_channel). `NOT_FOUND` if this node has no replica of
-    /// the group, `RESOURCE_EXHAUSTED` if the group is already receiving a snapshot, `DATA_LOSS` for a wrong
-    /// checksum.
+    /// the group, `RESOURCE_EXHAUSTED` if the group is already receiving a snapshot, `ABORTED` if the sender
+    /// must begin again with a new snapshot.
     pub fn accept_snapshot(
         &self,
         mut chunks: Streaming<SnapshotChunk>,
+        is_disk_full: bool,
     ) -> BoxFuture<'_, Result<SnapshotReply, Status>> {
         Box::pin(async move {
             let first = tokio::time::timeout(self.env.timing.snapshot_stall, chunks.message())
@@ -544,10 +544,7 @@ impl MultiRaft {
                 .registry
                 .group(shard)
                 .ok_or_else(|| Status::not_found(format!("this node has no replica of shard {shard}")))?;
-            let _alone = self.receiving.try_lock(shard).ok_or_else(|| {
-                Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot"))
-            })?;
-            snapshot_server::receive(&group, head, chunks).await
+            snapshot_server::receive(group, head, chunks, is_disk_full).await
         })
     }
 

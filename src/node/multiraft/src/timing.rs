@@ -40,8 +40,13 @@ pub struct Timing {
     pub reconnect_min: Duration,
     /// The longest delay before reconnecting to a node.
     pub reconnect_max: Duration,
-    /// A snapshot transfer fails if it makes no progress for this long.
+    /// A snapshot transfer is interrupted if it makes no progress for this long. It then waits at least as long for its
+    /// receiver.
     pub snapshot_stall: Duration,
+    /// The size of the ranges in which a small snapshot is sent. A large one has larger ranges.
+    pub snapshot_range_bytes: u64,
+    /// The size of the log that is kept for the receiver of a snapshot, unless the snapshot itself is larger.
+    pub snapshot_log_bytes: u64,
     /// The maximum total rate at which this node sends snapshots, in bytes per second.
     pub snapshot_bytes_per_s: u64,
     /// The total size of the log caches of all replicas on the node, in bytes. Also limits the large entries that
@@ -67,6 +72,8 @@ impl Default for Timing {
             reconnect_min: Duration::from_millis(50),
             reconnect_max: Duration::from_secs(1),
             snapshot_stall: Duration::from_secs(30),
+            snapshot_range_bytes: 1024 * 1024,
+            snapshot_log_bytes: 1024 * 1024 * 1024,
             snapshot_bytes_per_s: 64 * 1024 * 1024,
             log_caches_bytes: 64 * 1024 * 1024,
         }

@@ -82,38 +82,32 @@ fn an_unbounded_range_includes_earlier_writes_of_the_same_batch() {
 }
 
 #[test]
-fn installing_staged_rows_replaces_a_range_and_can_be_repeated() {
+fn ingesting_moves_staged_rows_and_can_be_repeated() {
     on_each_engine(|engine| {
-        for (key, value) in [("a", "old"), ("b", "old"), ("m", "old"), ("z", "old")] {
+        for (key, value) in [("b", "old"), ("z", "old")] {
             put(engine, Family::Current, key, value);
         }
-        put(engine, Family::History, "h", "old");
         let mut staging = engine.stage().expect("stages");
         staging.put(Family::Current, b"b", b"new").expect("stages");
         staging.put(Family::Txn, b"t", b"").expect("stages");
         staging.put(Family::Current, b"c", b"new").expect("stages");
         let error = staging.put(Family::Current, b"c", b"again").expect_err("out of order");
         assert_eq!(error.kind, ErrorKind::Corrupt);
-        let name = staging.finish().expect("finishes");
-        let replaced = [(Family::Current, range("a", "n")), (Family::History, KeyRange::all())];
+        let name = staging.finish(b"label").expect("finishes");
+        assert_eq!(engine.staged(), Ok(vec![(name.clone(), Some("label".into()))]));
         for _ in 0..2 {
-            engine.install(&name, &replaced).expect("installs");
+            engine.ingest(std::slice::from_ref(&name)).expect("ingests");
             let view = engine.view();
             assert_eq!(
                 all(view.as_ref(), Family::Current),
                 [row("b", "new"), row("c", "new"), row("z", "old")]
             );
-            assert!(all(view.as_ref(), Family::History).is_empty());
             assert_eq!(all(view.as_ref(), Family::Txn), [row("t", "")]);
-            // Write to the replaced range after the first call of `install`. The second call must delete
-            // these rows.
-            drop(view);
-            put(engine, Family::Current, "d", "later");
-            put(engine, Family::Current, "b", "later");
+            assert_eq!(engine.staged(), Ok(vec![(name.clone(), None)]));
         }
         engine.discard_staged(&name).expect("discards");
         engine.discard_staged(&name).expect("discarding twice is allowed");
-        assert_eq!(engine.install(&name, &replaced).expect_err("is gone").kind, ErrorKind::Corrupt);
+        assert_eq!(engine.ingest(&[name]).expect_err("is gone").kind, ErrorKind::Corrupt);
     });
 }
 
@@ -152,8 +146,10 @@ fn compaction_deletes_rows_only_according_to_the_policy() {
         let mut staging = engine.stage().expect("stages");
         staging.put(Family::History, b"d", b"old").expect("stages");
         staging.put(Family::History, b"e", b"new").expect("stages");
-        let name = staging.finish().expect("finishes");
-        engine.install(&name, &[(Family::History, KeyRange::all())]).expect("installs");
+        let mut deletion = WriteBatch::new();
+        deletion.delete_range(Family::History, KeyRange::all());
+        engine.write(deletion, Durability::Buffered).expect("writes");
+        engine.ingest(&[staging.finish(b"").expect("finishes")]).expect("ingests");
         engine.compact_all().expect("compacts");
         assert_eq!(all(engine.view().as_ref(), Family::History), [row("e", "new")]);
     });
@@ -186,14 +182,11 @@ fn only_files_within_a_range_are_deleted() {
 }
 
 #[test]
-fn installing_no_rows_clears_the_range() {
+fn a_set_of_staged_rows_can_be_empty() {
     on_each_engine(|engine| {
-        put(engine, Family::Current, "a", "old");
-        let name = engine.stage().expect("stages").finish().expect("finishes");
-        engine.install(&name, &[(Family::Current, KeyRange::all())]).expect("installs");
+        let name = engine.stage().expect("stages").finish(b"").expect("finishes");
+        engine.ingest(&[name]).expect("ingests");
         assert!(all(engine.view().as_ref(), Family::Current).is_empty());
-        engine.discard_all_staged().expect("discards");
-        assert!(engine.install(&name, &[]).is_err());
     });
 }
 

@@ -32,14 +32,15 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, IngestExternalFileOptions};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 pub use manifest::check_manifest;
 pub use options::RocksOptions;
 
 use database::{Database, engine_error, io_error};
 use kvorum_storage::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, ReadTier, Staging, View, WriteBatch,
+    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, ReadTier, StagedName, Staging, View,
+    WriteBatch,
 };
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
@@ -69,7 +70,7 @@ impl RocksEngine {
         let mut engine = Self::new(Database::open(path, options)?, path, options);
         let staging_dir = &engine.staging_dir;
         std::fs::create_dir_all(staging_dir).map_err(|error| io_error("create", staging_dir, &error))?;
-        engine.next_staging = AtomicU64::new(staging::last_number(staging_dir)? + 1);
+        engine.next_staging = AtomicU64::new(staging::recover(staging_dir)? + 1);
         let (buffered, (wake, woken)) = (engine.buffered.clone(), sync_channel(1));
         let write_back = move || {
             let written = woken.iter().try_for_each(|()| buffered.write_frozen());
@@ -155,37 +156,22 @@ impl Engine for RocksEngine {
         Ok(Box::new(staging::RocksStaging::begin(&self.staging_dir, number)?))
     }
 
-    fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
-        let files = staging::files(&self.staging_dir, staged)?;
-        let mut clear = WriteBatch::new();
-        for (family, range) in replaced {
-            clear.delete_range(*family, range.clone());
-        }
+    fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
+        staging::list(&self.staging_dir)
+    }
+
+    fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         // Rows in a buffer would hide the new ones.
-        self.buffered.write_through(clear)?;
+        self.buffered.write_through(WriteBatch::new())?;
         self.flush()?;
-        kvorum_platform::reached("replaced_rows_deleted");
-        // Copy the files instead of moving them, so that the call can be repeated after a crash.
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(false);
-        options.set_snapshot_consistency(true);
-        for (family, paths) in files {
-            let (database, table) = (self.database(), self.database().table(family.name())?);
-            database
-                .empty_ranges
-                .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, paths))
-                .map_err(|error| engine_error("ingest staged rows into", &error))?;
-            kvorum_platform::reached("family_ingested");
+        for name in staged {
+            staging::ingest(self.database(), &self.staging_dir, name)?;
         }
         self.database().choose_layout(usize::MAX)
     }
 
     fn discard_staged(&self, staged: &str) -> Result<()> {
         staging::remove(&self.staging_dir, staged)
-    }
-
-    fn discard_all_staged(&self) -> Result<()> {
-        staging::names(&self.staging_dir)?.iter().try_for_each(|name| self.discard_staged(name))
     }
 
     fn gc(&self) -> &GcState {

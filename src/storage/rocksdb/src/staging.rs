@@ -1,22 +1,31 @@
-//! Staged rows, such as those of a received snapshot. They are first written to sorted files next to the
-//! database. When these files are installed, they replace all rows in certain key ranges.
+//! Staged rows, such as a range of a received snapshot. They wait in table files next to the database.
 //!
-//! Each set of staged rows has its own directory. Once all files in it have been synced, the directory is
-//! renamed to its final name. A directory with a final name is therefore complete.
+//! Each set of staged rows has a directory with a label, and one file for each family. The directory has its final name
+//! only after these files were synced, and until it is discarded. The label is deleted before the first file is ingested.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
-use rocksdb::{Options, SstFileWriter};
+use bytes::Bytes;
+use rocksdb::{ColumnFamily, IngestExternalFileOptions, Options, SstFileWriter};
 
-use super::database::{engine_error, io_error};
+use super::database::{Database, engine_error, io_error};
+use kvorum_platform::reached;
 use kvorum_storage::engine::{Family, StagedName, Staging, out_of_order};
 use kvorum_types::{Error, Result};
 
-/// Once a file contains this many bytes of keys and values, a new file is started.
-const FILE_BYTES: usize = 64 * 1024 * 1024;
+/// No file is ingested while its table has this many files in level 0. Compactions begin with fewer files, and writes
+/// are throttled only with more.
+const MAX_LEVEL_ZERO_FILES: u64 = 12;
+const COMPACTION_POLL: Duration = Duration::from_millis(10);
+/// Limits the wait for compactions, because they stop after an error.
+const MAX_COMPACTION_POLLS: u32 = 6000;
+const LABEL: &str = "label";
 const UNFINISHED: &str = ".unfinished";
 
 /// Returns the directory that contains all staged rows. It is next to the database in `path`, because RocksDB
@@ -27,7 +36,7 @@ pub(super) fn directory(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-pub(super) fn names(dir: &Path) -> Result<Vec<StagedName>> {
+fn names(dir: &Path) -> Result<Vec<StagedName>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(|error| io_error("list", dir, &error))? {
         let entry = entry.map_err(|error| io_error("list", dir, &error))?;
@@ -36,41 +45,86 @@ pub(super) fn names(dir: &Path) -> Result<Vec<StagedName>> {
     Ok(names)
 }
 
-/// Returns the number of the newest set of staged rows, or 0 if there is none. The sets are numbered in the
-/// order in which they were created.
-pub(super) fn last_number(dir: &Path) -> Result<u64> {
-    let numbers = names(dir)?.into_iter().filter_map(|name| name.trim_end_matches(UNFINISHED).parse().ok());
-    Ok(numbers.max().unwrap_or(0))
+/// Removes the unfinished sets. Returns the highest number of the other sets, or 0 if there are none.
+pub(super) fn recover(dir: &Path) -> Result<u64> {
+    let names = names(dir)?;
+    for path in names.iter().filter(|name| name.ends_with(UNFINISHED)).map(|name| dir.join(name)) {
+        if_found("remove", &path, std::fs::remove_dir_all(&path))?;
+    }
+    Ok(names.iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap_or(0))
 }
 
-pub(super) fn remove(dir: &Path, name: &str) -> Result<()> {
-    let path = dir.join(name);
-    match std::fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error("remove", &path, &error)),
-        _ => Ok(()),
+fn if_found<T>(doing: &str, path: &Path, result: io::Result<T>) -> Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io_error(doing, path, &error)),
     }
 }
 
-/// Returns the files of a finished set of staged rows. The files of each family are in key order.
-pub(super) fn files(dir: &Path, name: &str) -> Result<BTreeMap<Family, Vec<PathBuf>>> {
+pub(super) fn list(dir: &Path) -> Result<Vec<(StagedName, Option<Bytes>)>> {
+    let mut sets = Vec::new();
+    for name in names(dir)?.into_iter().filter(|name| !name.ends_with(UNFINISHED)) {
+        let path = dir.join(&name).join(LABEL);
+        sets.push((name, if_found("read", &path, std::fs::read(&path))?.map(Bytes::from)));
+    }
+    Ok(sets)
+}
+
+pub(super) fn remove(dir: &Path, name: &str) -> Result<()> {
+    let (path, renamed) = (dir.join(name), dir.join(format!("{name}{UNFINISHED}")));
+    // Otherwise, a crash could leave the label with only some of the files.
+    if if_found("rename", &path, std::fs::rename(&path, &renamed))?.is_some() {
+        sync(dir)?;
+    }
+    if_found("remove", &renamed, std::fs::remove_dir_all(&renamed)).map(drop)
+}
+
+/// Moves the remaining files of a set into the database.
+pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> {
     let path = dir.join(name);
-    if name.ends_with(UNFINISHED) || !path.is_dir() {
+    if !path.is_dir() {
         return Err(Error::corrupt(format!(
             "no staged rows named {name:?} in {}: they were discarded or never finished",
             dir.display()
         )));
     }
-    let mut found = names(&path)?;
-    found.sort();
-    let mut files: BTreeMap<Family, Vec<PathBuf>> = BTreeMap::new();
-    for name in found {
+    let label = path.join(LABEL);
+    if_found("remove", &label, std::fs::remove_file(&label))?;
+    sync(&path)?;
+    reached("staged_label_removed");
+    // RocksDB may change a file that it links. Each file is copied, so that it can be ingested again after a crash.
+    let mut options = IngestExternalFileOptions::default();
+    options.set_move_files(false);
+    options.set_snapshot_consistency(true);
+    for name in names(&path)? {
         let file = path.join(&name);
-        let Some(family) = name.split('-').next().and_then(Family::from_name) else {
+        let Some(family) = name.strip_suffix(".sst").and_then(Family::from_name) else {
             return Err(Error::corrupt(format!("unexpected file among staged rows: {}", file.display())));
         };
-        files.entry(family).or_default().push(file);
+        let table = database.table(family.name())?;
+        wait_for_compactions(database, table)?;
+        database
+            .empty_ranges
+            .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, vec![&file]))
+            .map_err(|error| engine_error("ingest staged rows into", &error))?;
+        reached("family_ingested");
+        std::fs::remove_file(&file).map_err(|error| io_error("remove", &file, &error))?;
     }
-    Ok(files)
+    Ok(())
+}
+
+/// An ingested file goes to level 0 if it overlaps other files. Too many files there would stop the writes of all shards.
+fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()> {
+    for _ in 0..MAX_COMPACTION_POLLS {
+        let files = database.db.property_int_value_cf(table, "rocksdb.num-files-at-level0");
+        if files.map_err(|error| engine_error("count the files of", &error))? < Some(MAX_LEVEL_ZERO_FILES) {
+            break;
+        }
+        database.check_writable()?;
+        std::thread::sleep(COMPACTION_POLL);
+    }
+    Ok(())
 }
 
 /// Returns the options for staged files. The options are static because each file writer borrows them.
@@ -82,14 +136,6 @@ fn file_options(family: Family) -> &'static Options {
 struct OpenFile {
     writer: SstFileWriter<'static>,
     path: PathBuf,
-    bytes: usize,
-}
-
-#[derive(Default)]
-struct FamilyFiles {
-    open: Option<OpenFile>,
-    count: usize,
-    closed_bytes: u64,
     last_key: Option<Vec<u8>>,
 }
 
@@ -97,7 +143,7 @@ pub(super) struct RocksStaging {
     parent: PathBuf,
     name: StagedName,
     path: PathBuf,
-    families: BTreeMap<Family, FamilyFiles>,
+    families: BTreeMap<Family, OpenFile>,
     finished: bool,
 }
 
@@ -110,54 +156,32 @@ impl RocksStaging {
     }
 }
 
-impl FamilyFiles {
-    fn put(&mut self, dir: &Path, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
-        if self.last_key.as_deref().is_some_and(|last| last >= key) {
-            return Err(out_of_order(family, key));
-        }
-        if self.open.as_ref().is_some_and(|open| open.bytes >= FILE_BYTES) {
-            self.close()?;
-        }
-        let open = match &mut self.open {
-            Some(open) => open,
-            None => {
-                let path = dir.join(format!("{}-{:08}.sst", family.name(), self.count));
-                self.count += 1;
-                let writer = SstFileWriter::create(file_options(family));
-                writer.open(&path).map_err(|error| engine_error("stage rows for", &error))?;
-                self.open.insert(OpenFile { writer, path, bytes: 0 })
-            }
-        };
-        open.writer.put(key, value).map_err(|error| engine_error("stage rows for", &error))?;
-        open.bytes += key.len() + value.len();
-        self.last_key = Some(key.to_vec());
-        Ok(())
-    }
-
-    fn close(&mut self) -> Result<()> {
-        if let Some(mut open) = self.open.take() {
-            open.writer.finish().map_err(|error| engine_error("stage rows for", &error))?;
-            self.closed_bytes += open.writer.file_size();
-            sync(&open.path)?;
-        }
-        Ok(())
-    }
-}
-
 impl Staging for RocksStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
-        self.families.entry(family).or_default().put(&self.path, family, key, value)
-    }
-
-    fn size_bytes(&self) -> Option<u64> {
-        let open_bytes = |files: &FamilyFiles| files.open.as_ref().map_or(0, |open| open.writer.file_size());
-        Some(self.families.values().map(|files| files.closed_bytes + open_bytes(files)).sum())
-    }
-
-    fn finish(mut self: Box<Self>) -> Result<StagedName> {
-        for files in self.families.values_mut() {
-            files.close()?;
+        let file = match self.families.entry(family) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(missing) => {
+                let path = self.path.join(format!("{}.sst", family.name()));
+                let writer = SstFileWriter::create(file_options(family));
+                writer.open(&path).map_err(|error| engine_error("stage rows for", &error))?;
+                missing.insert(OpenFile { writer, path, last_key: None })
+            }
+        };
+        if file.last_key.as_deref().is_some_and(|last| last >= key) {
+            return Err(out_of_order(family, key));
         }
+        file.last_key = Some(key.to_vec());
+        file.writer.put(key, value).map_err(|error| engine_error("stage rows for", &error))
+    }
+
+    fn finish(mut self: Box<Self>, label: &[u8]) -> Result<StagedName> {
+        for file in self.families.values_mut() {
+            file.writer.finish().map_err(|error| engine_error("stage rows for", &error))?;
+            sync(&file.path)?;
+        }
+        let label_path = self.path.join(LABEL);
+        std::fs::write(&label_path, label).map_err(|error| io_error("write", &label_path, &error))?;
+        sync(&label_path)?;
         sync(&self.path)?;
         let path = self.parent.join(&self.name);
         std::fs::rename(&self.path, &path).map_err(|error| io_error("rename", &self.path, &error))?;

@@ -19,7 +19,7 @@ const STEPS: [&str; 7] = [
     "buffers_bypassed",
     "buffers_written",
     "store_flushed",
-    "replaced_rows_deleted",
+    "staged_label_removed",
     "family_ingested",
 ];
 const BATCHES: u8 = 24;
@@ -54,8 +54,12 @@ fn install(engine: &dyn Engine) {
     {
         staging.put(family, &key(number), b"staged").expect("staged");
     }
-    let replaced = FAMILIES.map(|family| (family, range(100, Some(300))));
-    engine.install(&staging.finish().expect("finished"), &replaced).expect("installed");
+    let mut deletions = WriteBatch::new();
+    for family in FAMILIES {
+        deletions.delete_range(family, range(100, Some(300)));
+    }
+    engine.write(deletions, Durability::Buffered).expect("writes");
+    engine.ingest(&[staging.finish(b"").expect("finished")]).expect("ingested");
 }
 
 fn write(engine: &dyn Engine, seed: u64, numbers: std::ops::RangeInclusive<u8>, on_sync: fn(u8)) {

@@ -37,8 +37,8 @@ fn write(engine: &RocksEngine) {
     for (key, value) in (ROWS / 2..ROWS * 3 / 4).map(row) {
         staging.put(Family::Current, &key, &value).expect("stages");
     }
-    let staged = staging.finish().expect("finishes");
-    engine.install(&staged, &[]).expect("installs");
+    let staged = staging.finish(b"").expect("finishes");
+    engine.ingest(std::slice::from_ref(&staged)).expect("ingests");
     engine.discard_staged(&staged).expect("discards");
     write_rows(ROWS * 3 / 4..ROWS);
 }

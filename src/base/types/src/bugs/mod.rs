@@ -119,13 +119,23 @@ bug_groups! {
         /// A node reports that it is ready, whatever problems it has.
         AlwaysReady,
     }
+    /// The bugs in the transfer of snapshots, which the tests of `kvorum-multiraft` enable and detect.
+    IN_SNAPSHOTS {
+        /// A range from an earlier snapshot is kept although its rows have changed.
+        StaleSnapshotRangeKept,
+        /// A snapshot is installed although the receiver no longer has one of its ranges.
+        MissingSnapshotRangeIgnored,
+        /// After a crash, an installation deletes the replica's rows again, including the new ones.
+        InstallDeletesRowsTwice,
+    }
 }
 
 impl Bug {
     /// Returns the bug with this name, which is the name of the enum variant.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Bug> {
-        Self::IN_STATE_MACHINES.into_iter().chain(Self::IN_DRIVERS).find(|bug| format!("{bug:?}") == name)
+        let mut all = Self::IN_STATE_MACHINES.into_iter().chain(Self::IN_DRIVERS).chain(Self::IN_SNAPSHOTS);
+        all.find(|bug| format!("{bug:?}") == name)
     }
 }
 

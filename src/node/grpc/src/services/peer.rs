@@ -78,10 +78,8 @@ impl Node for PeerService {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotReply>, Status> {
         let member = self.0.member().map_err(status)?;
-        if member.disk.own().if_full().is_some() {
-            return Err(Status::unavailable("the disk of this node is too full for a snapshot"));
-        }
-        member.multiraft().accept_snapshot(request.into_inner()).await.map(Response::new)
+        let is_disk_full = member.disk.own().if_full().is_some();
+        member.multiraft().accept_snapshot(request.into_inner(), is_disk_full).await.map(Response::new)
     }
 }
 

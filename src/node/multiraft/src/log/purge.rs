@@ -163,7 +163,7 @@ fn purge_index(
         target = target.max(Some(mark.applied));
         *mark = AppliedMark { at: Instant::now(), applied };
     }
-    let limit = applied.min(group.env.snapshot_sender.purge_limit(group.id()).unwrap_or(u64::MAX));
+    let limit = applied.min(group.env.snapshot_sender.copies.purge_limit(group).unwrap_or(u64::MAX));
     target.map(|index| index.min(limit)).filter(|index| *index >= first)
 }
 
@@ -175,7 +175,7 @@ pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
         metrics.replication.iter().flatten().filter(|(node, _)| env.transport.is_connected(**node));
     // A follower that is further behind needs a snapshot anyway.
     let replicated = connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
-    let limits = replicated.chain(env.snapshot_sender.purge_limit(group.id()));
+    let limits = replicated.chain(env.snapshot_sender.copies.purge_limit(group));
     Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
 }
 

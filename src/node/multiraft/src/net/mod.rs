@@ -7,5 +7,7 @@ pub(super) mod inbound;
 pub(super) mod network;
 pub(super) mod peers;
 pub(super) mod send_times;
+pub(super) mod snapshot_copies;
+mod snapshot_reader;
 pub(crate) mod snapshot_server;
 pub(super) mod snapshot_transfer;

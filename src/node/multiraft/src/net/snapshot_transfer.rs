@@ -1,89 +1,105 @@
-//! Transfer of snapshots between nodes, over dedicated connections.
+//! Sends snapshots to other nodes, over dedicated connections.
+//!
+//! ```text
+//! sender                                      receiver
+//! Offer                              ──▶      lists the ranges that it has staged earlier
+//! Range, for each one that it lacks  ──▶      verifies and syncs the range
+//! Install, with the list of ranges   ──▶      checks that it has all of them, and installs them
+//! ```
+//!
+//! After an interruption, the sender keeps its view and repeats the offer, so only one range is sent again. A sender
+//! with another view compares the digests of the staged ranges with its rows (see docs/decisions/replication/snapshots.md).
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
-use prost::Message;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::Channel;
 
-use crate::replica::snapshot::{SnapshotData, SnapshotPart};
+use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
+use super::snapshot_reader::SnapshotReader;
+use crate::replica::snapshot::{SnapshotData, SnapshotSource};
+use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans};
 use crate::replica::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, Transport};
 use crate::{Timing, TypeConfig, Vote};
-use kvorum_pacing::RateLimiter;
-use kvorum_platform::{reached, thread};
+use kvorum_pacing::{Backoff, RateLimiter};
+use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
-use kvorum_types::codec;
-use kvorum_types::{Error, NodeId, Result, ShardId};
+use kvorum_storage::engine::SharedEngine;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
-/// The maximum number of snapshots that a node sends at the same time.
+/// The maximum number of snapshots that a node sends at the same time. The view of each keeps write buffers in memory.
 const SENDS_AT_A_TIME: usize = 2;
 /// The maximum number of chunks that are buffered between the disk and the connection.
 pub(super) const CHUNKS_WAITING: usize = 4;
-/// How long the receiver may take to install a snapshot after the last rows were sent, as a multiple of the
-/// stall timeout.
-const INSTALL_FACTOR: u32 = 20;
+/// The size of a range is that of its snapshot divided by this number, within limits.
+const RANGES_PER_SNAPSHOT: u64 = 32;
+pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
+/// The time for the reply after the last chunk of a range was queued, as a multiple of the stall timeout. On a slow
+/// link, many chunks can still be on their way.
+const REPLY_FACTOR: u32 = 20;
+/// The longest time for which an interrupted transfer keeps its view.
+const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 
-/// How long the log entries that follow a snapshot are kept after a replica has installed the snapshot.
-/// Within this time, openraft starts to send these entries to the replica. From then on, openraft itself
-/// keeps them.
-const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
+/// What a call of the `Snapshot` RPC asks for.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SnapshotRequest {
+    /// The reply lists the staged ranges.
+    Offer,
+    /// The rows of one range follow. `remaining_bytes` estimates the disk space for this range and all later ones.
+    Range { remaining_bytes: u64 },
+    /// The reply is openraft's response.
+    Install(Vec<SnapshotRange>),
+}
+
+enum TransferError {
+    /// The receiver is still working on another call for this shard.
+    Busy(Error),
+    Interrupted(Error),
+    /// The transfer can't continue with the same snapshot.
+    Failed(Error),
+}
+
+impl From<Error> for TransferError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+type TransferResult<T> = Result<T, TransferError>;
 
 pub(crate) struct SnapshotSender {
     transport: Arc<Transport>,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// Counts the KiB of all transfers, so that they leave disk and network bandwidth for clients.
-    throttle: Arc<Mutex<RateLimiter>>,
+    throttle: Mutex<RateLimiter>,
     stall: Duration,
-    /// A running transfer holds a second reference to its entry.
-    kept_logs: Mutex<Vec<Arc<LogPin>>>,
+    pub copies: ReplicaCopies,
     /// The number of failed transfers, for each group and receiver.
     failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
-}
-
-/// The log entries that replicas will need after they have installed a snapshot. If these entries were purged
-/// during the transfer, the replica would need another snapshot. While clients write, this could repeat
-/// forever.
-struct LogPin {
-    group: ShardId,
-    /// The entries after this index are kept.
-    after: u64,
-    installed: OnceLock<Instant>,
 }
 
 impl SnapshotSender {
     pub fn new(transport: Arc<Transport>, timing: &Timing) -> Self {
         Self {
             transport,
-            permits: Semaphore::new(SENDS_AT_A_TIME),
-            throttle: Arc::new(Mutex::new(RateLimiter::new(
-                timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0,
-                1,
-            ))),
+            permits: Arc::new(Semaphore::new(SENDS_AT_A_TIME)),
+            throttle: Mutex::new(RateLimiter::new(timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0, 1)),
             stall: timing.snapshot_stall,
-            kept_logs: Mutex::default(),
+            copies: ReplicaCopies::default(),
             failures: Mutex::default(),
         }
-    }
-
-    /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no
-    /// limit.
-    pub fn purge_limit(&self, group: ShardId) -> Option<u64> {
-        let mut logs = self.kept_logs.lock();
-        // Unlike `strong_count`, `get_mut` also makes the last write of an ended transfer visible.
-        logs.retain_mut(|log| {
-            Arc::get_mut(log)
-                .is_none_or(|ended| ended.installed.get().is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER))
-        });
-        logs.iter().filter(|log| log.group == group).map(|log| log.after).min()
     }
 
     pub fn failures(&self, group: ShardId, to: NodeId) -> u64 {
@@ -106,109 +122,281 @@ impl SnapshotSender {
         let SnapshotData::Source(source) = snapshot.snapshot else {
             return Err(Error::invalid("can't send a received snapshot: it has to be installed"));
         };
-        let after = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        let kept = Arc::new(LogPin { group, after, installed: OnceLock::new() });
-        self.kept_logs.lock().push(Arc::clone(&kept));
-        let _permit =
-            self.permits.acquire().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
-        tracing::info!(shard = %group, %to, "sending a snapshot");
-        let channel = self.transport.connect_dedicated(to).await?;
-        let mut client = NodeClient::new(channel).max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let (chunks, waiting) = mpsc::channel(CHUNKS_WAITING);
-        let head = self.head(to, group, &vote);
-        let under = vote.leader_id;
-        let moved = Arc::new(TransferProgress::default());
-        let (counted, throttle) = (Arc::clone(&moved), Arc::clone(&self.throttle));
-        let reading = thread::spawn_blocking_future(move || async move {
-            source.check_includes(to)?;
-            let send = async |part| {
-                let chunk = chunk(part, &head);
-                let size_kib = chunk.encoded_len().div_ceil(1024) as u32;
-                let pause = throttle.lock().reserve(size_kib, std::time::Instant::now());
-                thread::sleep(pause).await;
-                let sent = chunks.send(chunk).await;
-                reached("snapshot_chunk_sent");
-                counted.parts.fetch_add(1, Ordering::Relaxed);
-                sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
-            };
-            source.stream(Some(under), send).await?;
-            counted.all_read.store(true, Ordering::Relaxed);
-            Ok(())
-        });
-        let reply = tokio::select! {
-            reply = client.snapshot(ReceiverStream::new(waiting)) => reply,
-            () = moved.stalled(self.stall) => {
-                let stall = self.stall;
-                return Err(Error::unavailable(format!("snapshot transfer made no progress for {stall:?}")));
-            }
-        };
-        match reply {
-            Ok(reply) => {
-                kept.installed.get_or_init(Instant::now);
-                codec::decode_message(&reply.into_inner().body, "the response to a snapshot")
-            }
-            Err(status) => {
-                // If this node failed to read the snapshot, return the read error instead of the receiver's
-                // error, which it probably caused. `PermissionDenied` is an exception, because a read error
-                // can't cause it.
-                let read: Result<()> = reading.await.unwrap_or_else(|error| {
-                    Err(Error::unavailable(format!("reading the snapshot was interrupted: {error}")))
-                });
-                let refused =
-                    Error::unavailable(format!("node {to} rejected the snapshot: {}", status.message()));
-                Err(read.err().filter(|_| status.code() != tonic::Code::PermissionDenied).unwrap_or(refused))
-            }
+        if !self.transport.is_connected(to) {
+            return Err(Error::unavailable(format!("node {to} is not connected")));
         }
+        let copy = self.copies.begin(group, to, snapshot.meta.last_log_id.map_or(0, |last| last.index));
+        let sending = Box::pin(self.transfer(to, group, vote, source, &copy));
+        let Some(sent) = copy.overtaken.run_until_cancelled(sending).await else {
+            return Err(Error::unavailable("the log entries after the snapshot are no longer kept"));
+        };
+        let reply = sent?;
+        copy.state.lock().advanced = Some(Instant::now());
+        codec::decode_message(&reply, "the response to a snapshot")
     }
 
-    fn head(&self, to: NodeId, group: ShardId, vote: &Vote) -> v1::SnapshotHead {
-        let identity = &self.transport.identity;
-        v1::SnapshotHead {
+    async fn transfer(
+        &self,
+        to: NodeId,
+        group: ShardId,
+        vote: Vote,
+        source: SnapshotSource,
+        copy: &ReplicaCopy,
+    ) -> Result<Bytes> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let permit = permit.map_err(|_| Error::unavailable("the node is shutting down"))?;
+        tracing::info!(shard = %group, %to, "sending a snapshot");
+        let (engine, identity) = (Arc::clone(&source.engine), &self.transport.identity);
+        let (reader, applied, spans) = SnapshotReader::open(source, vote.leader_id, to, permit).await?;
+        let head = v1::SnapshotHead {
             cluster_id: identity.cluster.to_string(),
             from_node: identity.node.id.0,
             to_node: to.0,
             group: group.0,
-            vote: codec::encode_message(vote).into(),
-            meta: Bytes::new(),
-        }
+            vote: codec::encode_message(&vote).into(),
+            meta: codec::encode(&applied).into(),
+            request: Bytes::new(),
+        };
+        let transfer = Transfer {
+            sender: self,
+            copy,
+            head,
+            engine,
+            spans,
+            reader: Some(reader),
+            confirmed: Vec::new(),
+            busy_time: Duration::ZERO,
+            interrupted: None,
+        };
+        transfer.run().await
     }
 }
 
-fn chunk(part: SnapshotPart, head: &v1::SnapshotHead) -> v1::SnapshotChunk {
-    match part {
-        SnapshotPart::Head(meta) => {
-            v1::SnapshotChunk { head: Some(v1::SnapshotHead { meta, ..head.clone() }), ..Default::default() }
-        }
-        SnapshotPart::Rows(rows) => v1::SnapshotChunk { rows, ..Default::default() },
-        SnapshotPart::End(checksum) => {
-            v1::SnapshotChunk { end_checksum: Some(checksum), ..Default::default() }
-        }
-    }
+/// The transfer of one snapshot, over any number of connections.
+struct Transfer<'a> {
+    sender: &'a SnapshotSender,
+    copy: &'a ReplicaCopy,
+    head: v1::SnapshotHead,
+    engine: SharedEngine,
+    spans: SnapshotSpans,
+    /// `None` when the receiver has all ranges.
+    reader: Option<SnapshotReader>,
+    /// The first ranges of the snapshot, which the receiver has synced.
+    confirmed: Vec<SnapshotRange>,
+    /// The time that these ranges have taken.
+    busy_time: Duration,
+    /// The time of the first error since the last progress.
+    interrupted: Option<Instant>,
 }
 
-/// The progress of a transfer, used to detect a stall.
-#[derive(Default)]
-struct TransferProgress {
-    parts: AtomicU64,
-    all_read: AtomicBool,
-}
-
-impl TransferProgress {
-    /// Waits until the transfer has stalled: no part was sent for `stall`, or the receiver has not responded
-    /// within [`INSTALL_FACTOR`] times `stall` after the last part.
-    async fn stalled(&self, stall: Duration) {
-        let mut seen = 0;
+impl Transfer<'_> {
+    /// Returns the reply to the installation. After an interruption, waits for about as long as a new transfer would
+    /// need to reach the same point.
+    async fn run(mut self) -> Result<Bytes> {
+        let (stall, mut backoff) = (self.sender.stall, Backoff::from_millis(50, 400));
         loop {
-            tokio::time::sleep(stall).await;
-            if self.all_read.load(Ordering::Relaxed) {
-                tokio::time::sleep(stall * INSTALL_FACTOR).await;
-                return;
+            let began = Instant::now();
+            let (error, phase, limit) = match self.attempt().await {
+                Ok(reply) => return Ok(reply),
+                Err(TransferError::Failed(error)) => return Err(error),
+                Err(TransferError::Interrupted(error)) if self.confirmed.is_empty() => return Err(error),
+                Err(TransferError::Interrupted(error)) => {
+                    (error, CopyPhase::Interrupted, self.busy_time.max(stall))
+                }
+                Err(TransferError::Busy(error)) => (error, CopyPhase::Waiting, MAX_INTERRUPTION),
+            };
+            // The time in which the receiver was installing the snapshot doesn't count.
+            if self.reader.is_none() && (phase == CopyPhase::Waiting || began.elapsed() > stall) {
+                self.interrupted = None;
             }
-            let parts = self.parts.load(Ordering::Relaxed);
-            if parts == seen {
-                return;
+            if self.interrupted.is_none() && phase == CopyPhase::Interrupted {
+                tracing::info!(shard = self.head.group, to = self.head.to_node, %error, "a snapshot was interrupted");
             }
-            seen = parts;
+            if self.interrupted.get_or_insert_with(Instant::now).elapsed() >= limit.min(MAX_INTERRUPTION) {
+                return Err(error);
+            }
+            self.publish(phase);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
+
+    async fn attempt(&mut self) -> TransferResult<Bytes> {
+        let connected = self.sender.transport.connect_dedicated(NodeId(self.head.to_node)).await;
+        let channel = connected.map_err(TransferError::Interrupted)?;
+        if let Some(reader) = self.reader.clone() {
+            self.send_ranges(&channel, &reader).await?;
+            self.reader = None;
+        }
+        self.publish(CopyPhase::Installing);
+        // This call has no timeout, because its duration depends on the size. Pings detect a dead receiver.
+        let (_, chunks) = self.open_stream(&SnapshotRequest::Install(self.confirmed.clone()));
+        call(channel, chunks).await
+    }
+
+    /// Sends the ranges that the receiver lacks.
+    async fn send_ranges(&mut self, channel: &Channel, reader: &SnapshotReader) -> TransferResult<()> {
+        let (_, chunks) = self.open_stream(&SnapshotRequest::Offer);
+        let stall = self.sender.stall;
+        let reply = tokio::time::timeout(stall, call(channel.clone(), chunks))
+            .await
+            .map_err(|_| stalled(stall))??;
+        let staged: Vec<SnapshotRange> = codec::decode_message(&reply, "the staged ranges of a snapshot")?;
+        let staged: BTreeSet<SnapshotRange> =
+            staged.into_iter().filter(|range| range.start < range.end).collect();
+        let kept = self.confirmed.iter().take_while(|range| staged.contains(*range)).count();
+        self.confirmed.truncate(kept);
+        if kept > 0 {
+            reached("snapshot_resumed");
+        }
+        while RowPosition::after(&self.confirmed) < RowPosition::end() {
+            self.publish(CopyPhase::Sending);
+            let (start, began) = (RowPosition::after(&self.confirmed), Instant::now());
+            let (earlier, limit) = staged_at(&staged, &start);
+            let range = if let Some(earlier) = earlier
+                && (reader.matches(earlier).await? || bugs::on(Bug::StaleSnapshotRangeKept))
+            {
+                reached("snapshot_range_kept");
+                earlier.clone()
+            } else {
+                self.send_range(channel, reader, start, limit).await?
+            };
+            self.confirmed.push(range);
+            self.busy_time += began.elapsed();
+            self.interrupted = None;
+        }
+        Ok(())
+    }
+
+    /// Sends a range that ends at `limit` or earlier, and waits until the receiver has synced it.
+    async fn send_range(
+        &self,
+        channel: &Channel,
+        reader: &SnapshotReader,
+        start: RowPosition,
+        limit: RowPosition,
+    ) -> TransferResult<SnapshotRange> {
+        let remaining_bytes = self.spans.disk_bytes(&*self.engine, &start, &RowPosition::end());
+        let (queue, chunks) = self.open_stream(&SnapshotRequest::Range { remaining_bytes });
+        let mut reply = Box::pin(call(channel.clone(), chunks));
+        let range = tokio::select! {
+            range = self.queue_rows(queue, reader, start, limit) => range?,
+            early = &mut reply => {
+                early?;
+                return Err(Error::corrupt("the receiver has confirmed a range before its end").into());
+            }
+        };
+        let timeout = self.sender.stall * REPLY_FACTOR;
+        tokio::time::timeout(timeout, reply).await.map_err(|_| stalled(timeout))??;
+        reached("snapshot_range_sent");
+        Ok(range)
+    }
+
+    async fn queue_rows(
+        &self,
+        queue: mpsc::Sender<v1::SnapshotChunk>,
+        reader: &SnapshotReader,
+        start: RowPosition,
+        limit: RowPosition,
+    ) -> TransferResult<SnapshotRange> {
+        let share_bytes = self.copy.state.lock().size_bytes / RANGES_PER_SNAPSHOT;
+        let range_bytes =
+            share_bytes.max(self.sender.transport.timing.snapshot_range_bytes).clamp(1, MAX_RANGE_BYTES);
+        let (mut end, mut hasher, mut due) = (start.clone(), RangeHasher::default(), Instant::now());
+        while end < limit && hasher.size_bytes < range_bytes {
+            let RowChunk { rows, size_bytes, next } =
+                reader.read(end, limit.clone(), range_bytes - hasher.size_bytes).await?;
+            hasher.add(&rows);
+            end = next;
+            tokio::time::sleep_until(due).await;
+            let pause = self
+                .sender
+                .throttle
+                .lock()
+                .reserve(size_bytes.div_ceil(1024) as u32, std::time::Instant::now());
+            due = Instant::now() + pause;
+            self.queue_chunk(&queue, v1::SnapshotChunk { rows, ..Default::default() }).await?;
+            metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(size_bytes);
+            reached("snapshot_chunk_sent");
+        }
+        tokio::time::sleep_until(due).await;
+        let range = hasher.finish(start, end);
+        let last =
+            v1::SnapshotChunk { range: Some(codec::encode_message(&range).into()), ..Default::default() };
+        self.queue_chunk(&queue, last).await?;
+        Ok(range)
+    }
+
+    async fn queue_chunk(
+        &self,
+        queue: &mpsc::Sender<v1::SnapshotChunk>,
+        chunk: v1::SnapshotChunk,
+    ) -> TransferResult<()> {
+        let deadline = Instant::now() + self.sender.stall;
+        if let Ok(Ok(())) = tokio::time::timeout_at(deadline, queue.send(chunk)).await {
+            return Ok(());
+        }
+        // If the queue is closed, the call is about to fail, and its error has the reason.
+        tokio::time::sleep_until(deadline).await;
+        Err(stalled(self.sender.stall))
+    }
+
+    /// Returns the stream for a call, which begins with the header, and ends when its queue is dropped.
+    fn open_stream(&self, request: &SnapshotRequest) -> (mpsc::Sender<v1::SnapshotChunk>, ChunkStream) {
+        let head = v1::SnapshotHead { request: codec::encode_message(request).into(), ..self.head.clone() };
+        let (queue, waiting) = mpsc::channel(CHUNKS_WAITING);
+        queue
+            .try_send(v1::SnapshotChunk { head: Some(head), ..Default::default() })
+            .expect("the queue is new");
+        (queue, ReceiverStream::new(waiting))
+    }
+
+    fn publish(&self, phase: CopyPhase) {
+        let position = RowPosition::after(&self.confirmed);
+        let copied_bytes = self.spans.disk_bytes(&*self.engine, &RowPosition::start(), &position);
+        let remaining_bytes = self.spans.disk_bytes(&*self.engine, &position, &RowPosition::end());
+        let remaining_ms =
+            (self.busy_time.as_millis() as u64).saturating_mul(remaining_bytes).checked_div(copied_bytes);
+        let mut state = self.copy.state.lock();
+        // Rows can be much larger than their space on the disk.
+        state.size_bytes = self.confirmed.iter().map(|range| range.size_bytes).sum::<u64>() + remaining_bytes;
+        state.progress.phase = phase;
+        state.progress.copied_bytes = copied_bytes;
+        state.progress.total_bytes = copied_bytes + remaining_bytes;
+        state.progress.remaining_ms =
+            remaining_ms.filter(|_| phase == CopyPhase::Sending && remaining_bytes > 0);
+    }
+}
+
+/// Returns the staged range that begins at `start`, and the start of the next one. A new range must not overlap that one,
+/// because it may still be valid.
+fn staged_at<'s>(
+    staged: &'s BTreeSet<SnapshotRange>,
+    start: &RowPosition,
+) -> (Option<&'s SnapshotRange>, RowPosition) {
+    let next = staged.iter().find(|range| range.start > *start);
+    let limit = next.map_or_else(RowPosition::end, |range| range.start.clone());
+    (staged.iter().find(|range| range.start == *start), limit)
+}
+
+type ChunkStream = ReceiverStream<v1::SnapshotChunk>;
+
+async fn call(channel: Channel, chunks: ChunkStream) -> TransferResult<Bytes> {
+    let mut client = NodeClient::new(channel)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let status = match client.snapshot(chunks).await {
+        Ok(reply) => return Ok(reply.into_inner().body),
+        Err(status) => status,
+    };
+    let error =
+        Error::unavailable(format!("the receiver has not accepted the snapshot: {}", status.message()));
+    Err(match status.code() {
+        Code::ResourceExhausted => TransferError::Busy(error),
+        Code::Aborted | Code::PermissionDenied => TransferError::Failed(error),
+        _ => TransferError::Interrupted(error),
+    })
+}
+
+fn stalled(timeout: Duration) -> TransferError {
+    TransferError::Interrupted(Error::unavailable(format!("the snapshot made no progress for {timeout:?}")))
 }

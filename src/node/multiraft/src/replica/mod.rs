@@ -11,5 +11,7 @@ pub(super) mod reserved_ranges;
 pub(super) mod row_deletion;
 pub(super) mod row_write_lock;
 pub(super) mod snapshot;
+pub(super) mod snapshot_ranges;
+pub(super) mod staged_ranges;
 pub(super) mod state_machine;
 pub(super) mod write_timer;

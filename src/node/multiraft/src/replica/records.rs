@@ -5,6 +5,7 @@ use std::sync::Arc;
 use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
+use super::snapshot_ranges::SnapshotRange;
 use crate::keys::{self, RecordKind};
 use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId};
 use kvorum_shard::{self as shard, AppliedEntry, ShardState};
@@ -32,7 +33,14 @@ pub struct AppliedRecord {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotRecord(pub Option<LogId>);
 
-kvorum_types::stored!(SnapshotRecord, RemovingRecord, InstallingRecord, ReplicaRecord, AppliedRecord);
+kvorum_types::stored!(
+    SnapshotRecord,
+    RemovingRecord,
+    InstallingRecord,
+    ReplicaRecord,
+    AppliedRecord,
+    RangeLabel
+);
 
 impl AppliedRecord {
     /// The record of an empty replica. The key range is empty until a snapshot is installed.
@@ -123,11 +131,20 @@ pub(crate) struct ReplicaRecord {
 /// old and new rows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstallingRecord {
-    pub(crate) staged: StagedName,
+    pub(crate) staged: Vec<StagedName>,
     /// The replica's applied record after the installation.
     pub(crate) applied: AppliedRecord,
     /// The existing rows, which are deleted.
     pub(crate) replaced: ReplicaSpans,
+    /// Whether the existing rows have been deleted.
+    pub(crate) is_cleared: bool,
+}
+
+/// The label of a staged range of a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct RangeLabel {
+    pub(crate) group: ShardId,
+    pub(crate) range: SnapshotRange,
 }
 
 /// A removed replica whose rows have not been deleted completely.

@@ -28,7 +28,7 @@ use crate::log::reader::Log;
 use crate::log::writer::LogWriter;
 use crate::{ApplyResponse, TypeConfig};
 use kvorum_platform::reached;
-use kvorum_platform::task;
+use kvorum_platform::{KeyedLocks, task};
 use kvorum_raft_log::entry::{LeaderId, LogId, counted_bytes};
 use kvorum_shard::ShardState;
 use kvorum_storage::engine::{Durability, ReadTier, SharedEngine, View, WriteBatch};
@@ -253,6 +253,8 @@ pub(crate) struct RowCoordination {
     pub absorbed: AbsorbedReplicas,
     pub write_lock: RowWriteLock,
     pub reserved_ranges: Arc<ReservedRanges>,
+    /// Held while the staged ranges of a shard are listed, changed or installed.
+    pub receiving: KeyedLocks<ShardId>,
 }
 
 #[derive(Clone)]
@@ -434,11 +436,12 @@ impl ReplicaStateMachine {
             SnapshotData::Received(received) => received,
             SnapshotData::Source(source) => {
                 let engine = replica.engine.clone();
-                task::run_blocking("copying a snapshot", move || source.copy_to(&engine)).await?
+                task::run_blocking("copying a snapshot", move || source.copy_to(&*engine, CHUNK_BYTES))
+                    .await?
             }
         };
         received.check(self.replica.group, meta)?;
-        let _reserved = received.reserved.take();
+        let (_reserved, lock) = (received.reserved.take(), received.lock.take());
         let _installing = self.rows.write_lock.installing.read().await;
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
@@ -446,8 +449,7 @@ impl ReplicaStateMachine {
         let absorbed = received.absorbed();
         let record = received
             .into_record(previous)
-            .ok_or_else(|| Error::corrupt("the snapshot has already been installed"))?;
-        let staged = record.staged.clone();
+            .ok_or_else(|| Error::corrupt("can't install a snapshot without its rows"))?;
         let mut batch = WriteBatch::new();
         for shard in &absorbed {
             tracing::info!(shard = %replica.group, absorbed = %shard, "installing a snapshot that merges two shards");
@@ -458,11 +460,12 @@ impl ReplicaStateMachine {
         // row is replaced. Otherwise, a crash could bring these entries back.
         self.writer.sync().await?;
         let (writer, fence, rows) = (self.writer.clone(), self.fence.clone(), self.rows.clone());
-        let install = move || {
+        let install = move || -> Result<()> {
+            let _lock = lock;
             rows.write_lock.wait_for_splits();
-            // If the left neighbour has absorbed this replica, discard the snapshot. The replica will be
+            // If the left neighbour has absorbed this replica, ignore the snapshot. The replica will be
             // stopped soon.
-            let Some(_permission) = fence.enter() else { return replica.engine.discard_staged(&staged) };
+            let Some(_permission) = fence.enter() else { return Ok(()) };
             rows.absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
@@ -483,7 +486,7 @@ impl ReplicaStateMachine {
             replica.has_diverged.store(false, Ordering::Release);
             replica.installs.fetch_add(1, Ordering::AcqRel);
             rows.absorbed.complete(&absorbed);
-            replica.engine.discard_staged(&staged)
+            Ok(())
         };
         let install = move || install().inspect_err(|error| writer.fail(error));
         task::run_blocking("installing a snapshot", install).await

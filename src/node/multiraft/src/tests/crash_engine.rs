@@ -22,8 +22,9 @@ type StagedRows = Vec<(Family, Bytes, Bytes)>;
 #[derive(Clone)]
 pub(super) enum Event {
     Write(WriteBatch, Durability),
-    Staged(StagedRows),
-    Install(StagedName, Vec<(Family, KeyRange)>),
+    /// Rows were staged with this label.
+    Staged(StagedRows, Bytes),
+    Ingest(StagedName),
     Discard(StagedName),
     /// A segment of the log was created or replaced.
     CreateSegment(u64, Bytes),
@@ -126,21 +127,21 @@ pub(super) fn rebuild(trace: &[Event], kept: usize, lost: Lost) -> (MemoryEngine
     let trace = &trace[..kept];
     let after_last = |is_sync: fn(&Event) -> bool| trace.iter().rposition(is_sync).map_or(0, |last| last + 1);
     let rows_synced =
-        after_last(|event| matches!(event, Event::Write(_, Durability::Synced) | Event::Install(..)));
+        after_last(|event| matches!(event, Event::Write(_, Durability::Synced) | Event::Ingest(..)));
     let log_synced = after_last(|event| matches!(event, Event::SyncLog | Event::CreateSegment(..)));
     for (position, event) in trace.iter().enumerate() {
         match event {
             Event::Write(..) if lost == Lost::UnsyncedRows && position >= rows_synced => {}
             Event::Append(..) if lost == Lost::UnsyncedLog && position >= log_synced => {}
             Event::Write(batch, durability) => engine.write(batch.clone(), *durability).expect("writes"),
-            Event::Staged(rows) => {
+            Event::Staged(rows, label) => {
                 let mut staging = engine.stage().expect("stages");
                 for (family, key, value) in rows {
                     staging.put(*family, key, value).expect("stages");
                 }
-                staging.finish().expect("finishes");
+                staging.finish(label).expect("finishes");
             }
-            Event::Install(staged, replaced) => engine.install(staged, replaced).expect("installs"),
+            Event::Ingest(name) => engine.ingest(std::slice::from_ref(name)).expect("ingests"),
             Event::Discard(staged) => engine.discard_staged(staged).expect("discards"),
             Event::CreateSegment(number, contents) => drop(log.create(*number, contents).expect("creates")),
             Event::Append(number, bytes) => {
@@ -236,13 +237,17 @@ impl Engine for CrashEngine {
         Ok(Box::new(CrashStaging { engine: self.clone(), inner: self.inner.stage()?, rows: Vec::new() }))
     }
 
-    fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
+    fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
+        self.inner.staged()
+    }
+
+    fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         let mut trace = self.trace.lock();
         if let Some(replica) = self.closed_by_install.lock().take() {
             replica.close();
         }
-        self.inner.install(staged, replaced)?;
-        trace.push(Event::Install(staged.to_string(), replaced.to_vec()));
+        self.inner.ingest(staged)?;
+        trace.extend(staged.iter().cloned().map(Event::Ingest));
         Ok(())
     }
 
@@ -251,10 +256,6 @@ impl Engine for CrashEngine {
         self.inner.discard_staged(staged)?;
         trace.push(Event::Discard(staged.to_string()));
         Ok(())
-    }
-
-    fn discard_all_staged(&self) -> Result<()> {
-        self.inner.discard_all_staged()
     }
 
     fn gc(&self) -> &GcState {
@@ -295,9 +296,9 @@ impl Staging for CrashStaging {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<StagedName> {
-        let name = self.inner.finish()?;
-        self.engine.trace.lock().push(Event::Staged(self.rows));
+    fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName> {
+        let name = self.inner.finish(label)?;
+        self.engine.trace.lock().push(Event::Staged(self.rows, Bytes::copy_from_slice(label)));
         Ok(name)
     }
 }

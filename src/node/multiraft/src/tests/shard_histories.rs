@@ -11,8 +11,8 @@ use crate::replica::bootstrap::{begin_removal, delete_removed};
 use crate::replica::records::InstallingRecord;
 use crate::replica::row_deletion::delete_unshared_histories;
 use crate::replica::row_write_lock::RowWriteLock;
-use crate::replica::snapshot::stream_rows;
-use crate::{AppliedRecord, SnapshotPart, put_group};
+use crate::replica::snapshot_ranges::{RowPosition, SnapshotSpans};
+use crate::{AppliedRecord, put_group};
 use kvorum_shard::{self as shard, Evaluator, ShardCommand, ShardState};
 use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_types::codec::{self, keyspace::user_key};
@@ -90,16 +90,9 @@ impl SplitStore {
     /// Returns the numbers of bytes that a snapshot reads and sends.
     fn snapshot_bytes(&self, number: usize) -> (usize, usize) {
         let view = MeasuredView { inner: self.engine.view(), read_bytes: Cell::new(0) };
-        let mut sent_bytes = 0;
-        let mut send = async |part: SnapshotPart| -> Result<()> {
-            if let SnapshotPart::Rows(rows) = part {
-                sent_bytes += rows.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
-            }
-            Ok(())
-        };
-        let streaming = stream_rows(&view, &self.shards[number], &mut send);
-        futures::FutureExt::now_or_never(streaming).expect("never waits").expect("streams");
-        (view.read_bytes.get(), sent_bytes)
+        let spans = SnapshotSpans::new(&view, &self.shards[number]).expect("reads");
+        let chunk = spans.read(&view, &RowPosition::start(), &RowPosition::end(), u64::MAX).expect("reads");
+        (view.read_bytes.get(), chunk.size_bytes as usize)
     }
 
     fn remove(&self, number: usize) {
@@ -171,7 +164,7 @@ fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
     let store = SplitStore::with_shared_history();
     let (heir, state) = (ShardId(1), &store.shards[1]);
     let applied = AppliedRecord { state: Arc::new(state.clone()), ..AppliedRecord::empty(heir) };
-    let record = InstallingRecord { staged: "rows".into(), applied, replaced: state.spans() };
+    let record = InstallingRecord { staged: Vec::new(), applied, replaced: state.spans(), is_cleared: true };
     let mut batch = WriteBatch::new();
     batch.delete(Family::Group, keys::record(heir, RecordKind::Applied));
     batch.put(Family::Group, keys::record(heir, RecordKind::Installing), codec::encode(&record));

@@ -55,7 +55,7 @@ fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
 
 #[derive(Default)]
 struct FinishedStagings {
-    finished: BTreeMap<StagedName, Tables>,
+    finished: BTreeMap<StagedName, (Option<Bytes>, Tables)>,
     next: u64,
 }
 
@@ -98,28 +98,32 @@ impl Engine for MemoryEngine {
         Ok(Box::new(MemoryStaging { rows: Tables::default(), staged: self.staged.clone() }))
     }
 
-    fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()> {
-        let rows =
-            self.staged.lock().finished.get(staged).cloned().ok_or_else(|| {
-                Error::corrupt(format!("no staged rows named {staged:?}: they were discarded"))
+    fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
+        Ok(self
+            .staged
+            .lock()
+            .finished
+            .iter()
+            .map(|(name, (label, _))| (name.clone(), label.clone()))
+            .collect())
+    }
+
+    fn ingest(&self, staged: &[StagedName]) -> Result<()> {
+        for name in staged {
+            let found = self.staged.lock().finished.get_mut(name).map(std::mem::take);
+            let (_, rows) = found.ok_or_else(|| {
+                Error::corrupt(format!("no staged rows named {name:?}: they were discarded"))
             })?;
-        let mut tables = self.tables.write();
-        for (family, range) in replaced {
-            remove_range(tables.table_mut(*family), range);
-        }
-        for family in Family::ALL {
-            tables.table_mut(family).extend(rows.table(family).clone());
+            let mut tables = self.tables.write();
+            for family in Family::ALL {
+                tables.table_mut(family).extend(rows.table(family).clone());
+            }
         }
         Ok(())
     }
 
     fn discard_staged(&self, staged: &str) -> Result<()> {
         self.staged.lock().finished.remove(staged);
-        Ok(())
-    }
-
-    fn discard_all_staged(&self) -> Result<()> {
-        self.staged.lock().finished.clear();
         Ok(())
     }
 
@@ -197,11 +201,11 @@ impl Staging for MemoryStaging {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<StagedName> {
+    fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName> {
         let mut staged = self.staged.lock();
         staged.next += 1;
         let name = format!("{:020}", staged.next);
-        staged.finished.insert(name.clone(), self.rows);
+        staged.finished.insert(name.clone(), (Some(Bytes::copy_from_slice(label)), self.rows));
         Ok(name)
     }
 }

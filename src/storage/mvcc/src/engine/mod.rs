@@ -115,23 +115,17 @@ pub struct EngineStats {
     pub syncs: u64,
 }
 
-/// Collects rows that will replace a key range, such as those of a received snapshot. Dropping it before
+/// Collects rows next to the store, such as a range of a received snapshot. Dropping it before
 /// [`finish`](Self::finish) discards the rows.
 pub trait Staging: Send {
     /// Adds a row. The keys of each family must be added in ascending order.
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// The disk space that the rows use so far, if the engine compresses them.
-    fn size_bytes(&self) -> Option<u64> {
-        None
-    }
-
-    /// Syncs the rows and returns their name, which remains valid after a restart.
-    fn finish(self: Box<Self>) -> Result<StagedName>;
+    /// Syncs the rows together with a label that describes them. Returns their name, which remains valid after a restart.
+    fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName>;
 }
 
-/// The name of a set of staged rows. [`Staging::finish`] returns it, and [`Engine::install`] takes it as an
-/// argument.
+/// The name of a set of staged rows.
 pub type StagedName = String;
 
 /// See [`Engine::on_corruption`].
@@ -157,18 +151,18 @@ pub trait Engine: Send + Sync + 'static {
     /// Reads the latest value of a key, without a view.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Starts staging rows for [`install`](Engine::install).
+    /// Starts staging rows for [`ingest`](Engine::ingest).
     fn stage(&self) -> Result<Box<dyn Staging>>;
 
-    /// Deletes all rows in the given ranges and inserts the staged rows. A crash can interrupt this halfway.
-    /// Store the name and the ranges in a synced write first, so that you can repeat the call after a crash.
-    fn install(&self, staged: &str, replaced: &[(Family, KeyRange)]) -> Result<()>;
+    /// Lists the finished sets of staged rows, with their labels. A set has its label only while it has all of its rows.
+    fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>>;
+
+    /// Moves staged rows into the store, where they are durable. Needs free space for the largest set. The empty sets
+    /// remain until they are discarded. A crash can interrupt this: repeat the call to move the remaining rows.
+    fn ingest(&self, staged: &[StagedName]) -> Result<()>;
 
     /// Discards staged rows. Does nothing if they don't exist.
     fn discard_staged(&self, staged: &str) -> Result<()>;
-
-    /// Discards all staged rows, finished or not. Call this at startup, before staging new rows.
-    fn discard_all_staged(&self) -> Result<()>;
 
     /// Returns the state that determines which rows compaction may delete.
     fn gc(&self) -> &GcState;

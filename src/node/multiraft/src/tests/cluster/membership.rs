@@ -13,7 +13,7 @@ use kvorum_types::{Direction, ErrorKind, Result};
 
 impl Cluster {
     /// Creates the group with replicas on some of the nodes.
-    async fn create_group_on(&self, replicas: &[u64]) {
+    pub(super) async fn create_group_on(&self, replicas: &[u64]) {
         let replicas: Vec<NodeId> = replicas.iter().copied().map(node).collect();
         for id in &replicas {
             self.multiraft(*id).create_group(descriptor(replicas.clone())).await.expect("creates");
@@ -21,7 +21,7 @@ impl Cluster {
     }
 
     /// Waits until one of the given nodes leads.
-    async fn leader_of(&self, nodes: &[u64]) -> (Arc<Group>, LeaderToken) {
+    pub(super) async fn leader_of(&self, nodes: &[u64]) -> (Arc<Group>, LeaderToken) {
         let mut found = None;
         eventually("a leader", async || {
             for id in nodes {

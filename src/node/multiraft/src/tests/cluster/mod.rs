@@ -6,6 +6,7 @@ mod membership;
 mod merge;
 mod network;
 mod recovery;
+mod snapshots;
 mod split;
 
 use std::cell::Cell;
@@ -59,7 +60,7 @@ impl Node for Service {
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        self.0.accept_snapshot(request.into_inner()).await.map(Response::new)
+        self.0.accept_snapshot(request.into_inner(), false).await.map(Response::new)
     }
 
     async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeReply>, Status> {

@@ -13,6 +13,7 @@ use super::*;
 use crate::net::active_followers::ActiveFollowers;
 use crate::net::network::{NetworkFactory, PeerNetwork};
 use crate::net::send_times::LogPositions;
+use crate::net::snapshot_transfer::SnapshotRequest;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{Frame, Frames, Hello, SnapshotChunk, SnapshotHead};
 use kvorum_types::{Error, ErrorKind, Result as KvResult};
@@ -343,9 +344,10 @@ async fn an_incomplete_snapshot_is_rejected() {
         group: SHARD.0,
         vote: codec::encode_message(&vote).into(),
         meta: meta.into(),
+        request: codec::encode_message(&SnapshotRequest::Range { remaining_bytes: 0 }).into(),
     };
     let with_head = |head: SnapshotHead| SnapshotChunk { head: Some(head), ..SnapshotChunk::default() };
-    let end = SnapshotChunk { end_checksum: Some(1), ..SnapshotChunk::default() };
+    let end = SnapshotChunk { range: Some(Bytes::new()), ..SnapshotChunk::default() };
     let cases = [
         (vec![SnapshotChunk::default()], "must contain its header"),
         (
@@ -357,7 +359,7 @@ async fn an_incomplete_snapshot_is_rejected() {
         (vec![with_head(SnapshotHead { vote: Bytes::new(), ..head.clone() })], "vote of a snapshot"),
         (vec![with_head(SnapshotHead { meta: Bytes::from_static(b"\x01x"), ..head.clone() })], "header of a"),
         (vec![with_head(head.clone())], "is incomplete"),
-        (vec![with_head(head.clone()), end], "checksum"),
+        (vec![with_head(head.clone()), end], "a range of a snapshot"),
     ];
     let mut client = client(&cluster, node(1)).await;
     for (chunks, text) in cases {

@@ -1,0 +1,134 @@
+//! The copies of replicas that this node is sending: their progress, and the log entries that their receivers need.
+//!
+//! If the entries after a snapshot were purged during its transfer, the receiver would need another snapshot. While
+//! clients write, this could repeat forever. So they are kept until the receiver has caught up, or until they are larger
+//! than both the snapshot and `Timing::snapshot_log_bytes`.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::Group;
+use kvorum_types::{NodeId, ShardId};
+
+/// After the installation, the entries are released when the receiver has caught up, or has accepted none, for this long.
+const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display, Serialize, Deserialize)]
+pub enum CopyPhase {
+    /// The sender or the receiver is busy with other copies.
+    #[display("waiting")]
+    Waiting,
+    #[display("sending")]
+    Sending,
+    /// The copy continues if the receiver returns in time.
+    #[display("interrupted")]
+    Interrupted,
+    #[display("installing")]
+    Installing,
+}
+
+/// The progress of a snapshot transfer. The sizes are estimates of the space on the sender's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyProgress {
+    pub to: NodeId,
+    pub phase: CopyPhase,
+    /// The size of the ranges that the receiver has synced.
+    pub copied_bytes: u64,
+    pub total_bytes: u64,
+    /// The time for sending the other ranges, at the average rate so far. Known only while ranges are being sent.
+    pub remaining_ms: Option<u64>,
+}
+
+pub(super) struct CopyState {
+    pub progress: CopyProgress,
+    /// The size of the snapshot, as far as it is known.
+    pub size_bytes: u64,
+    /// When the receiver installed the snapshot, or last accepted a part of its backlog. `None` during the transfer.
+    pub advanced: Option<Instant>,
+    /// The entries after this index are kept.
+    kept_after: u64,
+}
+
+pub(super) struct ReplicaCopy {
+    group: ShardId,
+    pub state: Mutex<CopyState>,
+    /// Cancelled when the entries have exceeded their limit, and are no longer kept.
+    pub overtaken: CancellationToken,
+}
+
+impl ReplicaCopy {
+    fn purge_limit(&self, group: &Group) -> Option<u64> {
+        let (core, timing, mut state) = (group.core(), &group.env.timing, self.state.lock());
+        let to = state.progress.to;
+        let replicated = core.metrics().replication.and_then(|nodes| nodes.get(&to).copied().flatten());
+        if state.advanced.is_some()
+            && let Some(index) = replicated.map(|id| id.index).filter(|index| *index > state.kept_after)
+        {
+            state.kept_after = index;
+            // A purge would keep a smaller backlog anyway.
+            if group.applied_index().saturating_sub(index) > timing.log_keep_entries / 2
+                || core.log.bytes_after(index) > timing.log_keep_bytes / 3
+            {
+                state.advanced = Some(Instant::now());
+            }
+        }
+        let (kept_bytes, limit_bytes) =
+            (core.log.bytes_after(state.kept_after), timing.snapshot_log_bytes.max(state.size_bytes));
+        if kept_bytes <= limit_bytes {
+            return Some(state.kept_after);
+        }
+        tracing::warn!(
+            shard = %self.group, %to, kept_bytes, limit_bytes,
+            "too much was written during a copy, so it must be repeated: raise --snapshot-mib-per-s, or write less"
+        );
+        self.overtaken.cancel();
+        None
+    }
+}
+
+/// A running transfer holds a second reference to its copy.
+#[derive(Default)]
+pub(crate) struct ReplicaCopies(Mutex<Vec<Arc<ReplicaCopy>>>);
+
+impl ReplicaCopies {
+    /// Registers the copy of a snapshot that includes the entry `kept_after`.
+    pub(super) fn begin(&self, group: ShardId, to: NodeId, kept_after: u64) -> Arc<ReplicaCopy> {
+        let progress = CopyProgress {
+            to,
+            phase: CopyPhase::Waiting,
+            copied_bytes: 0,
+            total_bytes: 0,
+            remaining_ms: None,
+        };
+        let state = Mutex::new(CopyState { progress, size_bytes: 0, advanced: None, kept_after });
+        let copy = Arc::new(ReplicaCopy { group, state, overtaken: CancellationToken::new() });
+        let mut copies = self.0.lock();
+        copies.retain(is_needed);
+        copies.push(Arc::clone(&copy));
+        copy
+    }
+
+    /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no limit.
+    pub fn purge_limit(&self, group: &Group) -> Option<u64> {
+        let copies = self.0.lock();
+        let needed = copies.iter().filter(|copy| copy.group == group.id() && is_needed(copy));
+        needed.filter_map(|copy| copy.purge_limit(group)).min()
+    }
+
+    /// Returns the progress of a group's running transfers.
+    pub fn progress(&self, group: ShardId) -> Vec<CopyProgress> {
+        let copies = self.0.lock();
+        let running = copies.iter().filter(|copy| copy.group == group && Arc::strong_count(*copy) > 1);
+        running.map(|copy| copy.state.lock().progress).collect()
+    }
+}
+
+fn is_needed(copy: &Arc<ReplicaCopy>) -> bool {
+    let is_running = Arc::strong_count(copy) > 1;
+    let is_catching_up = copy.state.lock().advanced.is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
+    (is_running || is_catching_up) && !copy.overtaken.is_cancelled()
+}

@@ -1,0 +1,179 @@
+//! Divides the rows of a snapshot into ranges.
+//!
+//! ```text
+//! rows      current a … m … z | history … | lock … | value a … k … z | garbage …
+//! ranges    [ 1         )[ 2          )[ 3                     )[ 4            )
+//! ```
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use kvorum_protocol::internal::v1::SnapshotRow;
+use kvorum_shard::ShardState;
+use kvorum_storage::engine::{Engine, Family, View};
+use kvorum_storage::mvcc::ShardRows;
+use kvorum_types::{Direction, Error, KeyRange, Result};
+
+/// The maximum size of the rows that are read for one chunk, including rows of other shards.
+const MAX_READ_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Returns the number of a family in the network protocol, or `None` if snapshots don't contain the family.
+/// The numbers must never change.
+const fn family_number(family: Family) -> Option<u32> {
+    match family {
+        Family::Current => Some(1),
+        Family::History => Some(2),
+        Family::Lock => Some(3),
+        Family::Txn => Some(4),
+        Family::Changelog => Some(5),
+        Family::Request => Some(6),
+        Family::Value => Some(7),
+        Family::Garbage => Some(8),
+        Family::Group => None,
+    }
+}
+
+pub(super) fn family_of(number: u32) -> Result<Family> {
+    Family::SHARD_DATA.into_iter().find(|family| family_number(*family) == Some(number)).ok_or_else(|| {
+        Error::corrupt(format!(
+            "a snapshot has rows of the unknown family {number}: is its sender a newer version?"
+        ))
+    })
+}
+
+/// A position among the rows of a snapshot, which are sorted by the number of their family, and then by key.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct RowPosition {
+    family: u32,
+    key: Bytes,
+}
+
+impl RowPosition {
+    pub fn start() -> Self {
+        Self { family: 0, key: Bytes::new() }
+    }
+
+    pub fn end() -> Self {
+        Self { family: u32::MAX, key: Bytes::new() }
+    }
+
+    /// Returns the position at which the next range begins.
+    pub fn after(ranges: &[SnapshotRange]) -> Self {
+        ranges.last().map_or_else(Self::start, |last| last.end.clone())
+    }
+}
+
+/// Identifies the rows from `start` up to, but not including, `end`. Equal ranges have the same rows, even if they
+/// come from different snapshots.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotRange {
+    pub start: RowPosition,
+    pub end: RowPosition,
+    /// The size of the keys and values.
+    pub size_bytes: u64,
+    pub digest: u128,
+}
+
+impl SnapshotRange {
+    pub fn overlaps(&self, other: &Self) -> bool {
+        other.end > self.start && self.end > other.start
+    }
+}
+
+/// Computes the digest of a range, regardless of how its rows are divided into chunks.
+#[derive(Default)]
+pub(crate) struct RangeHasher {
+    hasher: Box<Xxh3>,
+    pub size_bytes: u64,
+}
+
+impl RangeHasher {
+    pub fn add(&mut self, rows: &[SnapshotRow]) {
+        for row in rows {
+            self.hasher.update(&row.family.to_be_bytes());
+            for bytes in [&row.key, &row.value] {
+                self.hasher.update(&(bytes.len() as u64).to_be_bytes());
+                self.hasher.update(bytes);
+                self.size_bytes += bytes.len() as u64;
+            }
+        }
+    }
+
+    pub fn finish(&self, start: RowPosition, end: RowPosition) -> SnapshotRange {
+        SnapshotRange { start, end, size_bytes: self.size_bytes, digest: self.hasher.digest128() }
+    }
+}
+
+/// The rows for one message.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct RowChunk {
+    /// Can be empty if many rows of other shards were skipped.
+    pub rows: Vec<SnapshotRow>,
+    pub size_bytes: u64,
+    pub next: RowPosition,
+}
+
+/// The parts of the store that contain the rows of a snapshot, in ascending order.
+#[derive(Clone)]
+pub(crate) struct SnapshotSpans(Vec<ShardRows>);
+
+impl SnapshotSpans {
+    pub fn new(view: &dyn View, state: &ShardState) -> Result<Self> {
+        let (spans, mut all) = (state.spans(), Vec::new());
+        for family in Family::SHARD_DATA {
+            all.extend(spans.needed_rows(view, family, state.gc_watermark())?);
+        }
+        all.sort_by_key(|rows| family_number(rows.family));
+        Ok(Self(all))
+    }
+
+    /// Returns the parts between two positions, with the numbers of their families.
+    fn between(&self, start: &RowPosition, end: &RowPosition) -> Vec<(u32, ShardRows)> {
+        let parts = self.0.iter().filter_map(|rows| {
+            let number =
+                family_number(rows.family).filter(|number| (start.family..=end.family).contains(number))?;
+            let bound = |position: &RowPosition| (position.family == number).then(|| position.key.clone());
+            let range = rows.range.intersect(&KeyRange::new(bound(start).unwrap_or_default(), bound(end)))?;
+            Some((number, ShardRows { range, ..rows.clone() }))
+        });
+        parts.collect()
+    }
+
+    /// Estimates the disk space of the rows between two positions.
+    pub fn disk_bytes(&self, engine: &dyn Engine, start: &RowPosition, end: &RowPosition) -> u64 {
+        self.between(start, end)
+            .iter()
+            .map(|(_, rows)| engine.approximate_bytes(rows.family, &rows.range))
+            .sum()
+    }
+
+    /// Reads the rows between two positions, and stops after the row that reaches `max_bytes`.
+    pub fn read(
+        &self,
+        view: &dyn View,
+        start: &RowPosition,
+        end: &RowPosition,
+        max_bytes: u64,
+    ) -> Result<RowChunk> {
+        let mut chunk = RowChunk { rows: Vec::new(), size_bytes: 0, next: end.clone() };
+        let mut read_bytes = 0;
+        'parts: for (family, part) in self.between(start, end) {
+            for row in view.scan(part.family, &part.range, Direction::Forward) {
+                let (key, value) = row?;
+                let size_bytes = (key.len() + value.len()) as u64;
+                read_bytes += size_bytes;
+                if part.contains(&key) {
+                    chunk.size_bytes += size_bytes;
+                    chunk.rows.push(SnapshotRow { family, key: key.clone(), value });
+                }
+                if chunk.size_bytes >= max_bytes || read_bytes >= MAX_READ_BYTES {
+                    chunk.next = RowPosition { family, key: key.iter().copied().chain([0]).collect() };
+                    break 'parts;
+                }
+            }
+        }
+        metrics::counter!("kvorum_snapshot_read_bytes_total").increment(read_bytes);
+        Ok(chunk)
+    }
+}

@@ -1,0 +1,130 @@
+//! The ranges of snapshots that this node has received, but not installed. They survive a restart.
+//!
+//! The ranges of a group never overlap, so they take about as much space as one replica at most. Hold the group's lock in
+//! `RowCoordination::receiving` to change them.
+
+use std::collections::BTreeMap;
+
+use super::records::{self, RangeLabel};
+use super::snapshot_ranges::{RangeHasher, SnapshotRange, family_of};
+use crate::keys::RecordKind;
+use kvorum_platform::reached;
+use kvorum_protocol::internal::v1::SnapshotRow;
+use kvorum_shard::ShardState;
+use kvorum_storage::engine::{Engine, Family, StagedName, Staging};
+use kvorum_storage::mvcc::ShardRows;
+use kvorum_types::{Error, Result, ShardId, codec};
+
+pub(crate) type StagedRanges = BTreeMap<SnapshotRange, StagedName>;
+
+/// Returns `None` if the label is missing or damaged. Such a range is sent again.
+fn decode_label(label: Option<&[u8]>) -> Option<RangeLabel> {
+    codec::decode(label?, "the label of a staged range").ok()
+}
+
+pub(crate) fn by_group(engine: &dyn Engine) -> Result<BTreeMap<ShardId, StagedRanges>> {
+    let mut groups: BTreeMap<ShardId, StagedRanges> = BTreeMap::new();
+    for (name, label) in engine.staged()? {
+        if let Some(RangeLabel { group, range }) = decode_label(label.as_deref()) {
+            groups.entry(group).or_default().insert(range, name);
+        }
+    }
+    Ok(groups)
+}
+
+/// Returns the ranges of a group.
+///
+/// # Errors
+///
+/// `Unavailable` if they belong to an interrupted installation. Errors of the engine.
+pub(crate) fn of_group(engine: &dyn Engine, group: ShardId) -> Result<StagedRanges> {
+    if records::has(&*engine.view(), group, RecordKind::Installing)? {
+        return Err(Error::unavailable(format!("group {group} is still installing a snapshot: retry later")));
+    }
+    Ok(by_group(engine)?.remove(&group).unwrap_or_default())
+}
+
+/// Discards the selected ranges of a group.
+pub(crate) fn discard(
+    engine: &dyn Engine,
+    group: ShardId,
+    is_selected: impl Fn(&SnapshotRange) -> bool,
+) -> Result<()> {
+    for (range, name) in of_group(engine, group)? {
+        if is_selected(&range) {
+            engine.discard_staged(&name)?;
+            reached("snapshot_range_discarded");
+        }
+    }
+    Ok(())
+}
+
+/// Discards the staged rows without a valid label. No installation may be in progress.
+pub(super) fn discard_unlabelled(engine: &dyn Engine) -> Result<()> {
+    for (name, label) in engine.staged()? {
+        if decode_label(label.as_deref()).is_none() {
+            engine.discard_staged(&name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Stages one range. If the receiver is dropped before [`finish`](Self::finish), the rows are discarded.
+pub(crate) struct RangeReceiver<'e> {
+    engine: &'e dyn Engine,
+    group: ShardId,
+    expected: Vec<ShardRows>,
+    staging: Box<dyn Staging>,
+    hasher: RangeHasher,
+}
+
+impl<'e> RangeReceiver<'e> {
+    /// `state` is the state of the shard in the snapshot.
+    pub fn begin(engine: &'e dyn Engine, state: &ShardState) -> Result<Self> {
+        let expected = Family::SHARD_DATA.map(|family| ShardRows::new(family, state.stored_range())).into();
+        let (group, staging) = (state.descriptor.id, engine.stage()?);
+        Ok(Self { engine, group, expected, staging, hasher: RangeHasher::default() })
+    }
+
+    /// Stages rows.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if a row is out of order, outside the shard's range or of an unknown family. Errors of the
+    /// engine.
+    pub fn rows(&mut self, rows: &[SnapshotRow]) -> Result<()> {
+        for row in rows {
+            let family = family_of(row.family)?;
+            if !self.expected.iter().any(|rows| rows.family == family && rows.contains(&row.key)) {
+                return Err(Error::corrupt(format!(
+                    "a snapshot of group {} has a row outside its range: {} in family {}",
+                    self.group,
+                    hex::encode(&row.key),
+                    family.name()
+                )));
+            }
+            self.staging.put(family, &row.key, &row.value)?;
+        }
+        self.hasher.add(rows);
+        Ok(())
+    }
+
+    /// Verifies and syncs the rows. They replace the earlier ranges that overlap them.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the rows differ from those that the sender has described in `range`. Errors of the engine.
+    pub fn finish(self, range: SnapshotRange) -> Result<()> {
+        let (group, found) = (self.group, self.hasher.finish(range.start.clone(), range.end.clone()));
+        if found != range {
+            return Err(Error::corrupt(format!(
+                "a range of the snapshot of group {group} has the digest {:032x}, but its sender computed {:032x}",
+                found.digest, range.digest
+            )));
+        }
+        discard(self.engine, group, |earlier| earlier.overlaps(&range))?;
+        self.staging.finish(&codec::encode(&RangeLabel { group, range }))?;
+        reached("snapshot_range_staged");
+        Ok(())
+    }
+}
