@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::{Arc, mpsc};
+#[cfg(feature = "server")]
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -48,7 +49,7 @@ fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHa
     tokio::task::spawn_blocking(work)
 }
 
-/// Runs a future on a thread for blocking work. It may use the disk, wait for channels, and call [`sleep`].
+/// Runs a future on a thread for blocking work. It may use the disk, and wait for channels.
 pub fn spawn_blocking_future<T: Send + 'static, F: Future<Output = T> + 'static>(
     create: impl FnOnce() -> F + Send + 'static,
 ) -> JoinHandle<T> {
@@ -64,14 +65,6 @@ pub fn spawn_blocking_future<T: Send + 'static, F: Future<Output = T> + 'static>
         })
     }));
     tokio::spawn(async move { result.await.expect("the blocking work has panicked") }.boxed())
-}
-
-/// Blocks the thread for `duration`.
-pub async fn sleep(duration: Duration) {
-    match simulator() {
-        Some(_) => tokio::time::sleep(duration).await,
-        None => std::thread::sleep(duration),
-    }
 }
 
 /// Waits for a simulated disk, whose operations themselves take no time. Returns immediately in production.
@@ -102,7 +95,7 @@ pub fn cpu_time() -> Duration {
 pub struct DedicatedThread(Option<std::thread::JoinHandle<()>>);
 
 impl DedicatedThread {
-    /// Starts the thread. `work` may only await [`ThreadInbox::recv`], [`sleep`] and [`disk_delay`].
+    /// Starts the thread. `work` may only await [`ThreadInbox::recv`] and [`disk_delay`].
     pub fn spawn(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         if simulator().is_some() {
             tokio::spawn(work.boxed());

@@ -13,7 +13,8 @@ use kvorum_protocol::internal::v1::SnapshotRow;
 use kvorum_shard::ShardState;
 use kvorum_storage::engine::{Engine, Family, View};
 use kvorum_storage::mvcc::ShardRows;
-use kvorum_types::{Direction, Error, KeyRange, Result};
+use kvorum_storage::shard_history;
+use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
 
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: u64 = 16 * 1024 * 1024;
@@ -116,7 +117,11 @@ pub(crate) struct RowChunk {
 
 /// The parts of the store that contain the rows of a snapshot, in ascending order.
 #[derive(Clone)]
-pub(crate) struct SnapshotSpans(Vec<ShardRows>);
+pub(crate) struct SnapshotSpans {
+    parts: Vec<ShardRows>,
+    /// The part of the shard's history that later writes will fill. Only estimates may omit it.
+    later: KeyRange,
+}
 
 impl SnapshotSpans {
     pub fn new(view: &dyn View, state: &ShardState) -> Result<Self> {
@@ -125,12 +130,15 @@ impl SnapshotSpans {
             all.extend(spans.needed_rows(view, family, state.gc_watermark())?);
         }
         all.sort_by_key(|rows| family_number(rows.family));
-        Ok(Self(all))
+        Ok(Self {
+            parts: all,
+            later: shard_history::between(state.descriptor.id, state.closed, Timestamp::MAX),
+        })
     }
 
     /// Returns the parts between two positions, with the numbers of their families.
     fn between(&self, start: &RowPosition, end: &RowPosition) -> Vec<(u32, ShardRows)> {
-        let parts = self.0.iter().filter_map(|rows| {
+        let parts = self.parts.iter().filter_map(|rows| {
             let number =
                 family_number(rows.family).filter(|number| (start.family..=end.family).contains(number))?;
             let bound = |position: &RowPosition| (position.family == number).then(|| position.key.clone());
@@ -142,10 +150,16 @@ impl SnapshotSpans {
 
     /// Estimates the disk space of the rows between two positions.
     pub fn disk_bytes(&self, engine: &dyn Engine, start: &RowPosition, end: &RowPosition) -> u64 {
-        self.between(start, end)
-            .iter()
-            .map(|(_, rows)| engine.approximate_bytes(rows.family, &rows.range))
-            .sum()
+        let mut total_bytes = 0;
+        for (_, ShardRows { family, mut range, mixed }) in self.between(start, end) {
+            if mixed.is_some() && range.intersect(&self.later).is_some() {
+                range.end = Some(self.later.start.clone());
+            }
+            if !range.is_empty() {
+                total_bytes += engine.approximate_bytes(family, &range);
+            }
+        }
+        total_bytes
     }
 
     /// Reads the rows between two positions, and stops after the row that reaches `max_bytes`.
