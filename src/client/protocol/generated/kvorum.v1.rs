@@ -5407,6 +5407,31 @@ pub struct GetPlacementReply {
     /// nodes support a newer one.
     #[prost(uint32, tag = "7")]
     pub cluster_version: u32,
+    /// The copies in progress.
+    #[prost(message, repeated, tag = "8")]
+    pub copies: ::prost::alloc::vec::Vec<ShardCopy>,
+}
+/// The transfer of a shard's data to a new replica, or to one that is far behind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardCopy {
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    #[prost(uint64, tag = "2")]
+    pub from_node: u64,
+    #[prost(uint64, tag = "3")]
+    pub to_node: u64,
+    /// `waiting` for other copies, `sending`, `interrupted` or `installing`.
+    #[prost(string, tag = "4")]
+    pub phase: ::prost::alloc::string::String,
+    /// The part of `total_bytes` that the receiver has stored.
+    #[prost(uint64, tag = "5")]
+    pub copied_bytes: u64,
+    /// The approximate size on the sender's disk, without the most recent writes. 0 until the copy has begun.
+    #[prost(uint64, tag = "6")]
+    pub total_bytes: u64,
+    /// The estimated time until everything is sent, in milliseconds. It excludes the installation. Unset if unknown.
+    #[prost(uint64, optional, tag = "7")]
+    pub remaining_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacedShard {

@@ -87,6 +87,9 @@ pub enum PlacementReason {
     /// The node's replica differs from the other replicas.
     #[display("the replica on node {node} differs from the other replicas")]
     ReplicaDiverged { node: NodeId },
+    /// The node's replica must be deleted before the node can receive a snapshot.
+    #[display("node {node} has no space for a snapshot next to its outdated replica")]
+    ReplicaCrowded { node: NodeId },
     /// The node has a replica, but is not registered.
     #[display("node {node} is not registered in the cluster")]
     NodeNotRegistered { node: NodeId },

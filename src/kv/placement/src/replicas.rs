@@ -22,10 +22,11 @@ type ReplicaRule = fn(&ClusterLoad<'_>, &PlacementShard) -> Option<ReplicaChange
 
 /// The rules, most urgent first. The planner applies each of them to all shards. [`even_out`] is not
 /// included, because the planner applies it only when there are no other changes.
-pub(super) const RULES: [ReplicaRule; 9] = [
+pub(super) const RULES: [ReplicaRule; 10] = [
     complete_interrupted,
     replace_lost,
     replace_diverged,
+    replace_crowded,
     replace_down,
     replace_decommissioning,
     add_missing,
@@ -64,6 +65,14 @@ fn replace_diverged(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option
     let reason = PlacementReason::ReplicaDiverged { node };
     let add = cluster.best_candidate(shard, Some(node));
     (shard.voters.len() > 1).then_some(ReplicaChange { add, remove: Some(node), reason })
+}
+
+/// Like [`replace_diverged`], for a replica that takes the space for its own snapshot.
+fn replace_crowded(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+    let node =
+        shard.voters.iter().copied().find(|id| shard.crowded.contains(id) && shard.leader != Some(*id))?;
+    let add = cluster.best_candidate(shard, Some(node));
+    Some(ReplicaChange { add, remove: Some(node), reason: PlacementReason::ReplicaCrowded { node } })
 }
 
 fn replace_down(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {

@@ -116,6 +116,8 @@ pub struct PlacementShard {
     pub requests_per_s: Option<u64>,
     /// The nodes whose replicas differ from the majority.
     pub diverged: Vec<NodeId>,
+    /// The nodes that need a snapshot, and have space for it only without their outdated replica.
+    pub crowded: Vec<NodeId>,
     /// Whether an automatic split has created the shard.
     pub is_automatic: bool,
     /// The left neighbour, if the shard may be merged into it automatically. `None` if the boundary between

@@ -116,9 +116,9 @@ impl ReplicaManager {
         let _guard = self.member.replica_changes.lock().await;
         if let Some(existing) = self.member.multiraft().all_groups().iter().find(|group| group.id() == shard)
         {
-            if existing.replica().has_diverged() {
+            if existing.replica().has_diverged() || existing.is_crowded() {
                 return Err(Error::unavailable(format!(
-                    "this node still has a replica of shard {shard} with wrong data: wait until it has been removed"
+                    "this node still has a replica of shard {shard} with wrong or outdated data: wait until it has been removed"
                 )));
             }
             return Ok(());

@@ -12,7 +12,10 @@ use kvorum_types::NodeId;
 fn full_nodes_receive_no_replicas() {
     let moves_to = |node| format!("1: move a replica from node 3 to node {node}: the data of node 3 is lost");
     let shard = ["1* 2 3 mib=100"];
-    // The replica needs twice its size, and 64 MiB for its log.
+    // A large replica doesn't need its space twice.
+    let large = cluster("1, 2, 3, 4 disk=0/10000", &["1* 2 3 mib=8000"]);
+    assert_eq!(check_space(&large.nodes[3], &large.shards[0]), Ok(()));
+    // A small one needs twice its size, and 64 MiB for its log.
     check("1, 2, 3 lost, 4 disk=636/1000", &shard, &[&moves_to(4)]);
     check("1, 2, 3 lost, 4 disk=637/1000", &shard, &[]);
     check("1, 2, 3 lost, 4 disk=637/1000, 5 disk=700/9000", &shard, &[&moves_to(5)]);

@@ -38,7 +38,7 @@ fn state(name: &str) -> OperatorState {
 /// `old=600` sets `old_bytes`,
 /// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `writes=9` sets `writes_per_s`,
 /// `rate=9` sets `requests_per_s`, `into=1`
-/// sets `merge_into`, and `diverged=3` adds a node to `diverged`.
+/// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists.
 fn shard(id: u64, text: &str) -> PlacementShard {
     let mut shard =
         PlacementShard { bytes: 1, can_split: true, ..PlacementShard::new(ShardId(id), Vec::new()) };
@@ -48,6 +48,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
             let value: u64 = value.parse().expect("a number");
             match name {
                 "into" => (shard.merge_into, shard.is_automatic) = (Some(ShardId(value)), true),
+                "crowded" => shard.crowded.push(NodeId(value)),
                 "diverged" => shard.diverged.push(NodeId(value)),
                 "busy" => shard.busy_percent = value,
                 "reads" => shard.reads_per_s = value,

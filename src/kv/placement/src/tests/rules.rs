@@ -168,6 +168,12 @@ fn surplus_replicas_are_removed() {
 }
 
 #[test]
+fn a_replica_makes_way_for_its_snapshot() {
+    let reason = "node 3 has no space for a snapshot next to its outdated replica";
+    check("1, 2, 3", &["1* 2 3 crowded=3"], &[&format!("1: remove the replica on node 3: {reason}")]);
+}
+
+#[test]
 fn diverged_replicas_are_replaced() {
     let reason = "the replica on node 3 differs from the other replicas";
     let shard = ["1* 2 3 diverged=3"];

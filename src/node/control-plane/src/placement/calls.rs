@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
 use super::load::ShardLoad;
-use kvorum_multiraft::Vote;
+use kvorum_multiraft::{CopyProgress, Vote};
 use kvorum_node::candidates::{CallTimeout, Candidates};
 use kvorum_node::member::Member;
 use kvorum_placement::{FailedChange, PlacementAction};
@@ -89,6 +89,8 @@ pub struct NodeReport {
     pub replicas: Vec<ShardId>,
     /// The shards whose replicas on this node differ from the other replicas.
     pub diverged: Vec<ShardId>,
+    /// See [`Group::is_crowded`](kvorum_multiraft::Group::is_crowded).
+    pub crowded: Vec<ShardId>,
     /// See [`MultiRaft::serving_shards`](kvorum_multiraft::MultiRaft::serving_shards).
     pub serving: BTreeSet<ShardId>,
     pub is_damaged: bool,
@@ -123,6 +125,8 @@ pub struct ShardReport {
     /// The age of the boundary at the end of the range.
     pub end_age_ms: u64,
     pub load: ShardLoad,
+    /// The snapshots that the leader is sending.
+    pub copies: Vec<CopyProgress>,
 }
 
 /// A command from the placement driver to the leader of a shard.

@@ -12,7 +12,7 @@ use super::calls::{self, PlacementCommand};
 use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
 use crate::leadership_transfer::transfer_to_any;
-use kvorum_multiraft::Group;
+use kvorum_multiraft::{CopyPhase, Group};
 use kvorum_node::member::{Member, upgrade};
 use kvorum_placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_platform::reached;
@@ -27,7 +27,8 @@ const VOTER_LAG_ENTRIES: u64 = 500;
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// If the load of a shard could not be divided, the next attempt is made after this time.
 const HOT_PAUSE: Duration = Duration::from_secs(120);
-/// A change is abandoned if the node with the new replica is disconnected for this long.
+/// A change is abandoned if the node with the new replica is disconnected for this long, and no interrupted copy is
+/// waiting for it.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// A change is abandoned after this number of failed snapshot transfers.
 const MAX_FAILED_SNAPSHOTS: u64 = 20;
@@ -360,7 +361,9 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
         if upgrade(member)?.multiraft().is_connected(node) {
             connected = Instant::now();
         }
-        if connected.elapsed() >= DISCONNECTED_TIMEOUT {
+        let can_resume =
+            group.copies().iter().any(|copy| copy.to == node && copy.phase != CopyPhase::Waiting);
+        if connected.elapsed() >= DISCONNECTED_TIMEOUT && !can_resume {
             return Err(Error::unavailable(format!(
                 "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
             )));

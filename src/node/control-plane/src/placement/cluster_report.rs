@@ -86,9 +86,8 @@ pub fn shards(
         })
         .collect();
     let ranges = known.iter().map(|descriptor| (descriptor.id, descriptor.range.clone())).collect();
-    let diverged = |shard: ShardId| {
-        let nodes = reports.iter().filter(|(_, report)| report.diverged.contains(&shard));
-        nodes.map(|(node, _)| *node).collect()
+    let nodes_that_list = |shard: ShardId, list: fn(&NodeReport) -> &Vec<ShardId>| -> Vec<NodeId> {
+        reports.iter().filter(|(_, report)| list(report).contains(&shard)).map(|(node, _)| *node).collect()
     };
     let shard = |descriptor: ShardDescriptor| match led.get(&descriptor.id) {
         Some((leader, shard)) => PlacementShard {
@@ -107,7 +106,8 @@ pub fn shards(
             reads_per_s: shard.load.reads_per_s,
             writes_per_s: shard.load.writes_per_s,
             requests_per_s: shard.load.requests_per_s,
-            diverged: diverged(descriptor.id),
+            diverged: nodes_that_list(descriptor.id, |report| &report.diverged),
+            crowded: nodes_that_list(descriptor.id, |report| &report.crowded),
             is_automatic: !shard.is_start_fixed,
             merge_into: neighbours.get(&descriptor.id).copied(),
         },

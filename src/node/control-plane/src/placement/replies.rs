@@ -19,7 +19,27 @@ pub fn report_to_proto(cluster_report: &ClusterReport, record: &PlacementRecord)
         moving: changing.map(|shard| shard.id.0).collect(),
         shards: placed_shards(cluster_report),
         cluster_version: cluster_report.view.version.0,
+        copies: copies(cluster_report),
     }
+}
+
+fn copies(cluster_report: &ClusterReport) -> Vec<v1::ShardCopy> {
+    let mut copies: Vec<v1::ShardCopy> = Vec::new();
+    for (from, report) in &cluster_report.reports {
+        for led in &report.led {
+            copies.extend(led.copies.iter().map(|copy| v1::ShardCopy {
+                shard: led.descriptor.id.0,
+                from_node: from.0,
+                to_node: copy.to.0,
+                phase: copy.phase.to_string(),
+                copied_bytes: copy.copied_bytes,
+                total_bytes: copy.total_bytes,
+                remaining_ms: copy.remaining_ms,
+            }));
+        }
+    }
+    copies.sort_by_key(|copy| (copy.shard, copy.to_node));
+    copies
 }
 
 fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {

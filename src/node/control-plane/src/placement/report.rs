@@ -77,6 +77,7 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
                 Some(PlacementAction::Split | PlacementAction::SplitData { .. })
             ),
             failed: changes.failed(group.id()),
+            copies: group.copies(),
             last_error: changes.last_error(group.id()),
         }
     });
@@ -93,6 +94,7 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
         max_version,
         replicas,
         diverged,
+        crowded: all.iter().filter(|group| group.is_crowded()).map(|group| group.id()).collect(),
         serving,
         is_damaged,
         sizes,

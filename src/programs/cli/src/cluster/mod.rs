@@ -2,6 +2,7 @@
 
 pub mod checksum;
 pub mod compact;
+mod copies;
 pub mod init;
 pub mod local;
 pub mod placement;

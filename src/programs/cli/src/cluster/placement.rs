@@ -7,6 +7,7 @@ use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::admin;
+use crate::cluster::copies;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
@@ -90,6 +91,7 @@ pub async fn nodes(context: &CliContext) -> Result<Exit, CliError> {
         "nodes": placement.nodes.iter().map(node_json).collect::<Vec<_>>(),
         "next": placement.next.iter().map(step_json).collect::<Vec<_>>(),
         "moving": placement.moving,
+        "copies": placement.copies.iter().map(copies::to_json).collect::<Vec<_>>(),
         "cluster_version": placement.cluster_version,
     });
     context.finish(nodes_text(&placement), json)
@@ -228,7 +230,7 @@ async fn wait(
                     )));
                 }
                 bar.set_position(count.into());
-                bar.set_message("");
+                bar.set_message(copies::lines(&placement.copies));
             }
             // The leader of the system shard may be changing, so try again.
             Err(error) => {
@@ -313,6 +315,9 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
     if !placement.moving.is_empty() {
         text +=
             &format!("\n\nmoving now: replicas or leaders of shards {}", placement.moving.iter().join(", "));
+    }
+    if !placement.copies.is_empty() {
+        text += &format!("\n\ncopies:{}", copies::lines(&placement.copies));
     }
     if !placement.next.is_empty() {
         text += &format!("\n\nnext steps:\n{}", placement.next.iter().map(step_text).join("\n"));

@@ -6,6 +6,7 @@ use std::time::Instant;
 use itertools::Itertools;
 use serde_json::{Value, json};
 
+use crate::cluster::copies;
 use crate::cluster::placement::{
     POLL_INTERVAL, STUCK_TIMEOUT, change, get, print_steps, step_json, step_text,
 };
@@ -107,7 +108,7 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     let placement = get(context).await?;
     let is_changing = |shard: &PlacedShard| placement.moving.contains(&shard.id);
     if context.output == OutputFormat::Json {
-        placement.shards.iter().try_for_each(|shard| print_line(shard_json(shard, is_changing(shard))))?;
+        placement.shards.iter().try_for_each(|shard| print_line(shard_json(shard, &placement)))?;
         return Ok(Exit::Success);
     }
     let mut table =
@@ -115,7 +116,9 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     for shard in &placement.shards {
         let voters = shard.voters.iter().map(u64::to_string);
         let replicas = voters.chain(shard.learners.iter().map(|node| format!("+{node}"))).join(",");
+        let running = copies::of_shard(&placement, shard.id);
         let state = match shard {
+            _ if !running.is_empty() => running.iter().copied().map(copies::text).join("; "),
             _ if is_changing(shard) => "changing".to_owned(),
             PlacedShard { leader: 0, .. } => "no leader".to_owned(),
             PlacedShard { last_error, .. } if !last_error.is_empty() => {
@@ -131,12 +134,15 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
-fn shard_json(shard: &PlacedShard, is_changing: bool) -> Value {
+fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
+    let is_changing = placement.moving.contains(&shard.id);
+    let running: Vec<Value> =
+        copies::of_shard(placement, shard.id).into_iter().map(copies::to_json).collect();
     json!({
         "id": shard.id, "start_hex": hex::encode(&shard.start), "end_hex": shard.end.as_deref().map(hex::encode),
         "leader": (shard.leader != 0).then_some(shard.leader), "replicas": shard.voters, "learners": shard.learners,
         "size_bytes": shard.size_bytes, "requests_per_s": shard.requests_per_s, "changing": is_changing,
-        "last_error": (!shard.last_error.is_empty()).then_some(&shard.last_error),
+        "last_error": (!shard.last_error.is_empty()).then_some(&shard.last_error), "copies": running,
     })
 }
 
@@ -212,6 +218,7 @@ async fn wait(
     while last_seen.elapsed() < STUCK_TIMEOUT {
         // After an error, try again, because the leader of the system shard may be changing.
         if let Ok(placement) = get(context).await {
+            spinner.set_message(format!("{what}{}", copies::lines(copies::of_shard(&placement, step.shard))));
             let is_moving = placement.moving.contains(&step.shard);
             was_complete |= is_complete(&placement);
             if was_complete && !is_moving {
@@ -278,9 +285,10 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
                     break placement;
                 }
                 spinner.set_message(format!(
-                    "{} steps started, {} shards changing",
+                    "{} steps started, {} shards changing{}",
                     steps.len(),
-                    placement.moving.len()
+                    placement.moving.len(),
+                    copies::lines(&placement.copies)
                 ));
                 (next, last_reply) = (more, Instant::now());
             }
