@@ -239,7 +239,7 @@ impl ChangesPagePlan {
             keys.push((key, shard));
         }
         let transactions = if keys.is_empty() { Vec::new() } else { vec![(commit_ts, keys)] };
-        Ok(Self { transactions, size_bytes, through: commit_ts, rest })
+        Ok(Self { blocked_by: None, transactions, size_bytes, through: commit_ts, rest })
     }
 
     /// Whether the page has no changes.

@@ -38,7 +38,7 @@ use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
-use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId};
+use kvorum_types::{Direction, KeyRange, Lock, Result, TxnId};
 
 fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);
