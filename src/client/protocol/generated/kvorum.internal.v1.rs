@@ -159,9 +159,9 @@ pub struct SnapshotChunk {
     pub head: ::core::option::Option<SnapshotHead>,
     #[prost(message, repeated, tag = "2")]
     pub rows: ::prost::alloc::vec::Vec<SnapshotRow>,
-    /// Only in the last chunk: the checksum of all rows.
-    #[prost(fixed64, optional, tag = "3")]
-    pub end_checksum: ::core::option::Option<u64>,
+    /// Only in the last chunk of a range: the encoded `SnapshotRange`, with the digest of its rows.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub range: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotHead {
@@ -180,6 +180,9 @@ pub struct SnapshotHead {
     /// shard.
     #[prost(bytes = "bytes", tag = "6")]
     pub meta: ::prost::bytes::Bytes,
+    /// The encoded `SnapshotRequest`.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub request: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRow {
@@ -404,7 +407,7 @@ pub mod node_client {
                 .insert(GrpcMethod::new("kvorum.internal.v1.Node", "Channel"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Sends a snapshot of one group. The first chunk contains the header.
+        /// Offers a snapshot of one group, sends one of its ranges, or installs it. The first chunk contains the header.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -478,7 +481,7 @@ pub mod node_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::Frames>>,
         ) -> std::result::Result<tonic::Response<Self::ChannelStream>, tonic::Status>;
-        /// Sends a snapshot of one group. The first chunk contains the header.
+        /// Offers a snapshot of one group, sends one of its ranges, or installs it. The first chunk contains the header.
         async fn snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,

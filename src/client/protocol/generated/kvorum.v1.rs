@@ -123,7 +123,7 @@ pub struct IndexProgress {
 /// effect, except for `group_by`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexQuery {
-    /// A filter such as `country = "FR" and score >= 10`. Operators: =, !=, \<, \<=, >, >=, prefix and in (…).
+    /// A filter such as `country = "FR" and score >= 10`. Operators: =, !=, <, <=, >, >=, prefix and in (…).
     /// Values are written as in JSON.
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
@@ -767,7 +767,8 @@ pub struct SagaIdCheck {
 pub struct SagaSchedule {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// A cron expression with minute, hour, day of the month, month and day of the week, such as `30 9 * *  MON-FRI`. A field for seconds can precede the minute.
+    /// A cron expression with minute, hour, day of the month, month and day of the week, such as `30 9 * *
+    /// MON-FRI`. A field for seconds can precede the minute.
     #[prost(string, tag = "2")]
     pub cron: ::prost::alloc::string::String,
     /// An IANA time zone such as Europe/Berlin. Empty means UTC.
@@ -5406,6 +5407,31 @@ pub struct GetPlacementReply {
     /// nodes support a newer one.
     #[prost(uint32, tag = "7")]
     pub cluster_version: u32,
+    /// The copies in progress.
+    #[prost(message, repeated, tag = "8")]
+    pub copies: ::prost::alloc::vec::Vec<ShardCopy>,
+}
+/// The transfer of a shard's data to a new replica, or to one that is far behind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardCopy {
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    #[prost(uint64, tag = "2")]
+    pub from_node: u64,
+    #[prost(uint64, tag = "3")]
+    pub to_node: u64,
+    /// `waiting` for other copies, `sending`, `interrupted` or `installing`.
+    #[prost(string, tag = "4")]
+    pub phase: ::prost::alloc::string::String,
+    /// The part of `total_bytes` that the receiver has stored.
+    #[prost(uint64, tag = "5")]
+    pub copied_bytes: u64,
+    /// The approximate size on the sender's disk, without the most recent writes. 0 until the copy has begun.
+    #[prost(uint64, tag = "6")]
+    pub total_bytes: u64,
+    /// The estimated time until everything is sent, in milliseconds. It excludes the installation. Unset if unknown.
+    #[prost(uint64, optional, tag = "7")]
+    pub remaining_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacedShard {
@@ -6609,7 +6635,7 @@ pub struct ListAccessReply {
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct ChangeAccessRequest {
-    /// The name of the user or role: 1 to 64 letters, digits or characters from \_-.:@.
+    /// The name of the user or role: 1 to 64 letters, digits or characters from _-.:@.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(
