@@ -151,7 +151,9 @@ pub(super) fn next_merge<'a>(
             _ if is_urgent => Some((small, replicas::align(cluster, small, large)?)),
             _ => return None,
         };
-        let rank = (!is_urgent, copies * weight(small), left.bytes + right.bytes);
+        // Other shards can be merged while the load of the last result is measured.
+        let must_wait = copies == 0 && (left.requests_per_s.is_none() || right.requests_per_s.is_none());
+        let rank = (!is_urgent, copies * weight(small), must_wait, left.bytes + right.bytes);
         Some((rank, Merge { left, right, alignment, is_urgent }))
     });
     merges.min_by_key(|(rank, _)| *rank).map(|(_, merge)| merge)

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
 use kvorum_replica::replica::Replica;
-use kvorum_types::ShardId;
+use kvorum_types::{ShardId, Timestamp};
 
 const LOAD_PERIOD: Duration = Duration::from_secs(10);
 
@@ -30,6 +30,8 @@ struct WorkTotals {
     writes: u64,
     /// The CPU time for evaluating commands and applying log entries.
     write_time: Duration,
+    /// The timestamp of the last split or merge.
+    range_since: Timestamp,
 }
 
 #[derive(Clone)]
@@ -52,6 +54,7 @@ impl ShardLoads {
             reads: replica.recent_reads.requests(),
             writes: replica.recent_writes.requests(),
             write_time: replica.group().replica().write_timer.total(),
+            range_since: replica.group().state().range_since,
         };
         self.update(replica.group().id(), Instant::now(), totals)
     }
@@ -66,8 +69,8 @@ impl ShardLoads {
         let unknown = MeasuredLoad { measured: now, totals, load: ShardLoad::default() };
         let last = all.entry(shard).or_insert_with(|| unknown.clone());
         let period = now - last.measured;
-        if period > 2 * LOAD_PERIOD {
-            // Another node has led the shard in the meantime.
+        if period > 2 * LOAD_PERIOD || totals.range_since != last.totals.range_since {
+            // Another node has led the shard in the meantime, or the shard has other keys now.
             *last = unknown;
         } else if period >= LOAD_PERIOD {
             let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
@@ -95,7 +98,12 @@ mod tests {
     fn the_load_is_measured_over_a_period() {
         let (loads, start) = (ShardLoads::default(), Instant::now());
         let at = |s: u64, reads, writes, applied_s| {
-            let totals = WorkTotals { reads, writes, write_time: Duration::from_secs(applied_s) };
+            let totals = WorkTotals {
+                reads,
+                writes,
+                write_time: Duration::from_secs(applied_s),
+                range_since: Timestamp::ZERO,
+            };
             loads.update(ShardId(1), start + Duration::from_secs(s), totals)
         };
         assert_eq!(at(0, 1_000, 5_000, 100), ShardLoad::default());
@@ -114,5 +122,22 @@ mod tests {
         loads.forget(ShardId(1));
         assert_eq!(at(22, 3_000, 91_000, 107), ShardLoad::default());
         assert_eq!(at(3_600, 3_000, 91_000, 107), ShardLoad::default());
+    }
+
+    /// With its old load, a shard would absorb one neighbour after the other, until it had to be split again.
+    #[test]
+    fn the_load_is_measured_again_after_a_merge() {
+        let (loads, start) = (ShardLoads::default(), Instant::now());
+        let at = |s: u64, writes, merged_at| {
+            let totals = WorkTotals {
+                reads: 0,
+                writes,
+                write_time: Duration::ZERO,
+                range_since: Timestamp(merged_at),
+            };
+            loads.update(ShardId(1), start + Duration::from_secs(s), totals).requests_per_s
+        };
+        assert_eq!([at(0, 0, 1), at(10, 100, 1)], [None, Some(10)]);
+        assert_eq!([at(12, 120, 2), at(22, 320, 2)], [None, Some(20)]);
     }
 }
