@@ -80,9 +80,11 @@ impl DiskBudget {
         refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
     }
 
-    /// Returns by how much `size_bytes` exceeds the space that is left.
+    /// Returns by how much `size_bytes` exceeds the space that snapshots may use.
     pub fn excess_bytes(&self, size_bytes: u64) -> u64 {
-        self.0.lock().left_bytes.map_or(0, |left_bytes| size_bytes.saturating_sub(left_bytes))
+        let state = self.0.lock();
+        let needed_bytes = size_bytes.saturating_add(state.margin_bytes);
+        state.left_bytes.map_or(0, |left_bytes| needed_bytes.saturating_sub(left_bytes))
     }
 
     /// Takes the space for a chunk of a snapshot.
@@ -127,6 +129,14 @@ mod tests {
     fn only_uncommitted_entries_may_use_the_margin() {
         let mut state = BudgetState { left_bytes: Some(30), margin_bytes: 12, ..BudgetState::default() };
         assert_eq!([state.take(20, 20), state.take(20, 0), state.take(20, 0)], [Err(2), Ok(()), Err(10)]);
+    }
+
+    #[test]
+    fn a_snapshot_that_needs_the_margin_exceeds_the_space() {
+        let budget = DiskBudget::default();
+        budget.set(Some(100), 20);
+        assert_eq!([80, 90].map(|size_bytes| budget.excess_bytes(size_bytes)), [0, 10]);
+        budget.admit_chunk(90).expect_err("only 80 bytes fit");
     }
 
     #[test]

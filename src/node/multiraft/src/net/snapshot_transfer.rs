@@ -57,7 +57,8 @@ const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 pub(crate) enum SnapshotRequest {
     /// The reply lists the staged ranges.
     Offer,
-    /// The rows of one range follow. `remaining_bytes` estimates the disk space for this range and all later ones.
+    /// The rows of one range follow. `remaining_bytes` estimates the disk space for this range, all later ones,
+    /// and the installation.
     Range { remaining_bytes: u64 },
     /// The reply is openraft's response.
     Install(Vec<SnapshotRange>),
@@ -275,7 +276,8 @@ impl Transfer<'_> {
         start: RowPosition,
         limit: RowPosition,
     ) -> TransferResult<SnapshotRange> {
-        let remaining_bytes = self.spans.disk_bytes(&*self.engine, &start, &RowPosition::end());
+        let remaining_bytes =
+            self.spans.disk_bytes(&*self.engine, &start, &RowPosition::end()) + self.range_bytes();
         let (queue, chunks) = self.open_stream(&SnapshotRequest::Range { remaining_bytes });
         let mut reply = Box::pin(call(channel.clone(), chunks));
         let range = tokio::select! {
@@ -291,6 +293,11 @@ impl Transfer<'_> {
         Ok(range)
     }
 
+    fn range_bytes(&self) -> u64 {
+        let share_bytes = self.copy.state.lock().size_bytes / RANGES_PER_SNAPSHOT;
+        share_bytes.max(self.sender.transport.timing.snapshot_range_bytes).clamp(1, MAX_RANGE_BYTES)
+    }
+
     async fn queue_rows(
         &self,
         queue: mpsc::Sender<v1::SnapshotChunk>,
@@ -298,9 +305,7 @@ impl Transfer<'_> {
         start: RowPosition,
         limit: RowPosition,
     ) -> TransferResult<SnapshotRange> {
-        let share_bytes = self.copy.state.lock().size_bytes / RANGES_PER_SNAPSHOT;
-        let range_bytes =
-            share_bytes.max(self.sender.transport.timing.snapshot_range_bytes).clamp(1, MAX_RANGE_BYTES);
+        let range_bytes = self.range_bytes();
         let (mut end, mut hasher, mut due) = (start.clone(), RangeHasher::default(), Instant::now());
         while end < limit && hasher.size_bytes < range_bytes {
             let RowChunk { rows, size_bytes, next } =
