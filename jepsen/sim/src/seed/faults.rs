@@ -65,7 +65,11 @@ struct RareFault<'a> {
 impl RareFault<'_> {
     /// Each node gets its own steps, so that a second crash can interrupt the recovery from the first one.
     async fn crash_at_step(mut self) -> Result<String> {
-        let steps = steps::procedure_of(self.seed).steps;
+        let procedure = steps::procedure_of(self.seed);
+        if procedure.trigger == Some(Nemesis::MoveReplicas) && self.rng.random_ratio(1, 3) {
+            return self.crash_twice_in_copy().await;
+        }
+        let steps = procedure.steps;
         for machine in &self.hosts.machines {
             for step in steps::RECOVERY_STEPS {
                 if self.rng.random_ratio(1, 3) {
@@ -76,6 +80,20 @@ impl RareFault<'_> {
                 let (step, hits) = (pick(&mut self.rng, steps), pick(&mut self.rng, &[1, 1, 1, 2, 3]));
                 machine.crash_at(step, hits, pick(&mut self.rng, &CRASH_KINDS));
             }
+        }
+        self.await_crashes().await
+    }
+
+    /// Interrupts a copy, and crashes again when it continues. Independent crashes would rarely do both.
+    async fn crash_twice_in_copy(mut self) -> Result<String> {
+        // Without a confirmed range, the sender opens a new view, in which the first range has probably changed.
+        let (ranges, step) = pick(
+            &mut self.rng,
+            &[(2, "snapshot_resumed"), (2, "snapshot_range_kept"), (1, "snapshot_range_discarded")],
+        );
+        for machine in &self.hosts.machines {
+            machine.crash_at("snapshot_range_staged", ranges, pick(&mut self.rng, &CRASH_KINDS));
+            machine.crash_at(step, 1, pick(&mut self.rng, &CRASH_KINDS));
         }
         self.await_crashes().await
     }
