@@ -56,10 +56,6 @@ impl ClusterLayout {
                 .all(|shard| shard.leader.is_some() && !shard.changing && shard.learners.is_empty())
     }
 
-    pub fn has_failed_change(&self) -> bool {
-        self.shards.iter().any(|shard| shard.last_error.is_some())
-    }
-
     fn data_bytes(&self, node: u64) -> u64 {
         self.shards.iter().filter(|shard| shard.replicas.contains(&node)).map(|shard| shard.size_bytes).sum()
     }

@@ -6,7 +6,7 @@ mod rows;
 use std::time::Duration;
 
 use kvorum::Client;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::Result;
 use crate::load::{self, BenchOperation, Load};
@@ -27,10 +27,9 @@ use rows::{ExpectedRow, SteadyWriters};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Longer than the placement driver needs to measure the load of a shard that has changed.
-const QUIET_TIME: Duration = Duration::from_secs(15);
-/// Longer than the placement driver skips a shard after a failed change.
-const QUIET_TIME_AFTER_FAILURE: Duration = Duration::from_secs(25);
+/// The placement driver can have no next step for 30 seconds, before it merges new shards or balances leaders.
+const QUIET_TIME: Duration = Duration::from_secs(35);
+const COMMAND_ATTEMPTS: u32 = 10;
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let puts = options.select(Resize, GROWN, [(BenchOperation::Put, CLIENTS)]).pop();
@@ -75,9 +74,9 @@ impl ResizeRun<'_> {
         let shards = self.settle("settling").await?.shards.len();
         self.record("shards after loading", shards as f64);
         let new = ComparedCluster::kvorum("kvorum", &options.kvorum, setup).await?;
-        new.servers.pause_placement().await?;
         let turns = [(&new, Load { setup: NEW, ..puts.clone() }), (&self.cluster, puts)];
         for (cluster, _) in &turns {
+            cluster.servers.pause_placement().await?;
             load::write_all_keys(&cluster.system).await?;
             wait_until_idle(&cluster.servers).await?;
         }
@@ -93,7 +92,15 @@ impl ResizeRun<'_> {
     async fn resize_under_writes(&mut self, client: &Client, mut rows: Vec<ExpectedRow>) -> Result<()> {
         let writers = SteadyWriters::start(client);
         let layout = self.grow().await?;
-        self.interrupt_copy(&layout).await?;
+        // Nothing repeats a move that has failed, but the later steps don't depend on it.
+        let limit = self.step_timeout / 4;
+        let copied: Result<()> = timeout(limit, self.interrupt_copy(&layout))
+            .await
+            .unwrap_or_else(|_| Err(format!("a replica has not moved twice within {limit:?}").into()));
+        if let Err(error) = &copied {
+            eprintln!("continuing after an error: {error}");
+            self.resume_placement().await?;
+        }
         self.lose_node().await?;
         self.shrink().await?;
         let (written, failures) = writers.stop().await;
@@ -107,7 +114,7 @@ impl ResizeRun<'_> {
         if lost > 0 {
             return Err(format!("{lost} of {} acknowledged rows are missing or wrong", rows.len()).into());
         }
-        Ok(())
+        copied
     }
 
     async fn grow(&mut self) -> Result<ClusterLayout> {
@@ -213,11 +220,18 @@ impl ResizeRun<'_> {
         self.command("settings --max-moves 4").await
     }
 
-    /// Runs a subcommand of `kvorum cluster`.
+    /// Runs a subcommand of `kvorum cluster`. Repeats it after an error, because a leader may be changing.
     async fn command(&self, line: &str) -> Result<()> {
         eprintln!("kvorum cluster {line}");
         let line = format!("cluster {line} --deadline 60s");
         let arguments: Vec<&str> = line.split(' ').collect();
+        for _ in 1..COMMAND_ATTEMPTS {
+            match self.cluster.servers.command(&arguments).await {
+                Ok(()) => return Ok(()),
+                Err(error) => eprintln!("retrying: {error}"),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
         self.cluster.servers.command(&arguments).await
     }
 
@@ -230,8 +244,7 @@ impl ResizeRun<'_> {
             if !layout.is_quiet() || leaders != previous {
                 (changed, previous) = (Instant::now(), leaders);
             }
-            changed.elapsed()
-                >= if layout.has_failed_change() { QUIET_TIME_AFTER_FAILURE } else { QUIET_TIME }
+            changed.elapsed() >= QUIET_TIME
         })
         .await
     }
