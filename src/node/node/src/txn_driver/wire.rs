@@ -31,7 +31,7 @@ pub const CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::Txn)
 /// Sends a command that may wait for a lock. These calls have their own limit, so they can't block the calls that
 /// release locks.
 pub const WAITING_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::WaitingTxn);
-/// Sends a command that may wait for a log entry. These calls also have their own limit.
+/// Sends a command that may wait for a log entry. These calls can't block those that end the wait.
 pub const CLEANUP_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::CleanupTxn);
 
 /// A request to a shard's leader.

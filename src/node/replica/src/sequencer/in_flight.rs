@@ -162,7 +162,7 @@ impl InFlightBatch {
         };
         match response {
             Ok(ApplyResponse::Applied) => {
-                let (commands, completed) = (self.results.len(), Instant::now());
+                let (commands, completed) = (self.slot.commands, Instant::now());
                 self.slot.applied =
                     Some(LastBatch { commands, duration: completed - proposed, completed: Some(completed) });
                 guard.complete(BatchOutcome::Known);

@@ -124,7 +124,9 @@ impl WaitingCommands {
 
     /// Puts commands back that didn't fit into their batch. They come first in the next one.
     pub fn put_back(&mut self, deferred: Vec<QueuedCommand>) {
-        deferred.iter().for_each(|queued| queued.caller.claimed.store(false, Ordering::Release));
+        for queued in &deferred {
+            queued.caller.claimed.store(false, Ordering::Release);
+        }
         self.prepend(deferred);
     }
 

@@ -200,7 +200,7 @@ impl SequencerTask {
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let slot = PipelineSlot::new(&self.pipeline, results.len(), payload.as_ref().map_or(0, Bytes::len));
+        let slot = PipelineSlot::new(&self.pipeline, awaited, payload.as_ref().map_or(0, Bytes::len));
         let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
