@@ -142,10 +142,22 @@ pub struct ClosedTimestamps {
     /// Held until a leader has replied to this node's request for updates, so that it is not asked again.
     pub requests: KeyedLocks<NodeId>,
     node_wide: AtomicU64,
+    /// The number of further updates for which `node_wide` counts as used.
+    wanted_updates: AtomicU64,
     pub ages: Mutex<TimestampAges>,
 }
 
 impl ClosedTimestamps {
+    /// About a minute.
+    const UPDATES_AFTER_USE: u64 = 300;
+
+    /// Counts an update, and returns whether a read has recently used [`node_wide`](Self::node_wide).
+    pub fn begin_update(&self) -> bool {
+        self.wanted_updates
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+    }
+
     /// Raises [`node_wide`](Self::node_wide) to the lowest timestamp in `resolved`. For each replica on this
     /// node, `resolved` contains the newest timestamp at which the replica can be read without finding locks.
     pub fn update_node_wide(&self, resolved: impl Iterator<Item = Timestamp>) {
@@ -157,6 +169,7 @@ impl ClosedTimestamps {
     /// there is none yet. Bounded-staleness reads use this timestamp to read a consistent snapshot of several
     /// shards without contacting other nodes.
     pub fn node_wide(&self) -> Timestamp {
+        self.wanted_updates.store(Self::UPDATES_AFTER_USE, Ordering::Relaxed);
         Timestamp(self.node_wide.load(Ordering::Acquire))
     }
 }

@@ -82,10 +82,14 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
         let replicas: Vec<_> = member.replicas().matching(&member.multiraft().active_groups(), serves);
         every.set_period(if replicas.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL });
-        let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
-        match resolved_ts {
-            Ok(resolved_ts) => member.closed_timestamps.update_node_wide(resolved_ts.into_iter()),
-            Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
+        // A search for locks also steps over all that were released since the last compaction.
+        let is_unlocked = |replica: &Arc<Replica>| replica.group().state().counts.locks == 0;
+        if member.closed_timestamps.begin_update() || replicas.iter().all(is_unlocked) {
+            let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
+            match resolved_ts {
+                Ok(resolved_ts) => member.closed_timestamps.update_node_wide(resolved_ts.into_iter()),
+                Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
+            }
         }
         member.health.refresh();
         let mut shards_by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();

@@ -23,21 +23,24 @@ const RECOUNT_TIME: Duration = Duration::from_secs(600);
 
 /// See [`kvorum_etcd::EtcdNode::stale_timestamp`].
 pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<Timestamp> {
-    let (mut oldest, mut is_stale) = (Timestamp::MAX, false);
+    let (mut found, mut is_stale) = (Vec::new(), false);
     for range in stored.iter().map(keyspace::user_range) {
         let mut missing = Some(range.start.clone());
         while let Some(key) = missing {
             let replica = replicas.containing(&key)?;
             let shard = Some(replica.group().state().descriptor.range.clone())
                 .filter(|shard| shard.contains(&key))?;
-            let at = replica.resolved_ts().ok()?;
-            oldest = oldest.min(at);
             // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
             is_stale |= replica.age_ms(replica.closed_ts()).is_none_or(|age_ms| age_ms > STALE_MS);
             missing = shard.end.filter(|end| range.contains(end));
+            found.push(replica);
         }
     }
-    (is_stale && oldest > Timestamp::ZERO).then_some(oldest)
+    if !is_stale {
+        return None;
+    }
+    let resolved: Result<Vec<_>> = found.iter().map(|replica| replica.resolved_ts()).collect();
+    resolved.ok()?.into_iter().min().filter(|oldest| *oldest > Timestamp::ZERO)
 }
 
 /// The total number of a shard's changes at the last check, and at the last count.
