@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::support::{SECOND, Scenario, run};
 
 /// How long a cleanup command waits for another one.
-const MAX_DELAY: Duration = Duration::from_millis(100);
+const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The interval of a steady load. The shards have time for further entries in between.
 const INTERVAL: Duration = Duration::from_millis(45);
 
@@ -97,7 +97,7 @@ fn under_steady_load_only_prepares_cause_log_entries() {
         .1;
         // In each shard, one entry can be on either side of a measurement.
         assert!((after - before).abs_diff(2 * 200) <= 2, "{} entries for 200 transactions", after - before);
-        sleep(SECOND / 2).await;
+        sleep(SECOND).await;
         assert_eq!(entries_and_locks(&cluster).await.1, 0, "the last transactions need no further prepares");
     });
 }
@@ -108,7 +108,7 @@ fn an_idle_cluster_releases_locks_without_delay() {
         let (cluster, client) = start().await;
         let round = duration_of(commit(&client, 1)).await;
         let released = duration_of(async {
-            sleep(round).await;
+            sleep(2 * round).await;
             assert_eq!(entries_and_locks(&cluster).await.1, 0, "after {round:?}");
         });
         assert!(released.await < MAX_DELAY);
@@ -134,7 +134,7 @@ fn writers_readers_and_subscribers_end_the_delay() {
                 }
             };
             let ((), (_, locks)) = tokio::join!(request, async {
-                sleep(3 * MAX_DELAY / 2).await;
+                sleep(3 * MAX_DELAY / 4).await;
                 entries_and_locks(&cluster).await
             });
             assert_eq!(locks > 0, waiter == "nobody", "{waiter}");

@@ -165,7 +165,7 @@ impl Replica {
     }
 
     /// Like [`execute_txn`](Self::execute_txn), for a command that follows the acknowledgement of a commit. It may wait
-    /// up to 100 ms for the log entry of another command.
+    /// up to 250 ms for the log entry of another command.
     pub async fn execute_cleanup(
         &self,
         txn: TxnId,

@@ -27,7 +27,7 @@ use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Result, TxnComma
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for the three deferred commands of a transaction.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
 

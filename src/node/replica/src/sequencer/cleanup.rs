@@ -20,7 +20,7 @@ use super::queue::{MAX_BATCH_COMMANDS, QueuedCommand};
 use kvorum_types::TxnId;
 
 /// How long a command waits for another one. A lock waits for two commands in a row, and must not expire meanwhile.
-pub const MAX_DELAY: Duration = Duration::from_millis(100);
+pub const MAX_DELAY: Duration = Duration::from_millis(250);
 /// A shard is busy if its last batches, this many, began at an average interval of at most half of [`MAX_DELAY`].
 const RECENT_BATCHES: usize = 8;
 /// A transaction can be expedited before its command arrives. A shard remembers this many.
