@@ -87,6 +87,10 @@ pub struct BenchOptions {
     /// The nodes and shards of the clusters in the section `scale`.
     #[arg(long, value_name = "NxS,...", value_delimiter = ',', default_value = "3x1,3x3,3x64,9x9", value_parser = parse_shape)]
     pub shapes: Vec<Shape>,
+    /// In the section `scale`, delay each round trip to a node by this time. This also applies to kvorum's clients.
+    #[arg(long, value_name = "MS", conflicts_with_all = ["gate", "targets"],
+        value_parser = value_parser!(u64).range(1..=100))]
+    round_trip_ms: Option<u64>,
     /// The number of connections from independent clients to a node.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u16).range(1..=256))]
     pub connections: u16,
@@ -108,6 +112,10 @@ impl BenchOptions {
 
     pub fn length(&self) -> Duration {
         Duration::from_secs(self.seconds.unwrap_or(if self.quick { 2 } else { 4 }))
+    }
+
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.round_trip_ms.map(Duration::from_millis)
     }
 
     pub fn growth_keys(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::clients::measure;
 use crate::costs::NodeCounters;
-use crate::load::BenchOperation::{Put, Scan, TxnOneShard, TxnTwoShards};
+use crate::load::BenchOperation::{Get, Put, Scan, TxnOneShard, TxnTwoShards};
 use crate::load::{self, Load};
 use crate::metrics::EVEN_RATE;
 use crate::options::BenchSection::Scale;
@@ -29,13 +29,13 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         // etcd has no shards, so its results for this shape are the reference for all shapes with three nodes.
         let etcd = only(&|load| (shape.nodes, shape.shards) == (3, 1) && load.operation != Scan);
         if !loads.is_empty() {
-            clusters.push((start("kvorum", &options.kvorum, shape).await?, loads));
+            clusters.push((start("kvorum", &options.kvorum, shape, options).await?, loads));
         }
         if let Some(program) = options.scale_baseline.as_ref().filter(|_| !baseline.is_empty()) {
-            clusters.push((start("baseline", program, shape).await?, baseline));
+            clusters.push((start("baseline", program, shape, options).await?, baseline));
         }
         if !etcd.is_empty() {
-            let servers = Servers::etcd(&options.etcd, None).await?;
+            let servers = Servers::etcd(&options.etcd, options.round_trip()).await?;
             clusters.push((ComparedCluster::etcd_api("etcd", servers).await?, etcd));
         }
     }
@@ -71,14 +71,24 @@ fn loads_of(Shape { nodes, shards }: Shape, options: &BenchOptions) -> Vec<Load>
         loads.extend(options.select(Scale, name, [(Put, 4096), (transaction, 1024)]));
     }
     if (nodes, shards) == (3, 1) {
+        loads.extend(
+            options.select(Scale, independent, [(Get, 256)]).into_iter().map(at_rate(Arrivals::Poisson)),
+        );
         loads.extend(options.select(Scale, name, [(Scan, 64)]));
         loads.extend(options.select(Scale, EVEN_RATE, [(Put, 256)]).into_iter().map(at_rate(Arrivals::Even)));
     }
     loads
 }
 
-async fn start(name: &'static str, program: &Path, shape: Shape) -> Result<ComparedCluster> {
-    let cluster = ComparedCluster::kvorum(name, program, ServerSetup::new(shape.nodes, shape.shards)).await?;
+async fn start(
+    name: &'static str,
+    program: &Path,
+    shape: Shape,
+    options: &BenchOptions,
+) -> Result<ComparedCluster> {
+    let setup =
+        ServerSetup { round_trip: options.round_trip(), ..ServerSetup::new(shape.nodes, shape.shards) };
+    let cluster = ComparedCluster::kvorum(name, program, setup).await?;
     // A new cluster assigns its leaders to the nodes in turn, so it needs no time to balance them.
     cluster.servers.pause_placement().await?;
     let leaders = cluster.servers.leaders().await?;
