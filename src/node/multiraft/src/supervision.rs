@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::DropGuard;
 
 use super::core::RaftCore;
@@ -89,16 +89,30 @@ async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
 /// Publishes the leadership until the core stops, and returns why it stopped.
 async fn watch_core(group: &Group, core: &RaftCore) -> String {
     let mut metrics = core.metrics.clone();
+    let mut server_metrics = core.raft.server_metrics();
     let mut next_note = Instant::now();
     loop {
-        let leadership = Leadership::of(&metrics.borrow_and_update());
+        let (leadership, (state, vote, leader)) = {
+            let metrics = metrics.borrow_and_update();
+            (Leadership::of(&metrics), (metrics.state, metrics.vote, metrics.current_leader))
+        };
         if let Leadership::Stopped { fault } = leadership {
             return fault;
         }
         if leadership.token().is_some() && Instant::now() >= next_note && group.note_commit() {
             next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
         }
+        let leads = leadership.token().is_some();
         group.publish(leadership);
+        // The full metrics change several times for each entry, so ignore them while the role stays the same. If the
+        // core ends, both channels are closed.
+        let new_role = server_metrics
+            .wait_until(|new| (new.state, new.vote, new.current_leader) != (state, vote, leader));
+        if !state.is_leader() {
+            new_role.await.ok();
+        } else if leads && Instant::now() < next_note {
+            timeout_at(next_note, new_role).await.ok();
+        }
         if metrics.changed().await.is_err() {
             return "the Raft core ended without an error, probably because of a panic".to_string();
         }
