@@ -24,7 +24,7 @@ fn change<T>(event: &str, path: &Path, act: impl FnOnce(&mut MachineDisk) -> io:
 impl FileSystem for SimulatedFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         let inode = match mode {
-            OpenMode::Read | OpenMode::Write | OpenMode::Direct => find(path)?,
+            OpenMode::Read | OpenMode::Write => find(path)?,
             OpenMode::Create | OpenMode::Truncate => {
                 change("create", path, |disk| disk.get_or_create(path, DiskInode::File(Arc::default())))?
             }

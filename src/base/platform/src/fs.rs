@@ -1,10 +1,9 @@
 //! The files of a data directory. Methods without a comment behave like those in `std::fs`.
 
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::{Simulator, simulator};
@@ -13,9 +12,6 @@ use crate::{Simulator, simulator};
 pub fn file_system() -> &'static dyn FileSystem {
     simulator().map_or(&RealFileSystem as &dyn FileSystem, Simulator::file_system)
 }
-
-/// With [`OpenMode::Direct`], the offset, the size and the memory address of each access must be multiples of this.
-pub const DIRECT_BLOCK_BYTES: usize = 4096;
 
 /// How a file is opened. All modes allow reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,9 +23,6 @@ pub enum OpenMode {
     Create,
     /// Creates the file, or empties it.
     Truncate,
-    /// Like `Write`, but bypasses the page cache (*direct I/O*). Writes still need a sync. If the file system doesn't
-    /// support this, opening or writing fails with `InvalidInput`.
-    Direct,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,13 +70,7 @@ struct RealFileSystem;
 
 impl FileSystem for RealFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
-        let flags = match mode {
-            #[cfg(target_os = "linux")]
-            OpenMode::Direct => OFlags::DIRECT,
-            _ => OFlags::empty(),
-        };
         fs::OpenOptions::new()
-            .custom_flags(flags.bits().cast_signed())
             .read(true)
             .write(mode != OpenMode::Read)
             .create(matches!(mode, OpenMode::Create | OpenMode::Truncate))

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::appender::FileAppender;
 use crate::record::RecordPosition;
 use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
 use kvorum_platform::reached;
@@ -59,10 +59,9 @@ pub trait SegmentDirectory: Send + Sync + 'static {
 pub trait SegmentFile: Send + Sync {
     fn length(&self) -> Result<u64>;
 
-    /// May also [pad](Self::pad) the file to the end of a block.
     fn append(&self, bytes: &[u8]) -> Result<()>;
 
-    /// Writes about `size_bytes` zeros after the appended bytes, if there is space. Later appends overwrite them.
+    /// Writes `size_bytes` zeros after the appended bytes, if there is space. Later appends overwrite them.
     fn pad(&self, _size_bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -218,15 +217,15 @@ impl SegmentDirectory for DiskSegments {
 }
 
 struct DiskSegment {
-    /// Reads use the page cache, because they need its read-ahead. A direct write removes its blocks from this cache.
     file: FileHandle,
     path: PathBuf,
-    appender: Mutex<FileAppender>,
+    /// Where the next bytes are appended.
+    end: AtomicU64,
 }
 
 impl DiskSegment {
     fn ending_at(end: u64, file: FileHandle, path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { file, path, appender: Mutex::new(FileAppender::new(end)) })
+        Arc::new(Self { file, path, end: AtomicU64::new(end) })
     }
 }
 
@@ -236,12 +235,12 @@ impl SegmentFile for DiskSegment {
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
-        let open_direct = || file_system().open(&self.path, OpenMode::Direct);
-        self.appender.lock().append(&self.file, open_direct, bytes).map_err(io_error("write", &self.path))
+        let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.file.write_all_at(bytes, offset).map_err(io_error("write", &self.path))
     }
 
     fn pad(&self, size_bytes: u64) -> Result<()> {
-        match self.appender.lock().pad(&self.file, size_bytes as usize) {
+        match self.file.write_all_at(&vec![0; size_bytes as usize], self.end.load(Ordering::Relaxed)) {
             // The remaining space may still be enough for the records.
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
             written => written.map_err(io_error("write", &self.path)),
@@ -249,7 +248,7 @@ impl SegmentFile for DiskSegment {
     }
 
     fn trim(&self) -> Result<()> {
-        self.file.set_len(self.appender.lock().close()).map_err(io_error("truncate", &self.path))
+        self.file.set_len(self.end.load(Ordering::Relaxed)).map_err(io_error("truncate", &self.path))
     }
 
     fn sync(&self) -> Result<()> {

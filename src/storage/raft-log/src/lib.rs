@@ -24,7 +24,6 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod appender;
 pub mod entry;
 mod files;
 mod index;
@@ -46,7 +45,6 @@ pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
-use kvorum_platform::fs::DIRECT_BLOCK_BYTES;
 use kvorum_platform::{reached, tunable};
 use kvorum_types::{Error, Result, ShardId};
 
@@ -305,8 +303,7 @@ impl SegmentLog {
             reached("log_appended");
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
-            // An append fills the rest of its last block with zeros.
-            if tail.length.next_multiple_of(DIRECT_BLOCK_BYTES as u64) > tail.file_bytes {
+            if tail.length > tail.file_bytes {
                 self.grow(tail, bytes)?;
             }
         }

@@ -369,7 +369,6 @@ fn the_format_of_records_is_unchanged() {
 
 #[test]
 fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
-    // Most records must be larger than a block. Smaller ones rarely change the size of any file.
     const SEGMENT_BYTES: u64 = 200_000;
     const LIMIT_BYTES: u64 = 8 * SEGMENT_BYTES;
     let dir = tempfile::tempdir().expect("a directory");
