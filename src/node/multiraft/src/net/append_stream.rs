@@ -3,7 +3,7 @@
 //! openraft produces a stream of append requests and expects the responses in order. If the commit index advances and
 //! there are no new entries, it produces a request without entries (a commit-only request).
 //!
-//! [`AppendWindow`] holds such a request [for a short time](super::send_times). Under write load, the next request with
+//! [`AppendWindow`] holds such a request for a short time. Under write load, the next request with
 //! entries also carries the commit index, which saves two messages per entry and follower:
 //!
 //! ```text
@@ -19,7 +19,7 @@ use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::send_times::{LogPositions, SentEntries, SentPosition};
 use crate::TypeConfig;
@@ -31,6 +31,8 @@ use kvorum_types::{NodeId, codec};
 
 /// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
 const WINDOW_BYTES: usize = 8 * 1024 * 1024;
+/// How long to hold a commit-only request. This delays only follower reads that need the newly committed entry.
+const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 pub(crate) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
@@ -178,7 +180,7 @@ where
                         window.held.take()
                     }
                 },
-                () = positions.end_of_hold(held_since, window.sent), if window.held.is_some() => window.held.take(),
+                () = sleep_until(held_since + COMMIT_HOLD), if window.held.is_some() => window.held.take(),
                 () = timer.expired(), if !window.in_flight.is_empty() => {
                     yield Err(unreachable(format!("no response to an append request within {stall:?}")));
                     return;

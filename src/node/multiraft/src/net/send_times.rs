@@ -16,18 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::active_followers::ActiveFollowers;
 use crate::ApplyProgress;
 use kvorum_raft_log::entry::LogId;
 use kvorum_types::NodeId;
 
-/// How long to hold a request that only advances the commit index, so that the next request with entries can
-/// replace it. This delays only follower reads that need the newly committed entry.
-const COMMIT_HOLD: Duration = Duration::from_millis(2);
-/// How long to hold entries and commits that nobody needs. The entries of a shard with busy workers are several
-/// milliseconds apart.
+/// How long to hold entries that nobody needs. The entries of a shard with busy workers are several milliseconds apart.
 const UNNEEDED_HOLD: Duration = Duration::from_millis(40);
 /// If the other replicas need longer than this for a small entry, a spare follower gets it, too.
 const HEDGE_DELAY: Duration = Duration::from_millis(5);
@@ -119,15 +115,6 @@ impl LogPositions {
             () = sleep_until(limits.due) => {}
         }
     }
-
-    /// Waits until a commit-only request must be sent.
-    pub(super) async fn end_of_hold(&self, held_since: Instant, sent: SentPosition) {
-        let mut needed_index = self.needed_index.clone();
-        let needed = needed_index.wait_for(|needed| *needed > sent.commit_index);
-        if timeout_at(held_since + UNNEEDED_HOLD, needed).await.is_ok() {
-            sleep_until(held_since + COMMIT_HOLD).await;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -180,15 +167,6 @@ mod tests {
             positions.end_of_batch(SpareLimits::new(entry_kib * 1024), SENT).await;
             let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
             assert_eq!(actual, (expected_ms, stays_active), "{last}, {applied}, {needed}, {entry_kib} KiB");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_commit_is_held_longer_unless_a_reader_needs_it() {
-        for (needed, expected) in [(9, UNNEEDED_HOLD), (10, COMMIT_HOLD)] {
-            let ((positions, _senders), began) = (positions(10, 10, needed), Instant::now());
-            positions.end_of_hold(began, SENT).await;
-            assert_eq!(began.elapsed(), expected);
         }
     }
 }
