@@ -108,7 +108,7 @@ impl Replica {
         Ok(index)
     }
 
-    /// Tells the leader that this follower has subscribers, so that the leader doesn't delay the changes of a busy shard.
+    /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.
     pub(crate) fn announce_subscribers(&self) {
         let (shard, applied_index) = (self.group.id(), self.group.applied_index());
         let Some(leader) = self.group.leadership().other_leader() else { return };

@@ -1,7 +1,7 @@
 //! The last log entry for which readers on followers may be waiting.
 //!
 //! A leader may delay its messages about later entries. These contain, for example, the rows of sagas, workflows and
-//! indexes, which have no changelog and therefore no subscribers. They also contain the changes of a busy shard, unless a
+//! indexes, which have no changelog and therefore no subscribers. They also contain changes to the keys of users, unless a
 //! follower has recently asked for a read index. A follower with subscribers asks regularly. All this affects only latency:
 //! every read checks that its replica has the entries that it needs.
 
@@ -11,10 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::records::AppliedRecord;
-use kvorum_types::NodeId;
+use kvorum_types::{NodeId, ShardId};
 
-/// A shard counts as busy while it applies at least this many changes at once.
-const BUSY_CHANGES: u64 = 16;
 /// After a follower has asked for a read index, the changes in this many further entries are needed.
 const READER_ENTRIES: u64 = 256;
 
@@ -53,9 +51,10 @@ impl NeededIndex {
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
     pub(super) fn note_applied(&self, before: &AppliedRecord, after: &AppliedRecord) {
         let (old, new) = (&before.state, &after.state);
-        let can_wait = new.changes.entries >= old.changes.entries + BUSY_CHANGES
-            && after.index() > self.readers_until.load(Ordering::Relaxed);
-        let is_visible = (old.changes != new.changes && !can_wait)
+        // Each node reads its own replica of the system shard.
+        let has_readers = new.descriptor.id == ShardId::SYSTEM
+            || after.index() <= self.readers_until.load(Ordering::Relaxed);
+        let is_visible = (old.changes != new.changes && has_readers)
             || old.counts.locks != new.counts.locks
             || old.descriptor != new.descriptor
             || before.membership != after.membership;
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
     use crate::LogId;
     use kvorum_raft_log::entry::LeaderId;
-    use kvorum_types::{ShardId, Timestamp};
+    use kvorum_types::Timestamp;
 
     fn is_needed(needed: &NeededIndex, index: u64, changes: u64) -> bool {
         let before = AppliedRecord::empty(ShardId(1));
@@ -90,12 +89,12 @@ mod tests {
     }
 
     #[test]
-    fn the_changes_of_a_busy_shard_are_needed_only_soon_after_a_follower_has_read() {
+    fn changes_are_needed_only_soon_after_a_follower_has_read() {
         let needed = NeededIndex::default();
-        let entries = [(1, 0), (2, 15), (3, 16)];
-        assert_eq!(entries.map(|(index, changes)| is_needed(&needed, index, changes)), [false, true, false]);
-        needed.note_reader(3);
-        assert_eq!([4, 259, 260].map(|index| is_needed(&needed, index, 16)), [true, true, false]);
+        assert!(!is_needed(&needed, 2, 1));
+        needed.note_reader(2);
+        assert!(!is_needed(&needed, 3, 0));
+        assert_eq!([4, 258, 259].map(|index| is_needed(&needed, index, 1)), [true, true, false]);
     }
 
     #[test]
