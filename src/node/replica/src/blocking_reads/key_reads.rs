@@ -2,16 +2,10 @@
 //!
 //! A get first reads only from memory, on the thread of its request. If its row is missing there, the get is *cold*, and is
 //! repeated on a thread for blocking work. A switch of threads costs more than a read from the operating system's cache, so
-//! cold gets that arrive together share a switch. More threads than cores help only while reads wait for the disk:
-//!
-//! ```text
-//! 128 cold gets, recent reads were slow  ──▶ 8 threads with 16 gets each
-//! 128 cold gets, recent reads were fast  ──▶ 1 thread for each worker of the runtime, up to 8
-//! ```
+//! cold gets that arrive together share a switch. For example, 128 cold gets run on 8 threads with 16 gets each.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::FutureExt;
 use futures::future::join_all;
@@ -35,8 +29,6 @@ const MISSES_PER_HIT: usize = 4;
 const THREADS_PER_BURST: usize = 8;
 /// The gets of a thread wait for each other, so their number is limited.
 const MAX_GROUP_GETS: usize = 128;
-/// A read from the operating system's cache is faster than this, and a read from a disk is slower.
-const SLOW_READ: Duration = Duration::from_micros(100);
 
 /// A get reserves memory only after it has its value. Until then, a cold get holds a slot, and a further one for each
 /// [`SLOT_BYTES`] of its value.
@@ -66,23 +58,13 @@ pub struct KeyReads {
     misses: AtomicUsize,
     /// The number of gets that have arrived while `misses` was at its limit.
     skipped: AtomicUsize,
-    /// Whether the last group of cold gets needed less than [`SLOW_READ`] for each.
-    is_fast: AtomicBool,
 }
 
 impl Default for KeyReads {
     fn default() -> Self {
-        let (queue, misses, skipped, is_fast) = Default::default();
+        let (queue, misses, skipped) = Default::default();
         let slots = Arc::new(Semaphore::new(SLOTS));
-        Self {
-            runtime: Handle::current(),
-            limits: ReadLimits::default(),
-            queue,
-            slots,
-            misses,
-            skipped,
-            is_fast,
-        }
+        Self { runtime: Handle::current(), limits: ReadLimits::default(), queue, slots, misses, skipped }
     }
 }
 
@@ -163,31 +145,21 @@ impl KeyReads {
     async fn run_queued(self: Arc<Self>) {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
         let count = gets.len();
-        let per_thread = MAX_GROUP_GETS.min(count.div_ceil(self.threads_per_burst()));
+        let per_thread = MAX_GROUP_GETS.min(count.div_ceil(THREADS_PER_BURST));
         let groups = (0..count).step_by(per_thread).map(|_| gets.by_ref().take(per_thread).collect());
         join_all(groups.map(|gets| self.run_group(gets))).await;
-    }
-
-    fn threads_per_burst(&self) -> usize {
-        if self.is_fast.load(Ordering::Relaxed) {
-            THREADS_PER_BURST.min(self.runtime.metrics().num_workers())
-        } else {
-            THREADS_PER_BURST
-        }
     }
 
     /// Wakes the callers together, so that their replies can share a message.
     async fn run_group(&self, gets: Vec<ColdGet>) {
         let read = || {
-            let began = Instant::now();
             let (keys, reads): (Vec<_>, Vec<_>) = gets.into_iter().unzip();
             let views = ReadViews::shared(keys.iter().flatten());
             let replies: Vec<_> = reads.into_iter().map(|read| read(&views)).collect();
-            Ok((replies, began.elapsed()))
+            Ok(replies)
         };
         // After an error, the callers see that their channels are closed.
-        let Ok((replies, took)) = self.limits.cold_gets.run(read).await else { return };
-        self.is_fast.store(took < SLOW_READ * replies.len() as u32, Ordering::Relaxed);
+        let Ok(replies) = self.limits.cold_gets.run(read).await else { return };
         for reply in replies {
             reply();
         }
@@ -228,19 +200,6 @@ mod tests {
             "{threads:?}"
         );
         assert_eq!(reads.slots.available_permits(), SLOTS);
-    }
-
-    #[tokio::test]
-    async fn fast_reads_share_a_thread_until_one_is_slow() {
-        let reads = Arc::new(KeyReads { is_fast: true.into(), ..KeyReads::default() });
-        let slow_read = |_: &ReadViews<'_>| {
-            thread::sleep(SLOW_READ);
-            Ok(thread::current().id())
-        };
-        let gets = (0..16).map(|_| reads.get_cold(None, |_| 0, slow_read));
-        let mut threads = join_all(gets).await;
-        threads.dedup();
-        assert_eq!((threads.len(), reads.threads_per_burst()), (1, THREADS_PER_BURST));
     }
 
     #[tokio::test]
