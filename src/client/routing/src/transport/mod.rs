@@ -1,6 +1,5 @@
 //! The connections to the nodes.
 
-mod burst;
 pub mod credentials;
 pub mod dialer;
 pub mod link;

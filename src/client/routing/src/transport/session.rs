@@ -11,7 +11,7 @@
 //! with every failure. Until then, calls fail immediately.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -27,12 +27,10 @@ use tonic::codegen::http::Response;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::transport::burst::{ReplyWaitGroup, WaitGroupGuard};
 use crate::transport::credentials::BearerToken;
 use crate::transport::link::{AttemptDeadline, Link, LinkError, NodeAddress};
 use crate::transport::routes::{CONNECT_TIMEOUT, NodeRoutes};
 use kvorum_pacing::Backoff;
-use kvorum_protocol::batching::YieldNow;
 use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
@@ -43,8 +41,6 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 const QUEUE_CALLS: usize = 1024;
 /// The number of requests after which a message is full and is sent.
 const MESSAGE_CALLS: usize = 128;
-/// This many callers form a group of their own. The node works on their calls while the next group handles its replies.
-const GROUP_CALLS: usize = 64;
 /// The size in bytes after which a message is full and is sent.
 const MESSAGE_BYTES: usize = 256 * 1024;
 /// The maximum size of a request. When the request is added to a message, the message can already contain
@@ -251,7 +247,7 @@ struct GrpcSession {
     is_relayed: bool,
 }
 
-type ReplySender = oneshot::Sender<(Result<Reply, LinkError>, Option<WaitGroupGuard>)>;
+type ReplySender = oneshot::Sender<Result<Reply, LinkError>>;
 
 struct QueuedCall {
     call: u64,
@@ -278,9 +274,6 @@ struct SentCalls {
     /// The client chooses the call numbers itself, so their hash needs no secret key.
     replies_by_call: Mutex<Option<HashMap<u64, ReplySender, foldhash::fast::FixedState>>>,
     next: AtomicU64,
-    /// The number of calls that have not returned yet, including those whose reply has arrived.
-    callers: AtomicUsize,
-    bursts: ReplyWaitGroup,
     /// When the stream has last received data, which may be only a part of a message.
     received_at: Mutex<Option<Instant>>,
 }
@@ -306,7 +299,6 @@ impl GrpcSession {
         let (reply_sender, mut reply_receiver) = oneshot::channel();
         let call = self.calls.next.fetch_add(1, Ordering::Relaxed);
         let send_or_cancel = Arc::new(OnceFlag::default());
-        self.calls.callers.fetch_add(1, Ordering::Relaxed);
         let mut guard = CancelOnDrop {
             calls: &self.calls,
             call,
@@ -323,7 +315,7 @@ impl GrpcSession {
             }
         };
         match reply {
-            Ok(Ok((result, _))) => {
+            Ok(Ok(result)) => {
                 guard.has_result = true;
                 result
             }
@@ -335,7 +327,7 @@ impl GrpcSession {
             }
             // The reply may have arrived just before the timeout.
             Err(_) => match reply_receiver.try_recv() {
-                Ok((result, _)) => result,
+                Ok(result) => result,
                 Err(_) => Err(LinkError::Unknown("no reply within the deadline".into())),
             },
         }
@@ -353,7 +345,6 @@ struct CancelOnDrop<'a> {
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        self.calls.callers.fetch_sub(1, Ordering::Relaxed);
         if !self.has_result
             && !self.send_or_cancel.acquire()
             && let Some(senders) = self.calls.replies_by_call.lock().as_mut()
@@ -374,13 +365,7 @@ fn messages(
         let mut bytes = 0;
         while requests.is_empty() {
             let first = queue.recv().await?;
-            calls.bursts.wait_for_callers().await;
             calls.add_to_message(first, &mut requests, &mut bytes);
-            // Callers that got their replies together often make their next calls together.
-            let expected = GROUP_CALLS.min(calls.callers.load(Ordering::Relaxed));
-            if !requests.is_empty() && queue.len() + 1 < expected {
-                YieldNow::default().await;
-            }
             requests.reserve(queue.len().min(MESSAGE_CALLS));
             while requests.len() < MESSAGE_CALLS
                 && bytes < MESSAGE_BYTES
@@ -396,13 +381,7 @@ fn messages(
 impl SentCalls {
     fn new() -> Self {
         let replies_by_call = Mutex::new(Some(HashMap::default()));
-        Self {
-            replies_by_call,
-            next: AtomicU64::new(1),
-            callers: AtomicUsize::new(0),
-            bursts: ReplyWaitGroup::default(),
-            received_at: Mutex::default(),
-        }
+        Self { replies_by_call, next: AtomicU64::new(1), received_at: Mutex::default() }
     }
 
     fn observe(self: Arc<Self>, replies: Body) -> Body {
@@ -432,7 +411,7 @@ impl SentCalls {
                  done: send fewer keys or smaller values at once"
             ));
             // Sending fails only if the caller no longer waits.
-            let _ = queued.reply_sender.send((Ok(Reply::Error(convert::error_to_proto(&error))), None));
+            let _ = queued.reply_sender.send(Ok(Reply::Error(convert::error_to_proto(&error))));
             return;
         }
         match self.replies_by_call.lock().as_mut() {
@@ -443,26 +422,14 @@ impl SentCalls {
         requests.push(request);
     }
 
-    /// Delivers the replies of a message. Yields after a whole group, so that it doesn't merge with the next one.
-    async fn resolve_all(&self, replies: Vec<v1::SessionReply>) {
-        let (burst, is_group) = (self.bursts.begin(replies.len()), replies.len() >= GROUP_CALLS);
-        for reply in replies {
-            self.resolve(reply.call, reply.reply, burst.clone());
-        }
-        drop(burst);
-        if is_group {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    fn resolve(&self, call: u64, reply: Option<Reply>, burst: Option<WaitGroupGuard>) {
+    fn resolve(&self, call: u64, reply: Option<Reply>) {
         let reply_sender = self.replies_by_call.lock().as_mut().and_then(|senders| senders.remove(&call));
         // If the caller has stopped waiting for the reply, its sender was removed.
         let Some(reply_sender) = reply_sender else { return };
         let result = reply.ok_or_else(|| {
             LinkError::Unknown("the node sent a type of reply that this version does not know".into())
         });
-        let _gone = reply_sender.send((result, burst));
+        let _gone = reply_sender.send(result);
     }
 }
 
@@ -485,7 +452,9 @@ impl ReplyReader {
                     {
                         core.state.lock().failures = 0;
                     }
-                    self.calls.resolve_all(message.replies).await;
+                    for reply in message.replies {
+                        self.calls.resolve(reply.call, reply.reply);
+                    }
                 }
                 Ok(None) => break "the node ended the session".into(),
                 Err(status) => break format!("the stream broke: {}", error_chain(&status)).into(),
@@ -508,7 +477,7 @@ impl Drop for ReplyReader {
             }
         }
         for (_, reply_sender) in senders.into_iter().flatten() {
-            let _gone = reply_sender.send((Err(LinkError::Unknown(self.reason.to_string())), None));
+            let _gone = reply_sender.send(Err(LinkError::Unknown(self.reason.to_string())));
         }
     }
 }

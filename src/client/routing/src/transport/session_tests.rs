@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures::{StreamExt, poll};
 
 use super::*;
-use crate::transport::burst::{MAX_WAIT, MIN_REPLIES};
 
 type Outgoing = std::pin::Pin<Box<dyn Stream<Item = v1::SessionRequests> + Send>>;
 
@@ -110,7 +109,7 @@ async fn calls_cancelled_after_sending_leave_nothing_behind() {
     drop(dropped);
     assert_eq!(sent_calls(&session), 0);
     // A late reply is ignored.
-    session.calls.resolve(call, Some(Reply::Empty(v1::EmptyReply {})), None);
+    session.calls.resolve(call, Some(Reply::Empty(v1::EmptyReply {})));
 }
 
 #[tokio::test]
@@ -149,7 +148,7 @@ async fn replies_may_arrive_in_any_order() {
     let sent = outgoing.next().await.expect("open").requests;
     for request in sent.iter().rev() {
         let ts = v1::TimestampReply { ts: request.call };
-        session.calls.resolve(request.call, Some(Reply::Timestamp(ts)), None);
+        session.calls.resolve(request.call, Some(Reply::Timestamp(ts)));
     }
     for (call, request) in calls.into_iter().zip(sent) {
         assert_eq!(call.await, Ok(Reply::Timestamp(v1::TimestampReply { ts: request.call })));
@@ -162,7 +161,7 @@ async fn an_unknown_type_of_reply_means_an_unknown_outcome() {
     let mut call = begin(&session, 1);
     assert!(poll!(&mut call).is_pending());
     let sent = outgoing.next().await.expect("open").requests[0].call;
-    session.calls.resolve(sent, None, None);
+    session.calls.resolve(sent, None);
     assert!(matches!(call.await, Err(LinkError::Unknown(_))));
 }
 
@@ -181,80 +180,4 @@ async fn unreachable_nodes_are_not_dialled_for_every_call() {
     let second = link.call(request(1), far().into()).await.expect_err("gone");
     assert_eq!(second, LinkError::NotSent("remembered".into()));
     assert!(core.state.lock().failures >= 1);
-}
-
-#[tokio::test]
-async fn callers_that_got_their_replies_together_share_the_next_message() {
-    let (session, mut outgoing) = session();
-    let (mut first, mut second) = (begin(&session, 1), begin(&session, 1));
-    assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
-    let message = outgoing.next().now_or_never().expect("there are no other callers to wait for");
-    for sent in message.expect("open").requests {
-        session.calls.resolve(sent.call, Some(Reply::Empty(v1::EmptyReply {})), None);
-    }
-    first.await.expect("a reply");
-    let (mut third, mut fourth) = (begin(&session, 1), begin(&session, 1));
-    assert!(poll!(&mut third).is_pending());
-    assert!(poll!(outgoing.next()).is_pending(), "the second caller has not run yet");
-    second.await.expect("a reply");
-    assert!(poll!(&mut fourth).is_pending());
-    assert_eq!(outgoing.next().await.expect("open").requests.len(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_message_waits_briefly_for_the_callers_of_a_burst() {
-    let no_wait = Duration::ZERO;
-    for (replies, callers_resume, expected) in
-        [(MIN_REPLIES - 1, false, no_wait), (MIN_REPLIES, true, no_wait), (MIN_REPLIES, false, MAX_WAIT)]
-    {
-        let (session, mut outgoing) = session();
-        let mut earlier = futures::future::join_all((0..replies).map(|_| begin(&session, 1)));
-        assert!(poll!(&mut earlier).is_pending());
-        let sent = outgoing.next().await.expect("open").requests;
-        let reply = |call| v1::SessionReply { call, reply: Some(Reply::Empty(v1::EmptyReply {})) };
-        session.calls.resolve_all(sent.iter().map(|request| reply(request.call)).collect()).await;
-        let began = Instant::now();
-        // Only the first message waits.
-        for is_first in [true, false] {
-            let mut call = begin(&session, 1);
-            assert!(poll!(&mut call).is_pending());
-            let resume = async {
-                if is_first && callers_resume {
-                    assert!((&mut earlier).await.iter().all(Result::is_ok));
-                }
-            };
-            assert_eq!(tokio::join!(outgoing.next(), resume).0.expect("open").requests.len(), 1);
-            assert_eq!(began.elapsed(), expected, "{replies} replies, resumed: {callers_resume}");
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_group_sends_its_next_calls_before_the_next_group_resumes() {
-    let (session, mut outgoing) = session();
-    let resumed = Arc::new(AtomicUsize::new(0));
-    for _ in 0..2 * MESSAGE_CALLS {
-        let (session, resumed) = (session.clone(), resumed.clone());
-        tokio::spawn(async move {
-            while begin(&session, 1).await.is_ok() {
-                resumed.fetch_add(1, Ordering::Relaxed);
-            }
-        });
-    }
-    // The paused clock advances only when all callers wait.
-    tokio::time::sleep(MAX_WAIT).await;
-    let groups: Vec<_> = outgoing.by_ref().take(2).collect().await;
-    let next = tokio::spawn(async move {
-        (outgoing.next().await.expect("open").requests.len(), resumed.load(Ordering::Relaxed))
-    });
-    tokio::spawn(async move {
-        let reply = |call| v1::SessionReply { call, reply: Some(Reply::Empty(v1::EmptyReply {})) };
-        for group in groups {
-            session
-                .calls
-                .resolve_all(group.requests.iter().map(|request| reply(request.call)).collect())
-                .await;
-        }
-    });
-    assert_eq!(next.await.expect("no panic"), (MESSAGE_CALLS, MESSAGE_CALLS));
 }

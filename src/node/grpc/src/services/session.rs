@@ -33,7 +33,6 @@ use kvorum_node::requests::gate::{self, RequestGate};
 use kvorum_node::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_node::requests::request_kind;
 use kvorum_platform::task;
-use kvorum_protocol::batching::YieldNow;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
@@ -46,10 +45,6 @@ const MAX_IN_FLIGHT: usize = 1024;
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-/// After starting this many calls, or filling a message with replies, a session yields until the other tasks have run. The
-/// followers or the client can then work on these calls while this node works on the next ones. Otherwise, all callers
-/// would form one group, and only one of the processes would be busy at a time.
-const CALLS_PER_YIELD: usize = MAX_REPLIES;
 /// A session ends if it has to wait longer than this for the memory for a message.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message whose structs need more memory than this is decoded on a thread for blocking work.
@@ -103,7 +98,6 @@ pub fn serve(
         tasks: TaskTracker::new(),
         replies,
     });
-    let slots = session.in_flight_slots.clone();
     let progress = Arc::clone(requests.progress.insert(Arc::default()));
     let reader = task::spawn(session.run(requests));
     async_stream::stream! {
@@ -125,10 +119,6 @@ pub fn serve(
                 }
             };
             receiving_since = None;
-            // The writes of one batch end together, but belong to the tasks of several messages.
-            if MAX_REPLIES.min(MAX_IN_FLIGHT - slots.available_permits()) > ready.len() + message.reply_count() {
-                YieldNow::default().await;
-            }
             next = std::iter::from_fn(|| ready.try_recv().ok()).find_map(|other| message.append(other));
             yield message.into_frame();
         }
@@ -150,11 +140,7 @@ impl ServedSession {
         };
         let read = async {
             while let Some((message, memory)) = self.receive(&mut messages).await? {
-                let fills_batch = message.requests.len() >= CALLS_PER_YIELD;
                 self.start_all(message, memory).await?;
-                if fills_batch {
-                    yield_now().await;
-                }
             }
             Ok(())
         };
@@ -182,7 +168,7 @@ impl ServedSession {
         (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
             // The estimate counts each request three times.
             let requests =
-                Vec::with_capacity(CALLS_PER_YIELD.min(decoded_bytes / (3 * size_of::<SessionRequest>())));
+                Vec::with_capacity(MAX_REPLIES.min(decoded_bytes / (3 * size_of::<SessionRequest>())));
             (decode_request_into(SessionRequests { requests }, encoded)?, memory)
         } else {
             let decoded = task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
@@ -297,10 +283,10 @@ impl ServedSession {
         let send = |message: Option<ReplyMessage>| drop(message.map(|message| self.replies.send(message)));
         let mut in_flight = FuturesUnordered::new();
         let mut poll_batch = |context: &mut Context<'_>| {
-            let (mut message, mut started) = (ReplyMessage::default(), 0);
+            let mut message = ReplyMessage::default();
             let has_more = loop {
                 // Without budget, Tokio would only make each of the remaining calls wait again.
-                if !has_budget_remaining() || message.reply_count() == CALLS_PER_YIELD {
+                if !has_budget_remaining() {
                     break Poll::Ready(true);
                 }
                 match in_flight.poll_next_unpin(context) {
@@ -310,11 +296,9 @@ impl ServedSession {
                             break Poll::Ready(true);
                         }
                     }
-                    _ if started == CALLS_PER_YIELD => break Poll::Ready(true),
                     idle => {
                         let Some(call) = calls.next() else { break idle.map(|_| false) };
                         in_flight.push(call);
-                        started += 1;
                     }
                 }
             };

@@ -15,7 +15,7 @@ use kvorum_node::requests::reply_memory::ReplyMemory;
 use kvorum_protocol::v1::SessionReply;
 use kvorum_types::limits;
 
-/// A client often answers a message with as many new requests. See `CALLS_PER_YIELD` for why they should be limited.
+/// The maximum number of replies in a message.
 pub const MAX_REPLIES: usize = 128;
 /// The maximum size of a message with several replies. A larger reply is sent alone.
 const MAX_BYTES: usize = 256 * 1024;
@@ -41,11 +41,6 @@ impl<T> Default for ReplyMessage<T> {
 }
 
 impl<T> ReplyMessage<T> {
-    /// Returns the number of replies, which is at most [`MAX_REPLIES`].
-    pub fn reply_count(&self) -> usize {
-        self.held.len()
-    }
-
     fn has_capacity(&self, replies: usize, size_bytes: usize) -> bool {
         self.held.len() + replies <= MAX_REPLIES && self.frame.len() + size_bytes <= MAX_BYTES
     }
@@ -110,7 +105,7 @@ mod tests {
 
     #[track_caller]
     fn assert_contains(message: ReplyMessage<()>, replies: &[SessionReply]) {
-        assert_eq!(message.reply_count(), replies.len());
+        assert_eq!(message.held.len(), replies.len());
         let expected = SessionReplies { replies: replies.to_vec() }.encode_to_vec();
         assert!(message.into_frame().expect("fits") == kvorum_gateway::frame(&expected));
     }
