@@ -5,7 +5,6 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-pub mod batching;
 pub mod convert;
 pub mod feature;
 pub mod lease;

@@ -24,7 +24,6 @@ use crate::overload::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_platform::net::{TcpListener, TcpStream};
-use kvorum_protocol::batching::YieldNow;
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
 
@@ -46,8 +45,6 @@ const TARGET_FILES: u64 = 64 * 1024;
 const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = PREFACE.len();
-/// A connection that combines its writes doesn't delay those of at least this size.
-const COMBINED_BYTES: usize = 8 * 1024;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How the process's limit on open files is divided between the store and connections.
@@ -134,8 +131,6 @@ pub struct IncomingConnection {
     slot: ConnectionPermit,
     /// The deadline for receiving the HTTP/2 preface. `None` when the preface is complete.
     preface: Option<Pin<Box<Sleep>>>,
-    /// What the next small write waits for, if writes are combined.
-    write_yield: Option<YieldNow>,
     filter: Http2Filter,
 }
 
@@ -144,11 +139,6 @@ impl IncomingConnection {
         let (peer, account) = (self.stream.peer().clone(), self.slot.account.clone());
         let (permits, windows) = Default::default();
         ConnectionInfo { peer, account, permits, stream_window_bytes, windows }
-    }
-
-    /// Lets the other ready tasks run before each small write, so that their responses share one system call.
-    pub fn combine_writes(self) -> Self {
-        Self { write_yield: Some(YieldNow::default()), ..self }
     }
 
     fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
@@ -232,7 +222,7 @@ fn connection(
     }
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some(Box::pin(sleep(preface_timeout)));
-    IncomingConnection { stream, slot, preface, write_yield: None, filter: Http2Filter::default() }
+    IncomingConnection { stream, slot, preface, filter: Http2Filter::default() }
 }
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
@@ -335,17 +325,7 @@ impl AsyncWrite for IncomingConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // h2 passes a large payload as a second slice, and adds nothing until that has been written.
-        if let (Some(write_yield), [slice]) = (&mut self.write_yield, slices)
-            && slice.len() < COMBINED_BYTES
-        {
-            ready!(Pin::new(write_yield).poll(context));
-        }
-        // A blocked write doesn't yield again. Otherwise, the task would wake itself again and again.
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
-        if let Some(write_yield) = &mut self.write_yield {
-            *write_yield = YieldNow::default();
-        }
         let mut rest_bytes = *written.as_ref().unwrap_or(&0);
         for slice in slices {
             let sent = &slice[..rest_bytes.min(slice.len())];
@@ -417,19 +397,6 @@ mod tests {
         let _fourth = TcpStream::connect(addr).await.expect("connected");
         // It is accepted, because another connection was closed.
         next().await;
-    }
-
-    #[tokio::test]
-    async fn each_small_write_lets_the_ready_tasks_run_first() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
-        let mut connection = accept(&listener, None, HttpVersion::Both, &two_slots()).await.combine_writes();
-        for byte in 0..3 {
-            let mut write = Box::pin(connection.write_u8(byte));
-            assert!(futures::poll!(&mut write).is_pending());
-            write.await.expect("written");
-            assert_eq!(client.read_u8().await.expect("received"), byte);
-        }
     }
 
     #[tokio::test]

@@ -35,8 +35,6 @@ pub struct PortSettings {
     pub stream_window_bytes: u32,
     /// The interval and the timeout of HTTP/2 pings.
     pub keep_alive: Duration,
-    /// Whether the small responses of concurrent calls share a system call.
-    pub combines_writes: bool,
 }
 
 impl PortSettings {
@@ -49,7 +47,6 @@ impl PortSettings {
             max_streams: 16 * 1024,
             stream_window_bytes: STREAM_WINDOW_BYTES,
             keep_alive: Duration::from_secs(20),
-            combines_writes: false,
         }
     }
 
@@ -116,7 +113,6 @@ async fn serve_connection(
         let head = CallHead { http, connection: connection.clone(), deadline: None };
         service.clone().call((Box::new(head), Body::new(body)))
     });
-    let stream = if settings.combines_writes { stream.combine_writes() } else { stream };
     let server = settings.server();
     let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
     let ended = tokio::select! {

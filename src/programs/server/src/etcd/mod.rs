@@ -40,7 +40,6 @@ pub fn serve(
     let settings = PortSettings {
         version: HttpVersion::Both,
         stream_window_bytes: window_bytes.min(MAX_WINDOW_BYTES),
-        combines_writes: true,
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });
