@@ -27,20 +27,12 @@ const MAX_FAILED_CHECKS: u32 = 3;
 #[derive(Clone, Copy, Default)]
 pub struct Pipeline {
     pub batches: usize,
-    pub commands: usize,
     /// The size of their entries.
     pub size_bytes: usize,
     /// Whether the evaluator has a pending entry that was not applied.
     pub is_broken: bool,
-    pub last_batch: LastBatch,
-}
-
-/// The size and duration of the last entry that was applied.
-#[derive(Clone, Copy, Default)]
-pub struct LastBatch {
-    pub commands: usize,
-    pub duration: Duration,
-    pub completed: Option<Instant>,
+    /// The time between proposing and applying the last entry.
+    pub last_duration: Duration,
 }
 
 /// Whether the results of a batch are valid. Not set while it is in flight.
@@ -49,22 +41,20 @@ pub type BatchValidity = Arc<SetOnce<bool>>;
 /// The place of a batch in the [`Pipeline`]. Unless the batch was marked as valid, dropping it breaks the pipeline.
 pub struct PipelineSlot {
     pipeline: watch::Sender<Pipeline>,
-    commands: usize,
     size_bytes: usize,
     pub validity: BatchValidity,
     is_valid: bool,
-    applied: Option<LastBatch>,
+    duration: Option<Duration>,
 }
 
 impl PipelineSlot {
-    pub fn new(pipeline: &watch::Sender<Pipeline>, commands: usize, size_bytes: usize) -> Self {
+    pub fn new(pipeline: &watch::Sender<Pipeline>, size_bytes: usize) -> Self {
         pipeline.send_modify(|pipeline| {
             pipeline.batches += 1;
-            pipeline.commands += commands;
             pipeline.size_bytes += size_bytes;
         });
         let (pipeline, validity) = (pipeline.clone(), Arc::default());
-        Self { pipeline, commands, size_bytes, validity, is_valid: false, applied: None }
+        Self { pipeline, size_bytes, validity, is_valid: false, duration: None }
     }
 }
 
@@ -72,10 +62,9 @@ impl Drop for PipelineSlot {
     fn drop(&mut self) {
         self.pipeline.send_modify(|pipeline| {
             pipeline.batches -= 1;
-            pipeline.commands -= self.commands;
             pipeline.size_bytes -= self.size_bytes;
             pipeline.is_broken |= !self.is_valid;
-            pipeline.last_batch = self.applied.unwrap_or(pipeline.last_batch);
+            pipeline.last_duration = self.duration.unwrap_or(pipeline.last_duration);
         });
         self.validity.set(self.is_valid).ok();
     }
@@ -162,9 +151,7 @@ impl InFlightBatch {
         };
         match response {
             Ok(ApplyResponse::Applied) => {
-                let (commands, completed) = (self.slot.commands, Instant::now());
-                self.slot.applied =
-                    Some(LastBatch { commands, duration: completed - proposed, completed: Some(completed) });
+                self.slot.duration = Some(proposed.elapsed());
                 guard.complete(BatchOutcome::Known);
                 self.release();
             }

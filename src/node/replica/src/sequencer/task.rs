@@ -13,7 +13,7 @@ use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, leader_token,
     not_leader, quorum_error,
 };
-use super::pacing::{BURST_COMMANDS, BatchPacing, BatchWait};
+use super::pacing::BatchPacing;
 use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, fail_all};
 use crate::barrier::{ReadBarrier, ReadWriteSet};
 use crate::failpoint;
@@ -96,27 +96,19 @@ impl SequencerTask {
     async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) -> Option<()> {
         let mut changes = self.pipeline.subscribe();
         let (mut quorum_check, mut check_at) = (QuorumCheck::default(), None);
-        // The number of commands for which the batch lingers.
-        let mut expected = None;
-        let mut waiting_before = self.waiting.len();
+        let mut is_drained = false;
         loop {
             while let Ok(next) = queue.try_recv() {
                 self.waiting.push(next);
             }
             let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
-            if pipeline.batches == 0 && expected.is_none() {
+            if pipeline.batches == 0 && !is_drained {
                 self.forget_batches(pipeline.is_broken);
-                expected = Some(self.waiting.len() + pipeline.last_batch.commands);
+                is_drained = true;
                 continue;
             }
-            let began = self.previous.as_ref().map_or(now, |(_, began)| *began);
-            let wait = if self.waiting.len() >= waiting_before + BURST_COMMANDS {
-                BatchWait::Nothing
-            } else {
-                expected.map_or(BatchWait::Spacing(began), BatchWait::Commands)
-            };
-            waiting_before = self.waiting.len();
-            let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), wait, now);
+            let previous = self.previous.as_ref().map(|(_, began)| *began);
+            let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), previous, now);
             let start_at = start_at.filter(|_| !self.waiting.is_empty());
             if start_at.is_some_and(|start_at| start_at <= now) {
                 return Some(());
@@ -126,14 +118,7 @@ impl SequencerTask {
             check_at = check_at.filter(|_| !is_idle);
             // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
             tokio::select! {
-                next = queue.recv(), if is_idle || start_at.is_some() => {
-                    self.waiting.push(next?);
-                    // Tokio runs a woken task before all others. Without this, the first command of a burst would
-                    // get a log entry of its own.
-                    if is_idle && pipeline.batches == 0 && queue.len() + 1 < BURST_COMMANDS {
-                        tokio::task::yield_now().await;
-                    }
-                }
+                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.push(next?),
                 _ = changes.changed() => {}
                 () = sleep_until(wake_at), if !is_idle => if start_at.is_none() {
                     check_at = None;
@@ -178,8 +163,7 @@ impl SequencerTask {
         for command in &commands {
             read_write_set.add(&command.operation);
         }
-        let awaited = commands.iter().filter(|command| !command.operation.is_cleanup()).count();
-        if awaited > 0 {
+        if commands.iter().any(|command| !command.operation.is_cleanup()) {
             self.cleanup.lock().record_batch(began);
         }
         let mut guard = self.barrier.open(read_write_set);
@@ -200,7 +184,7 @@ impl SequencerTask {
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let slot = PipelineSlot::new(&self.pipeline, awaited, payload.as_ref().map_or(0, Bytes::len));
+        let slot = PipelineSlot::new(&self.pipeline, payload.as_ref().map_or(0, Bytes::len));
         let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
