@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::records::AppliedRecord;
-use kvorum_types::{NodeId, ShardId};
+use kvorum_types::NodeId;
 
 /// After a follower has asked for a read index, the changes in this many further entries are needed.
 const READER_ENTRIES: u64 = 256;
@@ -49,11 +49,10 @@ impl NeededIndex {
     }
 
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
-    pub(super) fn note_applied(&self, before: &AppliedRecord, after: &AppliedRecord) {
+    pub(super) fn note_applied(&self, before: &AppliedRecord, after: &AppliedRecord, has_system_keys: bool) {
         let (old, new) = (&before.state, &after.state);
-        // Each node reads its own replica of the system shard.
-        let has_readers = new.descriptor.id == ShardId::SYSTEM
-            || after.index() <= self.readers_until.load(Ordering::Relaxed);
+        // Nodes read system keys from their own replicas.
+        let has_readers = has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
         let is_visible = (old.changes != new.changes && has_readers)
             || old.counts.locks != new.counts.locks
             || old.descriptor != new.descriptor
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
     use crate::LogId;
     use kvorum_raft_log::entry::LeaderId;
-    use kvorum_types::Timestamp;
+    use kvorum_types::{ShardId, Timestamp};
 
     fn is_needed(needed: &NeededIndex, index: u64, changes: u64) -> bool {
         let before = AppliedRecord::empty(ShardId(1));
@@ -84,7 +83,7 @@ mod tests {
         after.last_log_id = Some(LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index));
         let state = Arc::make_mut(&mut after.state);
         (state.closed, state.changes.entries) = (Timestamp(index), changes);
-        needed.note_applied(&before, &after);
+        needed.note_applied(&before, &after, false);
         *needed.watch().borrow() == index
     }
 

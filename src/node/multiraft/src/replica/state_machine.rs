@@ -31,8 +31,9 @@ use kvorum_platform::reached;
 use kvorum_platform::{KeyedLocks, task};
 use kvorum_raft_log::entry::{LeaderId, LogId, counted_bytes};
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Durability, ReadTier, SharedEngine, View, WriteBatch};
+use kvorum_storage::engine::{Durability, Family, ReadTier, SharedEngine, View, WriteBatch};
 use kvorum_storage::mvcc::DeletedSpans;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
 
 /// The maximum number of entries that are applied in one batch.
@@ -339,6 +340,8 @@ impl ReplicaStateMachine {
         let splitting = (!new_shards.is_empty()).then(|| self.rows.write_lock.splitting.lock());
         let new_shards = self.put_new_shards(&mut batch, new_shards)?;
         self.absorb(&mut batch, &absorbed)?;
+        let has_system_keys = applied.state.descriptor.id == ShardId::SYSTEM
+            && batch.puts(Family::Current).any(|(key, _)| key.first() == Some(&keyspace::SYSTEM));
         let changes = self.replica.subscribers.changes(&batch);
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
@@ -357,7 +360,7 @@ impl ReplicaStateMachine {
         for new in new_shards {
             self.rows.new_shards.send_modify(|waiting| waiting.push(new));
         }
-        self.replica.needed_index.note_applied(&current, &applied);
+        self.replica.needed_index.note_applied(&current, &applied, has_system_keys);
         self.replica.publish(applied);
         drop((announced, applying, permission, splitting));
         self.rows.absorbed.complete(&absorbed);
