@@ -238,6 +238,9 @@ fn disable_perf_counters() {
     rocksdb::perf::set_perf_stats(rocksdb::perf::PerfStatsLevel::Disable);
 }
 
+/// A scan with [`ReadTier::Memory`] reports a miss after this many deleted rows in a row, so that it can't block its thread.
+const MAX_SKIPPED_ROWS: u64 = 1024;
+
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
@@ -253,6 +256,7 @@ impl TableReader<'_> {
         }
         if self.tier == ReadTier::Memory {
             options.set_read_tier(rocksdb::ReadTier::BlockCache);
+            options.set_max_skippable_internal_keys(MAX_SKIPPED_ROWS);
         }
         options
     }
