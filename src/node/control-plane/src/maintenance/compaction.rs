@@ -212,7 +212,8 @@ impl Compactor {
     pub async fn compact_keys(&self, member: &Member, range: &KeyRange, deleted_bytes: u64) -> Result<bool> {
         let keys = range.clone();
         let size_bytes = self.on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys))).await?;
-        if !has_space(member, size_bytes.saturating_sub(deleted_bytes)) {
+        // The old files of each part are deleted before the next one. Its compaction also rewrites overlapping files.
+        if !has_space(member, size_bytes.saturating_sub(deleted_bytes).min(4 * shard::PART_BYTES)) {
             return Ok(false);
         }
         // Between two parts, the node can stop, or run a more urgent compaction.
