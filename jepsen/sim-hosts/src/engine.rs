@@ -114,7 +114,9 @@ impl Engine for SimulatedEngine {
         let mut rows = self.rows.lock();
         let (batch, damaged_key) = (rows.last_batch, rows.damaged_key.clone());
         rows.views.push(batch);
-        let is_cold = tier == ReadTier::Memory && rand::random_bool(SLOW_PATH_RATIO);
+        let is_cold = tier == ReadTier::Memory
+            && rand::random_bool(SLOW_PATH_RATIO)
+            && kvorum_platform::tunable("has_cache_misses", 1) == 1;
         Box::new(NumberedView { engine: self, batch, is_cold, damaged_key })
     }
 

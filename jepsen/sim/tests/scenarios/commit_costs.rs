@@ -17,6 +17,8 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_millis(45);
 
 async fn start() -> (Scenario, Client) {
+    // A command that must read from the disk moves to a later batch.
+    kvorum_sim_hosts::tune("has_cache_misses", 0);
     let cluster = Scenario::start(3).await;
     cluster.pause_placement().await;
     let client = cluster.client().await;

@@ -10,7 +10,7 @@ use kvorum_protocol::v1::{
 use kvorum_sim_hosts::{DiskBehavior, Machine};
 use tokio::time::sleep;
 
-use crate::support::{SECOND, Scenario, run};
+use crate::support::{SECOND, Scenario, run_with_tick};
 
 const BATCHES: usize = 24;
 const ROWS_PER_BATCH: usize = 64;
@@ -91,8 +91,10 @@ async fn change_nodes(cluster: &mut Scenario, initial_shards: usize) {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn a_cluster_grows_loses_a_node_and_shrinks_under_writes() {
-    run(|| async {
+    // With longer round trips, the leaders would gather at the oracle.
+    run_with_tick(SECOND / 500, || async {
         let mut cluster = Scenario::start(3).await;
         let client = cluster.client().await;
         let initial_shards = settle(&cluster, |placement| is_balanced(placement, 3)).await.shards.len();

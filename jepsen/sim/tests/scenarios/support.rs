@@ -21,10 +21,20 @@ pub const MAX_REQUESTS: u32 = 32;
 
 /// Runs the calling test in a process of its own, because a process can have only one simulation. `SEED` changes its seed.
 pub fn run<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
+    run_with_tick(SECOND / 200, scenario);
+}
+
+/// Like [`run`]. A message takes one tick.
+pub fn run_with_tick<F: Future<Output = ()> + 'static>(tick: Duration, scenario: fn() -> F) {
     const IS_ALONE: &str = "KVORUM_TEST_SCENARIO";
     if std::env::var_os(IS_ALONE).is_none() {
         let mut test = std::process::Command::new(std::env::current_exe().expect("a path"));
-        test.args(["--exact", "--nocapture", std::thread::current().name().expect("the name of the test")]);
+        test.args([
+            "--exact",
+            "--nocapture",
+            "--include-ignored",
+            std::thread::current().name().expect("the name of the test"),
+        ]);
         let output =
             test.env(IS_ALONE, "1").stderr(std::process::Stdio::inherit()).output().expect("it starts");
         let text = String::from_utf8_lossy(&output.stdout);
@@ -32,7 +42,7 @@ pub fn run<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
     }
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let log = std::env::var("KVORUM_LOG").ok();
-    let report = simulate(WorldOptions { seed, tick: SECOND / 200, time_limit: 900 * SECOND, log }, scenario);
+    let report = simulate(WorldOptions { seed, tick, time_limit: 900 * SECOND, log }, scenario);
     assert_eq!((report.output, report.panics), (Some(()), Vec::new()));
 }
 

@@ -78,7 +78,7 @@ fn is_removed(leader: &Arc<Group>, id: u64) -> BoxFuture<'static, Result<Option<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_moves_to_another_node_during_writes_and_back() {
-    let cluster = Cluster::start(4, Timing::fast()).await;
+    let cluster = Cluster::start(4, Timing::default()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..200).await;
@@ -90,8 +90,9 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
         async move {
             // Each step of the change invalidates the entries in flight. Evaluate them again, as a sequencer does.
             let mut next = 200;
-            for _ in 0..10 {
-                next = try_propose_all(&leader, token, next..2000).await;
+            // With a long queue of entries, the leader's lease would expire before they are acknowledged.
+            for _ in 0..100 {
+                next = try_propose_all(&leader, token, next..2000.min(next + 20)).await;
             }
             assert_eq!(next, 2000);
         }
