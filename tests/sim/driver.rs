@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kvorum_shard::{self as shard, ResolvedTxns, UnfinishedTxn};
 use kvorum_two_phase_commit::{CallId, Coordinator, Recovery, TxnAction, TxnCommit, TxnEvent};
-use kvorum_types::{Lock, Operation, Outcome, Refusal, Timestamp, TxnId};
+use kvorum_types::{KeyRange, Lock, Operation, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome};
 
 use crate::message::{QueryKind, QueryReply, ReadPath, ReplyTo, ShardQuery, SimMessage};
 use crate::simulation::{SimTask, Simulation};
@@ -24,6 +24,8 @@ pub struct TxnDriver {
     /// The client that receives the result.
     client: Option<ReplyTo>,
     pending_calls: BTreeSet<CallId>,
+    /// The ranges of the last `Decide` in which no shard has reported that it has released the locks.
+    locked: Vec<KeyRange>,
     pub is_done: bool,
 }
 
@@ -83,8 +85,15 @@ impl Simulation {
         actions: Vec<TxnAction>,
     ) {
         let task = self.tasks.len();
-        let mut driver =
-            TxnDriver { machine, txn, task, client, pending_calls: BTreeSet::new(), is_done: false };
+        let mut driver = TxnDriver {
+            machine,
+            txn,
+            task,
+            client,
+            pending_calls: BTreeSet::new(),
+            locked: Vec::new(),
+            is_done: false,
+        };
         driver.execute(self, actions);
         self.tasks.push(SimTask::Driver(Box::new(driver)));
     }
@@ -124,6 +133,13 @@ impl TxnDriver {
         for action in actions {
             match action {
                 TxnAction::Send { call, to, command } => {
+                    match &command {
+                        TxnCommand::Decide { spans, .. } => self.locked.clone_from(spans),
+                        TxnCommand::Forget { .. } => {
+                            assert!(self.locked.is_empty(), "rule R7: {:?} may be locked", self.locked)
+                        }
+                        _ => {}
+                    }
                     self.pending_calls.insert(call);
                     let from = ReplyTo { task: self.task, token: call };
                     let (shard, operation) = (sim.shard_of(&to), Operation::Txn(command));
@@ -173,6 +189,11 @@ impl TxnDriver {
 
     pub fn on_outcome(&mut self, sim: &mut Simulation, call: CallId, outcome: Outcome) {
         self.pending_calls.remove(&call);
+        if let Outcome::Txn(TxnOutcome::Decided { covered, .. } | TxnOutcome::LocksResolved { covered }) =
+            &outcome
+        {
+            self.locked = self.locked.iter().flat_map(|span| span.without([covered])).collect();
+        }
         let event = match outcome {
             Outcome::Refused(Refusal::OutOfRange) => {
                 TxnEvent::Moved { call, shards: sim.shard_ranges.clone() }

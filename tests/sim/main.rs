@@ -42,7 +42,8 @@ const REGRESSIONS: &[(u64, Bug)] = &[
 const DETECTING_SEEDS: &[(Bug, u64)] = &[
     (Bug::OneLockPerKey, 355),
     (Bug::NoRollbackMarker, 1521),
-    (Bug::ForgetEarly, 308),
+    (Bug::DecideCoversOldShard, 1770),
+    (Bug::DecideCoversRemainingLocks, 636),
     (Bug::LatestReadDoesNotWait, 118),
     (Bug::RefusalNotRecorded, 1106),
     (Bug::ReadOnlyResolutionNotRecorded, 7096),
