@@ -198,7 +198,8 @@ def shards_text(counts):
 
 def sharded_text(results):
     """Returns a list with the paragraphs that compare several shards and independent clients with etcd."""
-    scale, rows, losses, errors = results.get("scale", {}), {}, [], 0
+    scale, rows, losses, errors = results.get("scale", {}), {}, {}, 0
+    is_overloaded = False
     for is_independent, field, measure in [(False, "ops_per_s", "rate"), (True, "p99_us", "p99 latency"), (True, "server_cpu_us_per_op", "CPU time")]:
         for operation, name in charts.SHARDED_OPERATIONS.items():
             if not (loads := charts.by_shards(scale, operation, is_independent)):
@@ -206,16 +207,22 @@ def sharded_text(results):
             label = f"{measure} of {'independent ' * is_independent}{name}"
             rows[label] = {shards: own[field] / etcd[field] for shards, own, etcd in loads}
             errors += sum(own["errors"] + etcd["errors"] for _, own, etcd in loads)
+            slowest = min(row["ops_per_s"] for _, *pair in loads for row in pair)
+            is_overloaded |= is_independent and slowest < 0.9 * scale["fixed_ops_per_s"]
             if worse := [shards for shards, value in rows[label].items() if (value > 1 if is_independent else value < 1)]:
-                losses.append(f"the {label} with {shards_text(worse)}")
+                losses.setdefault(shards_text(worse), []).append(f"the {label}")
     if not rows:
         return []
     counts = sorted({shards for row in rows.values() for shards in row})
     cells = [[label, *(f"{row[shards]:.2f}" if shards in row else "" for shards in counts)] for label, row in rows.items()]
-    verdict = f"**etcd is better** in {'; '.join(losses)}." if losses else "etcd is better in none of these comparisons."
+    verdict = " ".join(
+        f"**With {shards}, etcd is better** in {'all these comparisons' if len(labels) == len(rows) else series(labels)}."
+        for shards, labels in losses.items()
+    ) or "etcd is better in none of these comparisons."
+    overload = "Some clusters could not keep this rate, so their latencies mostly show the backlog. " * is_overloaded
     text = (
         f"Independent clients send {scale['fixed_ops_per_s']:,} requests per second at random moments, over many connections. "
-        f"A transaction writes two keys, in two shards if there are several. {verdict}{' Some operations failed.' * bool(errors)} "
+        f"{overload}A transaction writes two keys, in two shards if there are several. {verdict}{' Some operations failed.' * bool(errors)} "
         f"Measured with three nodes at commit {scale['commit']}. {scale.get('note', '')}"
     )
     return [table(["kvorum divided by etcd", *(shards_text([shards]) for shards in counts)], cells), paragraph(text)]
@@ -231,7 +238,7 @@ def advantages_text(results):
 
     _, faster, sooner = etcd_advantages(results)
     lists = [f"**etcd has the higher rate:** {names(faster)}.", f"**etcd has the lower p99 latency:** {names(sooner)}."]
-    return "\n\n".join([*map(paragraph, lists), *sharded_text(results)])
+    return "\n\n".join(map(paragraph, lists))
 
 
 def readme_performance(results):
