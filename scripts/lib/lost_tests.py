@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 STORED_MACRO = Path("src/base/types/src/codec/versioned.rs")
-SOURCES = {path: path.read_text("utf-8") for top in ["src", "tests"] for path in Path(top).rglob("*.rs")}
+SOURCES = {path: path.read_text("utf-8") for top in ["src", "tests", "jepsen"] for path in Path(top).rglob("*.rs")}
 
 
 def problems_of_crate(crate):
