@@ -1,0 +1,222 @@
+//! A batch of events, as a target sees it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::checkpoint::Checkpoint;
+use super::dead_letters::DeadLetters;
+use super::SinkInfo;
+use crate::{ChangeEvent, Client, CursorState, Delivery, Row};
+use kvorum_protocol::convert;
+use kvorum_types::{BeforeImage, Change, Error, ErrorKind, KeyRange, Result, Timestamp};
+
+/// A row of the snapshot, or the change of one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SinkEvent {
+    /// The key and its new value. A row of the snapshot has no previous value, and its commit timestamp is in `original_ts`.
+    pub change: Change,
+    /// The commit timestamp of the transaction, or the timestamp of the snapshot.
+    pub ts: Timestamp,
+    /// Whether this is a row of the snapshot.
+    pub snapshot: bool,
+    /// The position in the transaction or snapshot, counted from 0.
+    pub index: u64,
+    /// Whether this is the last change of its transaction. Always false in the snapshot.
+    pub last: bool,
+    sink: Arc<str>,
+}
+
+impl SinkEvent {
+    /// Returns an id for deduplication, such as `orders-243270112301057-c0`. It is the same in every attempt and process.
+    /// The rows of a rebuild have new ids.
+    pub fn id(&self) -> String {
+        format!("{}-{}-{}{}", self.sink, self.ts.0, if self.snapshot { 'r' } else { 'c' }, self.index)
+    }
+}
+
+/// Rows of the snapshot and whole transactions, with the checkpoint after them. A key can occur several times. After a
+/// failure, the same events may be divided into other batches.
+pub struct SinkBatch<'a> {
+    pub(super) source: &'a Client,
+    pub(super) sink: &'a SinkInfo,
+    pub(super) dead_letters: Option<&'a DeadLetters>,
+    pub(super) before_images: bool,
+    pub(super) expected: Option<&'a [u8]>,
+    pub(super) next: &'a Checkpoint,
+    pub(crate) deliveries: &'a [Delivery],
+    pub(super) reader: Reader,
+    pub(super) is_too_large: bool,
+}
+
+/// The position of [`SinkBatch::next_events`].
+#[derive(Default)]
+pub(super) enum Reader {
+    #[default]
+    Start,
+    /// In a transaction that is read in parts. One change is held back until it is known whether it is the last one.
+    Parts { ts: Timestamp, unread: Vec<KeyRange>, held: Option<Box<Change>>, index: u64 },
+    End,
+}
+
+impl SinkBatch<'_> {
+    /// Returns the next events, at least one, or `None` at the end of the batch. Most batches have a single part. A
+    /// transaction with more than 10,000 changes is a batch of its own, which is read from the source in parts of about
+    /// that size. Write each part before you request the next one.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Client::changes_at`]. Roll back, and return them unchanged.
+    pub async fn next_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
+        let sink: Arc<str> = self.sink.name.as_str().into();
+        if matches!(self.reader, Reader::Start) {
+            let Some(ts) = self.deliveries.first().and_then(oversized) else {
+                self.reader = Reader::End;
+                return Ok(Some(self.buffered_events(&sink)).filter(|events| !events.is_empty()));
+            };
+            let unread = self.sink.ranges.iter().rev().cloned().collect();
+            self.reader = Reader::Parts { ts, unread, held: None, index: 0 };
+        }
+        let Reader::Parts { ts, unread, held, index } = &mut self.reader else { return Ok(None) };
+        while let Some(range) = unread.last() {
+            let (part, rest) = self.source.changes_at(range.clone(), *ts, self.before_images).await?;
+            unread.pop();
+            unread.extend(rest);
+            let mut changes: Vec<_> = held.take().map(|held| *held).into_iter().chain(part.changes).collect();
+            if !unread.is_empty() {
+                *held = changes.pop().map(Box::new);
+            }
+            let events: Vec<_> = change_events(&sink, *ts, changes, *index, unread.is_empty()).collect();
+            *index += events.len() as u64;
+            if !events.is_empty() {
+                return Ok(Some(events));
+            }
+        }
+        Ok(None)
+    }
+
+    fn buffered_events(&self, sink: &Arc<str>) -> Vec<SinkEvent> {
+        let mut events = Vec::with_capacity(self.deliveries.len());
+        let mut index = self.next.rows - count_rows(self.deliveries);
+        for delivery in self.deliveries {
+            let (CursorState::Scanning { at: ts, .. } | CursorState::Streaming { after: ts }) = delivery.position;
+            match &delivery.event {
+                ChangeEvent::Row(row) => {
+                    let (change, sink) = (row_change(row), Arc::clone(sink));
+                    events.push(SinkEvent { change, ts, snapshot: true, index, last: false, sink });
+                    index += 1;
+                }
+                ChangeEvent::Changes(changes) => {
+                    events.extend(change_events(sink, ts, changes.changes.clone(), 0, true));
+                }
+                ChangeEvent::Progress(_) => {}
+            }
+        }
+        events
+    }
+
+    /// Checks that the target's checkpoint is the one before this batch. `None` means that the target has none.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` if another process or an earlier attempt has changed it. Roll back, and return the error.
+    pub fn check(&self, stored: Option<&[u8]>) -> Result<()> {
+        if stored == self.expected {
+            return Ok(());
+        }
+        let message = "the checkpoint was changed by another process, an earlier attempt or a restore";
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Returns the checkpoint to store with this batch.
+    pub fn checkpoint(&self) -> Bytes {
+        self.next.encode()
+    }
+
+    /// Returns the timestamp at which the source equals the target after this batch, or `None` while the snapshot is
+    /// incomplete. A target can store it for its readers.
+    pub fn watermark(&self) -> Option<Timestamp> {
+        self.next.position.watermark()
+    }
+
+    /// Returns the timestamp of the batch's end: that of the last transaction, of the snapshot, or of the request to rebuild.
+    pub fn ts(&self) -> Timestamp {
+        self.next.position.ts()
+    }
+
+    /// Returns an id for the message that [`Target::clear`](super::Target::clear) sends, such as `orders-243270112301057-t`.
+    pub fn id(&self) -> String {
+        format!("{}-{}-t", self.sink.name, self.ts().0)
+    }
+
+    /// Returns the sink that the batch belongs to.
+    pub fn sink(&self) -> &SinkInfo {
+        self.sink
+    }
+
+    /// Reports that the target will never accept an event. If the sink has a dead-letter list, adds the event to it and
+    /// returns `Ok`: continue without the event.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid`, with the key and the reason, if there is no list or it is full. Also the errors of a write to the source.
+    /// Roll back, and return them unchanged.
+    pub async fn refuse(&self, event: &SinkEvent, reason: &str) -> Result<()> {
+        let Some(dead_letters) = self.dead_letters else {
+            return Err(Error::invalid(format!(
+                "the target refuses the key {} at {}: {reason}. Nothing was skipped. Change the target so that it \
+                 accepts the row, run the sink with --dead-letters PREFIX, or correct the row and use --rebuild",
+                convert::printable(&event.change.key),
+                event.ts
+            )));
+        };
+        dead_letters.add(event, reason).await
+    }
+
+    /// Marks the batch as too large for the target, and returns `error` for `write` to return. The driver then tries
+    /// half of the batch. If it consists of a single row or transaction, the driver handles `error` as usual.
+    pub fn too_large(&mut self, error: Error) -> Error {
+        self.is_too_large = true;
+        error
+    }
+}
+
+/// Returns the timestamp of a transaction that was delivered without its changes.
+pub(super) fn oversized(delivery: &Delivery) -> Option<Timestamp> {
+    match &delivery.event {
+        ChangeEvent::Changes(changes) if changes.changes.is_empty() => Some(changes.commit_ts),
+        _ => None,
+    }
+}
+
+pub(super) fn count_rows(deliveries: &[Delivery]) -> u64 {
+    deliveries.iter().filter(|delivery| matches!(delivery.event, ChangeEvent::Row(_))).count() as u64
+}
+
+fn change_events(
+    sink: &Arc<str>,
+    ts: Timestamp,
+    changes: Vec<Change>,
+    first: u64,
+    is_end: bool,
+) -> impl Iterator<Item = SinkEvent> {
+    let end = first + changes.len() as u64;
+    changes.into_iter().zip(first..).map(move |(change, index)| {
+        let last = is_end && index + 1 == end;
+        SinkEvent { change, ts, snapshot: false, index, last, sink: Arc::clone(sink) }
+    })
+}
+
+fn row_change(row: &Row) -> Change {
+    Change {
+        key: row.key.clone(),
+        value: Some(row.record.value.clone()),
+        create_ts: row.record.create_ts,
+        version: row.record.version,
+        before: BeforeImage::NotRequested,
+        lease: row.record.lease,
+        replaced: None,
+        original_ts: Some(row.record.commit_ts),
+    }
+}

@@ -1,0 +1,116 @@
+//! The interface between the driver and the system that it writes to.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::{Comparison, SinkBatch};
+use kvorum_types::{ClusterId, Error, KeyRange, Result};
+
+/// A system that a sink writes to. Implement it with [`async_trait`](macro@async_trait).
+///
+/// The driver calls [`open`](Self::open), and then [`write`](Self::write) for one batch after another. Each batch
+/// has a *checkpoint*: opaque bytes, at most 9 KiB, that identify the position and the writing process.
+///
+/// - A target with transactions stores the checkpoint together with the rows. Each event then takes effect exactly once.
+/// - Any other target returns [`TargetState::Untracked`], and the driver stores the checkpoint in the source cluster
+///   after each batch. Each event then arrives at least once, always with the same [id](super::SinkEvent::id).
+///
+/// # Errors
+///
+/// | Kind | Meaning | The driver |
+/// | --- | --- | --- |
+/// | `Unavailable`, `Undetermined`, `Conflict` | a temporary failure | waits, calls `open`, and continues at the stored checkpoint |
+/// | `TooOld` | the target has lost data, or has another layout | stops, and tells the user to rebuild the target |
+/// | `Denied` | wrong credentials, or a missing permission | stops |
+/// | `Invalid`, `Corrupt` | any other permanent failure | stops |
+///
+/// The driver waits for at least [`Error::retry_after_ms`]. Messages are shown in the console, so they must not contain
+/// secrets. The target must set a timeout for each of its requests. The driver may drop any call, and then calls `open` next.
+#[async_trait]
+pub trait Target: Send {
+    /// Returns the target's address for status displays, without secrets.
+    fn describe(&self) -> String;
+
+    /// Returns the size of batches, and whether events need previous values.
+    fn options(&self) -> TargetOptions {
+        TargetOptions::default()
+    }
+
+    /// Connects, creates missing tables or streams, and reads the checkpoint. Called when this process becomes the
+    /// active one, and after each temporary failure. Locks of a paused process must not block the target forever.
+    async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState>;
+
+    /// Writes all events of [`SinkBatch::next_events`] in order, and returns when they are durable. A batch may be empty.
+    ///
+    /// A target with transactions uses a single one: it locks its checkpoint, passes it to [`SinkBatch::check`],
+    /// writes the events, and stores [`SinkBatch::checkpoint`]. If it has no checkpoint yet, only one of two concurrent
+    /// calls may succeed.
+    async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()>;
+
+    /// Deletes all rows of this sink, or tells the receivers to do so, before a rebuild sends a new snapshot.
+    ///
+    /// The batch has no events, and the checkpoint stays as it is. Each transaction must lock the checkpoint and call
+    /// [`SinkBatch::check`]. After an interruption, the call is repeated with the same [`SinkBatch::id`].
+    async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()>;
+
+    /// Returns up to 256 bytes that describe an untracked target after the last write, such as a sequence number. They
+    /// are stored with the checkpoint. With [`SinkInfo::receipt`], `open` can then detect that the target has lost data.
+    fn receipt(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Reads the checkpoint and all rows from one snapshot of the target, and passes them to [`Comparison::start`] and
+    /// [`Comparison::row`]. Called without `open`, possibly while another process runs the sink. Must not write.
+    async fn verify(&mut self, _sink: &SinkInfo, _comparison: &mut Comparison) -> Result<()> {
+        Err(Error::invalid(format!(
+            "{} can't be verified, because it has no rows to compare with the source",
+            self.describe()
+        )))
+    }
+}
+
+/// The batches that a [`Target`] wants. A transaction of the source is never divided, so it can exceed the sizes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TargetOptions {
+    /// The number of rows and transactions at which a batch is full. The default is 4,096.
+    pub batch_events: usize,
+    /// The size of keys and values at which a batch is full. The default is 4 MiB.
+    pub batch_bytes: usize,
+    /// Whether changes contain the previous values of their keys. The default is false.
+    pub before_images: bool,
+}
+
+impl Default for TargetOptions {
+    fn default() -> Self {
+        Self { batch_events: 4096, batch_bytes: 4 * 1024 * 1024, before_images: false }
+    }
+}
+
+/// The sink that uses a [`Target`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SinkInfo {
+    /// The sink's name: 1 to 64 characters out of `a-z`, `0-9`, `_` and `-`.
+    pub name: String,
+    /// The source cluster.
+    pub cluster: ClusterId,
+    /// The subscribed keys, as sorted ranges that don't overlap.
+    pub ranges: Vec<KeyRange>,
+    /// Whether the user has requested a rebuild that has not cleared the target yet. If so, `open` must not fail with `TooOld`.
+    pub rebuild: bool,
+    /// The [`Target::receipt`] that was stored last. Empty for a new sink, and for a rebuild.
+    pub receipt: Bytes,
+}
+
+/// The result of [`Target::open`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TargetState {
+    /// The target has neither a checkpoint nor rows of this sink.
+    Empty,
+    /// The target has rows, but no checkpoint. Only a rebuild may replace them.
+    Occupied,
+    /// The stored checkpoint.
+    Checkpoint(Bytes),
+    /// The target doesn't store checkpoints.
+    Untracked,
+}

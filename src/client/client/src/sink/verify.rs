@@ -1,0 +1,133 @@
+//! Compares a target with the source, as it was at the target's checkpoint. Neither side has to stop.
+
+use bytes::Bytes;
+
+use super::checkpoint::Checkpoint;
+use super::SinkInfo;
+use crate::{ChangeEvent, ChangeStream, Client, Cursor, CursorState, Row, Since, SubscribeOptions};
+use kvorum_protocol::convert;
+use kvorum_types::{Error, Result, Timestamp};
+
+/// The maximum length of [`Verification::examples`].
+const MAX_EXAMPLES: usize = 100;
+
+/// How a key differs between the source and the target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Difference {
+    /// Only the source has the key.
+    Missing,
+    /// Only the target has the key.
+    Extra,
+    /// The values differ.
+    Changed,
+}
+
+/// The result of [`SinkBuilder::verify`](super::SinkBuilder::verify).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Verification {
+    /// The timestamp of the target's checkpoint, at which the source was read.
+    pub ts: Timestamp,
+    /// The number of keys that are equal on both sides.
+    pub equal: u64,
+    /// The number of keys that differ.
+    pub differences: u64,
+    /// The first 100 keys that differ.
+    pub examples: Vec<(Bytes, Difference)>,
+}
+
+/// A comparison in progress, to which [`Target::verify`](super::Target::verify) passes the target's rows.
+pub struct Comparison {
+    client: Client,
+    sink: SinkInfo,
+    source: Option<ChangeStream>,
+    /// The first row of the source that has not been compared.
+    next: Option<Row>,
+    previous_key: Option<Vec<u8>>,
+    result: Verification,
+}
+
+impl Comparison {
+    pub(super) fn new(client: Client, sink: SinkInfo) -> Self {
+        Self { client, sink, source: None, next: None, previous_key: None, result: Verification::default() }
+    }
+
+    /// Starts to read the source at the target's checkpoint. `None` means that the target has no checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the target has no complete snapshot. `TooOld` if the source can't be read at the checkpoint.
+    pub async fn start(&mut self, checkpoint: Option<&[u8]>) -> Result<()> {
+        let position = checkpoint.map(Checkpoint::decode).transpose()?.map(|checkpoint| checkpoint.position);
+        position.iter().try_for_each(|position| position.check(&self.sink))?;
+        let at = position.and_then(|position| position.watermark()).ok_or_else(|| {
+            Error::invalid(format!(
+                "the target has no complete snapshot of the sink {:?}: check the name, or run the sink first",
+                self.sink.name
+            ))
+        })?;
+        let state = CursorState::Scanning { at, next: Bytes::new() };
+        let since = Since::Cursor(Cursor::new(self.sink.cluster, &self.sink.ranges, state));
+        let options = SubscribeOptions::ranges(self.sink.ranges.clone()).since(since);
+        self.source = Some(self.client.subscribe_bounded(options, 1, crate::Oversized::Omit)?);
+        self.result.ts = at;
+        self.advance().await
+    }
+
+    /// Compares the next row of the target. Keys must be passed in ascending byte order. If the source has the key,
+    /// `matches` receives the source's value, and returns whether the target's row represents it.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the keys are out of order, and the errors of a scan of the source.
+    pub async fn row(&mut self, key: &[u8], matches: impl FnOnce(&[u8]) -> bool + Send) -> Result<()> {
+        if self.previous_key.replace(key.to_vec()).is_some_and(|previous| previous.as_slice() >= key) {
+            let key = convert::printable(key);
+            return Err(Error::invalid(format!("the target returned the key {key} twice or out of order")));
+        }
+        self.skip_missing(Some(key)).await?;
+        let Some(row) = self.next.take_if(|row| row.key == key) else {
+            self.record(key, Difference::Extra);
+            return Ok(());
+        };
+        if matches(&row.record.value) {
+            self.result.equal += 1;
+        } else {
+            self.record(key, Difference::Changed);
+        }
+        self.advance().await
+    }
+
+    pub(super) async fn finish(mut self) -> Result<Verification> {
+        if self.result.ts == Timestamp::ZERO {
+            return Err(Error::invalid("the target's `verify` must call `Comparison::start`"));
+        }
+        self.skip_missing(None).await?;
+        Ok(self.result)
+    }
+
+    async fn skip_missing(&mut self, end: Option<&[u8]>) -> Result<()> {
+        while let Some(row) = self.next.take_if(|row| end.is_none_or(|end| &row.key[..] < end)) {
+            self.record(&row.key, Difference::Missing);
+            self.advance().await?;
+        }
+        Ok(())
+    }
+
+    async fn advance(&mut self) -> Result<()> {
+        let Some(source) = &mut self.source else { return Ok(()) };
+        let delivery = tokio::time::timeout_at(self.client.connection.deadline.until()?, source.recv()).await;
+        match delivery.map_err(|_| Error::unavailable("the source sent no rows before the deadline: retry"))??.event {
+            ChangeEvent::Row(row) => self.next = Some(row),
+            ChangeEvent::Changes(_) | ChangeEvent::Progress(_) => self.source = None,
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, key: &[u8], difference: Difference) {
+        self.result.differences += 1;
+        if self.result.examples.len() < MAX_EXAMPLES {
+            self.result.examples.push((Bytes::copy_from_slice(key), difference));
+        }
+    }
+}
