@@ -8,6 +8,7 @@
 mod init;
 mod options;
 mod ports;
+mod postgres;
 mod process;
 
 use std::time::Duration;
@@ -15,6 +16,7 @@ use std::time::Duration;
 pub use init::{Bootstrap, bootstrap};
 pub use options::{NodeOptions, isolated_command};
 pub use ports::{Ports, reserve_address};
+pub use postgres::Postgres;
 pub use process::{Process, log_tail};
 pub use rustix::process::Signal;
 

@@ -1,0 +1,1 @@
+//! Targets for sinks: PostgreSQL, NATS JetStream and webhooks.

@@ -1,0 +1,146 @@
+//! A temporary PostgreSQL server, for the tests and the benchmark of sinks.
+
+use std::net::UdpSocket;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{env, fs, io};
+
+use tempfile::TempDir;
+
+use crate::{POLL_INTERVAL, Process, reserve_address};
+
+/// PostgreSQL refuses to run as root, so root runs it as the user `nobody`.
+const NOBODY: u32 = 65534;
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Runs its arguments, and sends them SIGQUIT when standard input is closed.
+const QUIT_WITH_STDIN: &str = r#"exec 3<&0; (read -r line <&3; kill -QUIT $$) & exec "$@""#;
+
+/// A PostgreSQL server on a free port that trusts all users. Dropping it stops the server and deletes its data.
+#[derive(Debug)]
+pub struct Postgres {
+    process: Option<Process>,
+    programs: PathBuf,
+    data: TempDir,
+    address: String,
+    _reservation: UdpSocket,
+}
+
+impl Postgres {
+    /// Creates a database, and waits until its server accepts queries.
+    pub async fn start() -> io::Result<Self> {
+        let (address, _reservation) = reserve_address()?;
+        let (programs, data) = (find_programs()?, tempfile::tempdir()?);
+        let mut server = Self { process: None, programs, data, address, _reservation };
+        std::os::unix::fs::chown(server.data.path(), owner(), owner())?;
+        let options = ["--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale", "--no-sync"];
+        let mut initdb = server.as_owner(&server.programs.join("initdb"));
+        initdb.args(options);
+        output(initdb).await?;
+        server.restart().await?;
+        Ok(server)
+    }
+
+    /// Returns the URL for the superuser `postgres` and the database `postgres`, without TLS.
+    pub fn url(&self) -> String {
+        format!("postgres://postgres@{}/postgres", self.address)
+    }
+
+    /// Returns the directory that contains `psql` and the other programs.
+    pub fn programs(&self) -> &Path {
+        &self.programs
+    }
+
+    /// Runs a command with `psql`. Returns a line for each row, with `|` between the columns.
+    pub async fn sql(&self, command: &str) -> io::Result<String> {
+        let mut psql = Command::new(self.programs.join("psql"));
+        psql.args([
+            "--no-psqlrc",
+            "--quiet",
+            "--no-align",
+            "--tuples-only",
+            "--command",
+            command,
+            &self.url(),
+        ]);
+        output(psql).await
+    }
+
+    /// Writes a file into the data directory that only the server can read, such as `server.key`.
+    pub fn write_file(&self, name: &str, contents: &[u8]) -> io::Result<()> {
+        let path = self.data.path().join(name);
+        fs::write(&path, contents)?;
+        fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+        std::os::unix::fs::chown(&path, owner(), owner())
+    }
+
+    /// Stops the server without a checkpoint, like a crash. Does nothing if it isn't running.
+    pub fn kill(&mut self) {
+        let Some(mut process) = self.process.take() else { return };
+        // SIGKILL would leave the server's child processes and shared memory behind.
+        process.close_stdin();
+        let deadline = Instant::now() + TIMEOUT;
+        while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Kills the server if it is running, starts it on the same port, and waits until it accepts queries.
+    pub async fn restart(&mut self) -> io::Result<()> {
+        self.kill();
+        let (host, port) = self.address.split_once(':').expect("an address has a port");
+        let mut command = self.as_owner(Path::new("/bin/sh"));
+        command.args(["-c", QUIT_WITH_STDIN, "sh"]).arg(self.programs.join("postgres"));
+        command.args(["-h", host, "-p", port, "-k", ""]);
+        self.write_file("server.log", b"")?;
+        let mut process = Process::spawn(&mut command, &self.data.path().join("server.log"))?;
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) = self.sql("SELECT").await {
+            process.check_running()?;
+            if Instant::now() >= deadline {
+                return Err(error);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.process = Some(process);
+        Ok(())
+    }
+
+    fn as_owner(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(self.data.path()).env("PGDATA", self.data.path());
+        if let Some(owner) = owner() {
+            command.uid(owner).gid(owner);
+        }
+        command
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn owner() -> Option<u32> {
+    rustix::process::geteuid().is_root().then_some(NOBODY)
+}
+
+/// Searches the PATH, and then the directories in which Debian installs the server.
+fn find_programs() -> io::Result<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let mut directories = env::split_paths(&path).chain(versions.map(|version| version.path().join("bin")));
+    directories
+        .find(|directory| directory.join("initdb").exists())
+        .ok_or_else(|| io::Error::other("PostgreSQL is not installed: run scripts/setup --test"))
+}
+
+async fn output(command: Command) -> io::Result<String> {
+    let output = tokio::process::Command::from(command).output().await?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}
