@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{IndexKind, IndexSpec, QueryItem, Row, ScanOptions};
+use kvorum::client::{IndexKind, IndexSpec, JsonValue, QueryItem, Row, ScanOptions};
 use kvorum::{Client, Error};
 use kvorum_index_core::{IndexDefinition, from_scan};
 use kvorum_protocol::convert::index_spec_from_proto;
@@ -202,7 +202,7 @@ async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResu
 /// Converts an item of a query result to a name and a number. The name is the key of a row, or the team of a
 /// group.
 fn found(index: &str, item: &QueryItem) -> Result<(String, i64), Error> {
-    let number = |field: Option<&Json>| field.and_then(Json::as_i64);
+    let number = |field: Option<&JsonValue>| field.and_then(JsonValue::as_i64);
     let group = || number(item.field("team")).map(|team| team.to_string());
     let parts = match index {
         BY_TEAM => (item.key.as_deref().map(text), number(item.field("number"))),

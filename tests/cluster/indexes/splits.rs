@@ -63,13 +63,8 @@ async fn compare(client: &Client, is_reversed: bool) -> Result<()> {
     if is_reversed {
         expected.reverse();
     }
-    let found = page.items.iter().map(|item| {
-        (
-            item.json["fields"]["score"].as_u64(),
-            item.key.clone(),
-            item.json.get("count").and_then(Value::as_u64),
-        )
-    });
+    let found =
+        page.items.iter().map(|item| (item.json["fields"]["score"].as_u64(), item.key.clone(), item.count()));
     assert_eq!(found.collect::<Vec<_>>(), expected, "at {}", page.watermark);
     Ok(())
 }

@@ -52,7 +52,7 @@ async fn values_and_names_cannot_change_a_query() -> Result<()> {
     let query = client.query("teams").aggregates([Aggregate::Count]).limit(1);
     for team in teams {
         let groups = query.clone().filter(field("team").eq(team)).stream().all().await?;
-        assert_eq!((groups.len(), groups[0].field("team")), (1, Some(&json!(team))));
+        assert_eq!((groups.len(), groups[0].field("team")), (1, Some(&team.into())));
     }
     let others = query.clone().filter(field("team").starts_with("a")).filter(field("team").ne("a"));
     assert_eq!(others.group_by([]).page().await?.items[0].count(), Some(1));

@@ -104,6 +104,7 @@ pub use kv::snapshot::Snapshot;
 pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
 pub use kvorum_changelog::{Cursor, CursorState};
 pub use kvorum_load_balancer::{HedgeAfter, ReadPolicy};
+pub use kvorum_types::json::{JsonNumber, JsonObject, JsonValue};
 pub use kvorum_types::{
     BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
     Record, ReplacedVersion, ReplicaRole, Timestamp,

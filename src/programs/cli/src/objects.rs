@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Record, Timestamp, tuple};
 
 /// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
@@ -45,6 +46,14 @@ impl ObjectExt for Value {
         self[name] = value.into();
         self
     }
+}
+
+/// Adds fields with numbers that a `Value` would round.
+pub fn with_exact(object: Value, mut fields: JsonObject) -> JsonValue {
+    if let JsonValue::Object(others) = JsonValue::from(object) {
+        fields.extend(others);
+    }
+    fields.into()
 }
 
 pub fn key(key: &[u8], hex: bool) -> Value {

@@ -1,12 +1,10 @@
 """Conversions between the public types and those of the native module."""
 
-import dataclasses
-import json
 import math
 from collections.abc import Iterable
 from typing import Any
 
-from . import _native
+from . import _json, _native
 from ._types import Change, Event, Key, Payload, QueryItem, Record, Value
 
 
@@ -55,14 +53,7 @@ def milliseconds(name: str, seconds: float) -> int:
     return math.ceil(seconds * 1000)
 
 
-def _fields(data: object) -> dict[str, Any]:
-    if dataclasses.is_dataclass(data) and not isinstance(data, type):
-        return dataclasses.asdict(data)
-    raise wrong_type("a JSON value", "a dict, list, str, number, bool, dataclass or None", data)
-
-
-def to_json(data: object) -> str:
-    return json.dumps(data, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_fields)
+to_json = _json.dumps
 
 
 def saga_payload(data: object) -> bytes:
@@ -88,5 +79,5 @@ def event(kind: Any, ts: int, changes: list[tuple[bytes, bytes | None]], cursor:
 
 
 def query_item(key: bytes | None, value: bytes | None, text: str) -> QueryItem:
-    parts = json.loads(text)
+    parts = _json.loads(text)
     return QueryItem(key, value, parts.pop("covering", {}) | parts.pop("fields", {}), parts)

@@ -3,11 +3,10 @@
 Timestamps are integers that increase in commit order.
 """
 
-import json
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from . import _native
+from . import _json, _native
 from .tuples import Element
 
 T = TypeVar("T")
@@ -45,12 +44,12 @@ class Record:
         return self.value.decode()
 
     def json(self) -> Any:
-        """Parses the value as JSON.
+        """Parses the value as JSON. A number that a `float` would round becomes a `Decimal`.
 
         Raises:
             ValueError: The value is not JSON.
         """
-        return json.loads(self.value)
+        return _json.loads(self.value)
 
 
 @dataclass(frozen=True)
@@ -96,7 +95,7 @@ class QueryItem:
     value: bytes | None
     """The value of the row, if the query has `with_rows`."""
     fields: dict[str, Any]
-    """The indexed and the covering fields, by name. A number that doesn't fit a 64-bit integer or float is a string."""
+    """The indexed and the covering fields, by name. A number that a `float` would round is a `Decimal`."""
     aggregates: dict[str, Any]
     """The `count`, `sum`, `min` and `max` of a group, or the `measure` of a row."""
 
@@ -168,7 +167,7 @@ class Task:
         Raises:
             ValueError: The input is empty or is not JSON.
         """
-        return json.loads(self.input)
+        return _json.loads(self.input)
 
     @property
     def cancelled(self) -> bool:

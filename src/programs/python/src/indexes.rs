@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use kvorum::client::{
-    Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, MissingFieldPolicy, QueryItem, RowErrorPolicy,
-    SortOrder, Timestamp,
+    Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem,
+    RowErrorPolicy, SortOrder, Timestamp,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use serde_json::Value;
 
 use crate::call::NativeCall;
 use crate::convert::variant;
@@ -57,7 +56,7 @@ pub struct QueryKeywords {
 
 impl QueryKeywords {
     pub fn apply(self, mut query: IndexQuery) -> PyResult<IndexQuery> {
-        let parameters: Vec<Value> = serde_json::from_str(&self.parameters)
+        let parameters: Vec<JsonValue> = serde_json::from_str(&self.parameters)
             .map_err(|error| PyValueError::new_err(format!("a parameter is invalid: {error}")))?;
         if let Some(text) = self.search {
             query = query.search(text);
@@ -84,7 +83,7 @@ impl QueryKeywords {
 }
 
 fn item(item: QueryItem) -> (Option<Bytes>, Option<Bytes>, String) {
-    (item.key, item.value, Value::Object(item.json).to_string())
+    (item.key, item.value, JsonValue::Object(item.json).to_string())
 }
 
 #[pyclass(frozen, name = "Query", module = "kvorum._native")]

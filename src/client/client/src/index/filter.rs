@@ -1,9 +1,9 @@
 //! Filters of queries. Values are encoded as JSON, so a value can't change the meaning of a filter.
 
-use serde::Serialize;
-use serde_json::Value;
+use serde::{Serialize, Serializer};
 
 use kvorum_definitions::index::is_name_byte;
+use kvorum_types::json::JsonValue;
 use kvorum_types::{Error, Result};
 
 /// The conditions of a query. If a filter is invalid, its query fails with `Invalid`.
@@ -25,7 +25,7 @@ pub struct Filter(pub(super) Result<String>);
 impl Filter {
     /// Creates a filter from a text with the syntax of `kvorum query --where`. Each `?` outside of quotes stands
     /// for the next parameter.
-    pub fn bind(text: impl AsRef<str>, parameters: impl IntoIterator<Item = Value>) -> Self {
+    pub fn bind(text: impl AsRef<str>, parameters: impl IntoIterator<Item = JsonValue>) -> Self {
         Self(substitute(text.as_ref(), &parameters.into_iter().collect::<Vec<_>>()))
     }
 
@@ -121,10 +121,19 @@ fn literal(value: impl Serialize) -> Result<String> {
             "a value of the filter is an array or an object: use a string, a number, a boolean or null",
         ));
     }
+    if json == "null" && is_non_finite(&value) {
+        return Err(Error::invalid("a value of the filter is NaN or infinite: use a finite number"));
+    }
     Ok(json)
 }
 
-fn substitute(text: &str, parameters: &[Value]) -> Result<String> {
+/// `serde_json` writes NaN and the infinities as null. It reports them only if they are the keys of a map.
+fn is_non_finite(value: &impl Serialize) -> bool {
+    let as_key = serde_json::Serializer::new(Vec::new()).collect_map([(value, ())]);
+    as_key.is_err_and(|error| error.to_string().contains("finite"))
+}
+
+fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
     let (mut filter, mut placeholders) = (String::new(), 0);
     let (mut is_quoted, mut is_escaped) = (false, false);
     for character in text.chars() {
@@ -171,6 +180,9 @@ mod tests {
             field("a = 1 and b").eq(2),
             field("a").eq(1).and(field("").eq(1)),
             field("a").eq([1]),
+            field("a").eq(f64::NAN),
+            field("a").ne(Some(f32::INFINITY)),
+            Filter::bind("a = ?", [f64::NAN.into()]),
             Filter::from("a = ?"),
             Filter::bind("a = 1", [1.into()]),
         ] {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
 
 use super::filter::{Filter, check_field};
 use super::status::DeadLetter;
@@ -13,6 +12,7 @@ use crate::decode::{each, if_set};
 use crate::listing::Listing;
 use kvorum_definitions::index::{Aggregate, SortOrder};
 use kvorum_protocol::v1;
+use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Error, Result, Timestamp, value};
 
 /// A builder for queries of an index. Created by [`Client::query`].
@@ -62,18 +62,15 @@ pub struct QueryItem {
     pub key: Option<Bytes>,
     /// The requested data as a JSON object. For a row, it can contain `fields`, `measure` and `covering`. For
     /// a group, it can contain `fields`, `count`, `sum`, `min` and `max`.
-    ///
-    /// Many programs convert JSON numbers to 64-bit integers or `f64`s. If this conversion would change a
-    /// number, the number is returned as a string. In filters, write it without quotes:
-    /// `iccid = 89490200001234567890`.
-    pub json: Map<String, Value>,
+    /// Numbers have all their digits.
+    pub json: JsonObject,
     /// The row's value at the page's watermark, if [rows](IndexQuery::with_rows) were requested.
     pub value: Option<Bytes>,
 }
 
 impl QueryItem {
     /// Returns an indexed or covering field by name.
-    pub fn field(&self, name: &str) -> Option<&Value> {
+    pub fn field(&self, name: &str) -> Option<&JsonValue> {
         ["fields", "covering"].iter().find_map(|part| self.json.get(*part)?.get(name))
     }
 
@@ -286,7 +283,7 @@ impl IndexQuery {
 }
 
 fn item(item: v1::IndexItem) -> Result<QueryItem> {
-    let json = kvorum_types::json::parse_json(item.json.as_bytes()).map_err(|error| {
+    let json = serde_json::from_str(&item.json).map_err(|error| {
         Error::corrupt(format!("a node returned a query result that is not a JSON object: {error}"))
     })?;
     Ok(QueryItem { key: item.key, json, value: item.value })

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{DatumType, Number, SortOrder, number};
 use kvorum_types::KeyRange;
 use kvorum_types::codec::ordered;
+use kvorum_types::json::JsonValue;
 
 // The first byte of an encoded value is a tag for its type. The tags determine the order of the types. No tag
 // is 0x00 or 0xff. A key with 0x00 in place of the tag therefore sorts before all values, and a key with 0xff
@@ -52,14 +53,13 @@ impl Datum {
         })
     }
 
-    /// Returns the value as JSON. Many programs read JSON numbers as 64-bit integers or `f64`s. If a number
-    /// would lose digits in such a program, it is returned as a string with all digits.
-    pub fn to_json(&self) -> Value {
+    /// Returns the value as JSON, with all digits of a number.
+    pub fn to_json(&self) -> JsonValue {
         match self {
-            Self::Null => Value::Null,
-            Self::Bool(value) => Value::from(*value),
-            Self::Number(number) => number.to_json(),
-            Self::String(text) => Value::from(text.as_str()),
+            Self::Null => JsonValue::Null,
+            Self::Bool(value) => JsonValue::Bool(*value),
+            Self::Number(number) => JsonValue::number(number),
+            Self::String(text) => text.into(),
         }
     }
 
@@ -140,10 +140,7 @@ impl Datum {
 impl fmt::Display for Datum {
     /// Formats the value as JSON, without rounding numbers.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => number.fmt(f),
-            other => other.to_json().fmt(f),
-        }
+        self.to_json().fmt(f)
     }
 }
 

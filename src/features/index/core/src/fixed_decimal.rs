@@ -4,9 +4,9 @@ use std::fmt;
 
 use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::Number;
+use kvorum_types::json::JsonValue;
 
 /// The number of decimal places of a [`FixedDecimal`].
 const DIGITS: usize = 36;
@@ -61,11 +61,9 @@ impl FixedDecimal {
         }
     }
 
-    /// Returns the number as JSON. Many programs read JSON numbers as 64-bit integers or `f64`s. If this would
-    /// change the number, returns a string with all digits.
-    pub fn to_json(self) -> Value {
-        let text = self.to_string();
-        Number::parse(&text).map_or(Value::String(text), |number| number.to_json())
+    /// Returns the number as JSON, with all digits.
+    pub fn to_json(self) -> JsonValue {
+        Number::parse(&self.to_string()).map_or_else(|| JsonValue::number(self), JsonValue::number)
     }
 
     pub(super) fn encode(self, buffer: &mut BytesMut) {

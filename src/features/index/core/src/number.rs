@@ -5,7 +5,6 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
 // The first byte of an encoded number. Negative numbers sort before zero, and zero before positive numbers.
 const NEGATIVE: u8 = 0x31;
@@ -20,8 +19,9 @@ const END: u8 = 0;
 /// The maximum absolute value of the exponent in 0.d₁d₂d₃… × 10^exponent, where d₁ is not 0. Numbers other
 /// than zero therefore have an absolute value of at least 10^-32768 and less than 10^32767.
 const MAX_EXPONENT: i64 = i16::MAX as i64;
-/// Integers that end with a zero and have more digits than this are formatted with an exponent, such as 1e21.
-const MAX_PLAIN_DIGITS: i64 = 21;
+/// Integers that end with a zero and have more digits than this are formatted with an exponent, such as 1e39.
+/// All 128-bit integers are formatted without one, so that clients read them as integers.
+const MAX_PLAIN_DIGITS: i64 = 39;
 /// Numbers with more zeros than this directly after the decimal point are formatted with an exponent, such as
 /// 1e-7.
 const MAX_PLAIN_ZEROS: i64 = 5;
@@ -90,16 +90,6 @@ impl Number {
     /// f64.
     pub fn from_json(number: &serde_json::Number) -> Option<Self> {
         Self::parse(&number.to_string())
-    }
-
-    /// Returns the number as JSON. Many programs read JSON numbers as 64-bit integers or `f64`s. If this
-    /// would change the number, returns a string with all digits.
-    pub fn to_json(&self) -> Value {
-        let text = self.to_string();
-        match serde_json::from_str::<serde_json::Number>(&text) {
-            Ok(number) if Self::from_json(&number).as_ref() == Some(self) => Value::Number(number),
-            _ => Value::String(text),
-        }
     }
 
     /// Returns the digits before and after the decimal point, without an exponent. For 0.25, there are no

@@ -10,12 +10,12 @@
 //! ```
 
 use bytes::Bytes;
-use serde_json::{Map, Value};
 
 use super::layout::{self, GroupValue, RowKey};
 use super::page_token::PageToken;
 use super::plan::{Grouping, QueryPlan};
 use super::{Aggregate, Datum, FixedDecimal, IndexKind};
+use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, key_after, prefix_end};
 
 /// What the caller of an [`IndexReader`] must do next.
@@ -46,33 +46,33 @@ pub struct EntryItem {
     /// The user key.
     pub key: Bytes,
     /// The fields in [`on`](super::ParsedIndexSpec::on), by name.
-    pub fields: Map<String, Value>,
+    pub fields: JsonObject,
     /// The row's measure, if the index has the kind `min` or `max`.
-    pub measure: Option<Value>,
+    pub measure: Option<JsonValue>,
     /// The covering fields, by name.
-    pub covering: Map<String, Value>,
+    pub covering: JsonObject,
 }
 
 /// A group of user rows with its aggregates. Aggregates that the query does not ask for are `None`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct GroupItem {
     /// The fields by which the rows are grouped. The keys of this map are the names of the fields.
-    pub fields: Map<String, Value>,
+    pub fields: JsonObject,
     /// The number of rows.
     pub count: Option<u64>,
     /// The sum of the measure.
     pub sum: Option<FixedDecimal>,
     /// The smallest measure.
-    pub min: Option<Value>,
+    pub min: Option<JsonValue>,
     /// The largest measure.
-    pub max: Option<Value>,
+    pub max: Option<JsonValue>,
 }
 
 impl EntryItem {
     /// Returns the fields as a JSON object: `{"fields": {…}, "measure": …, "covering": {…}}`. `measure` and
     /// `covering` are left out if the index does not have them.
-    pub fn to_json(&self) -> Value {
-        let mut json = Map::new();
+    pub fn to_json(&self) -> JsonValue {
+        let mut json = JsonObject::new();
         json.insert("fields".into(), self.fields.clone().into());
         json.extend(self.measure.clone().map(|measure| ("measure".to_owned(), measure)));
         if !self.covering.is_empty() {
@@ -84,11 +84,11 @@ impl EntryItem {
 
 impl GroupItem {
     /// Returns the group as a JSON object: `{"fields": {…}, "count": …, …}`.
-    pub fn to_json(&self) -> Value {
-        let mut json = Map::new();
+    pub fn to_json(&self) -> JsonValue {
+        let mut json = JsonObject::new();
         json.insert("fields".into(), self.fields.clone().into());
         let values = [
-            ("count", self.count.map(Value::from)),
+            ("count", self.count.map(JsonValue::from)),
             ("sum", self.sum.map(FixedDecimal::to_json)),
             ("min", self.min.clone()),
             ("max", self.max.clone()),
@@ -363,7 +363,7 @@ impl IndexReader {
     }
 }
 
-pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> Map<String, Value> {
+pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> JsonObject {
     fields.iter().zip(data).map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
 }
 

@@ -3,15 +3,15 @@
 use std::io::Write;
 
 use itertools::{Itertools, chain};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::show::{dead_letter_json, dead_letters_text};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
+use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat};
 use crate::reads::ReadArgs;
-use kvorum_client::{IndexQuery, QueryItem, QueryPage};
+use kvorum_client::{IndexQuery, JsonValue, QueryItem, QueryPage};
 use kvorum_types::{Error, ReadAt, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -32,9 +32,7 @@ Each line of output is a row's key with its indexed fields, or a group. With --o
 object. The last object contains the timestamp of the results (watermark) and, if there are more results, \
 the token of the next page (page_token).
 
-Numbers keep all of their digits. If a 64-bit integer or a double would lose some of them, the number is \
-printed as a string, such as \"89490200001234567890\". In --where, write it as a number: \
-iccid = 89490200001234567890.
+Numbers keep all of their digits, in conditions and in results.
 
 Rows that can't be indexed are missing from the results. Their number is reported in a warning on standard \
 error, and as \"dead_letters\" in JSON. Exit code 1: the index has halted, so the results are out of date.";
@@ -154,8 +152,9 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
             writeln!(out, "{}", chain!(key, [parts], value).join("\t"))?;
         }
         OutputFormat::Json => {
-            let object = Value::from(item.json.clone()).with_some_bytes("key", &item.key, context.hex);
-            writeln!(out, "{}", object.with_some_bytes("value", &item.value, context.hex))?;
+            let row = item.key.as_ref().map_or(json!({}), |key| objects::key(key, context.hex));
+            let row = row.with_some_bytes("value", &item.value, context.hex);
+            writeln!(out, "{}", objects::with_exact(row, item.json.clone()))?;
         }
     }
     Ok(())
@@ -163,10 +162,12 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
 
 /// Formats a part of a result as `name=value`. If the part is an object, formats each of its fields in this
 /// way.
-fn part_texts(name: &str, part: Option<&Value>) -> Vec<String> {
+fn part_texts(name: &str, part: Option<&JsonValue>) -> Vec<String> {
     match part {
         None => Vec::new(),
-        Some(Value::Object(fields)) => fields.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        Some(JsonValue::Object(fields)) => {
+            fields.iter().map(|(name, value)| format!("{name}={value}")).collect()
+        }
         Some(value) => vec![format!("{name}={value}")],
     }
 }

@@ -6,7 +6,7 @@ use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty};
 use kvorum_access::AccessLevel;
-use kvorum_client::QueryItem;
+use kvorum_client::{JsonValue, QueryItem};
 use kvorum_gateway::AdmittedCall;
 use kvorum_node::measurements::{HISTORY_S, LagSource};
 use kvorum_protocol::v1;
@@ -94,10 +94,11 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
 /// The cells contain JSON as text, because browsers would round large numbers.
 fn item_json(item: &QueryItem) -> Value {
     let mut cells = Vec::new();
-    let mut add = |name: &str, value: &Value| cells.push(json!({ "name": name, "json": value.to_string() }));
+    let mut add =
+        |name: &str, value: &JsonValue| cells.push(json!({ "name": name, "json": value.to_string() }));
     for part in ["fields", "measure", "covering", "count", "sum", "min", "max"] {
         match item.json.get(part) {
-            Some(Value::Object(fields)) => fields.iter().for_each(|(name, value)| add(name, value)),
+            Some(JsonValue::Object(fields)) => fields.iter().for_each(|(name, value)| add(name, value)),
             Some(value) => add(part, value),
             None => {}
         }

@@ -6,6 +6,7 @@ from os import PathLike
 from typing import Any, Literal, TypeVar
 
 from .. import _convert, _native
+from .._json import Scalar
 from .._types import Committed, Event, Key, Record, Since, Value
 from ._calls import Stream, finish
 from ._indexes import Indexes, Query
@@ -224,7 +225,10 @@ class Client:
         return finish(self._native.put(_convert.key(key), _convert.value(value), lease))
 
     def put_json(self, key: Key, value: object, *, lease: int | None = None) -> int:
-        """Like `put`, but writes the value as JSON of at most 2 MiB. Dataclasses become objects.
+        """Like `put`, but writes the value as JSON of at most 2 MiB.
+
+        A dataclass becomes an object, a `Decimal` a number with all its digits, and an enum its value. `UUID`, `date`
+        and `datetime` become strings. A `datetime` with a time zone is converted to UTC.
 
         Raises:
             UndeterminedError: The write may have taken effect, or may still do so. Read the key before you write again:
@@ -312,7 +316,7 @@ class Client:
         self,
         index: str,
         filter: str = "",
-        *parameters: str | float | None,
+        *parameters: Scalar,
         search: str | None = None,
         order_by: str | Iterable[str] = (),
         group_by: str | Iterable[str] | None = None,
@@ -328,7 +332,7 @@ class Client:
         Args:
             index: The name of the index.
             filter: Up to 32 conditions in the syntax of `kvorum query --where`. At most 2 KiB with the parameters.
-            *parameters: A string, number, boolean or `None` for each `?` in the filter.
+            *parameters: A value for each `?` in the filter, which is converted as in `put_json`.
             search: The words, `prefixes*` and `"phrases"` that a row of a `text` index must all contain.
             order_by: The fields to sort by; `"-score"` is descending. Must match the index's order or its reverse.
             group_by: The fields to group by. With an empty list, all rows form one group.
@@ -341,8 +345,8 @@ class Client:
             ValueError: An aggregate is unknown, or a parameter is NaN or infinite.
         """
         for parameter in parameters:
-            if parameter is not None and not isinstance(parameter, (str, int, float)):
-                raise _convert.wrong_type("a parameter", "str, a number, bool or None", parameter)
+            if not isinstance(parameter, Scalar):
+                raise _convert.wrong_type("a parameter", "str, a number, bool, UUID, datetime or None", parameter)
         options = {
             "filter": filter,
             "parameters": _convert.to_json(parameters),

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::BytesMut;
 use proptest::prelude::*;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{Datum, FixedDecimal, Number, SortOrder};
 
@@ -137,7 +137,7 @@ proptest! {
     #[test]
     fn encoded_values_are_decoded_exactly(value in scalar(), rest in proptest::collection::vec(any::<u8>(), 0..4)) {
         let datum = datum(&value);
-        prop_assert_eq!(compare(&datum.to_json(), &value), Ordering::Equal);
+        prop_assert_eq!(compare(&datum.to_json().decode().expect("JSON"), &value), Ordering::Equal);
         for order in [SortOrder::Asc, SortOrder::Desc] {
             let bytes = [&encoded(&datum, order)[..], &rest].concat();
             let mut input = &bytes[..];
@@ -226,11 +226,11 @@ fn summands_are_limited_and_not_rounded() {
 
 #[test]
 fn sums_become_json_numbers_if_those_are_exact() {
-    let json = |text: &str| fixed(text).expect("a valid summand").to_json();
-    assert_eq!(json("1.50"), json!(1.5));
-    assert_eq!(json("-2"), json!(-2));
-    assert_eq!(json("1000000000000000000.000000001"), json!("1000000000000000000.000000001"));
-    assert_eq!(json("-1e-9"), json!(-1e-9));
+    let json = |text: &str| fixed(text).expect("a valid summand").to_json().to_string();
+    assert_eq!(json("1.50"), "1.5");
+    assert_eq!(json("-2"), "-2");
+    assert_eq!(json("1000000000000000000.000000001"), "1000000000000000000.000000001");
+    assert_eq!(json("-1e-9"), "-1e-9");
 }
 
 #[test]
@@ -266,12 +266,11 @@ fn numbers_are_equal_if_their_values_are() {
 }
 
 #[test]
-fn numbers_that_json_would_round_become_strings() {
-    let json = |text: &str| parsed(text).to_json();
-    assert_eq!(json("18446744073709551615"), json!(u64::MAX));
-    assert_eq!(json("0.30000000000000004"), json!(0.1 + 0.2));
-    assert_eq!(json("1.0"), json!(1));
+fn numbers_keep_all_digits_in_json() {
+    let json = |text: &str| Datum::Number(parsed(text)).to_json().to_string();
+    assert_eq!(json("1.0"), "1");
+    assert_eq!(json("3e38"), (3 * 10_u128.pow(38)).to_string());
     for text in ["18446744073709551616", "89490200001234567890", "0.1000000000000000055", "1e400"] {
-        assert_eq!(json(text), json!(text));
+        assert_eq!(json(text), text);
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::strategy::ValueTree;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::histories::{definition, row_key, row_value};
 use super::store::{READ_TS, Store, WATERMARK};
@@ -16,6 +16,7 @@ use crate::{
     IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
+use kvorum_types::json::JsonObject;
 
 #[derive(Clone, Debug)]
 struct ModelRow {
@@ -103,7 +104,7 @@ fn matches(predicate: &Predicate, datum: &Datum) -> bool {
     }
 }
 
-fn object<'d>(fields: impl Iterator<Item = (&'d crate::Field, &'d Datum)>) -> Map<String, Value> {
+fn object<'d>(fields: impl Iterator<Item = (&'d crate::Field, &'d Datum)>) -> JsonObject {
     fields.map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
 }
 
@@ -324,7 +325,8 @@ fn is_in_order(items: &[ResultItem], query: &Query) -> bool {
         ResultItem::Entry(entry) => entry.fields.clone(),
         ResultItem::Group(group) => group.fields.clone(),
     };
-    let key = |item: &ResultItem, name: &str| fields(item).get(name).and_then(Datum::from_json);
+    let key =
+        |item: &ResultItem, name: &str| Datum::from_json(&fields(item).get(name)?.decode().expect("JSON"));
     items.windows(2).all(|pair| {
         let compared = query.order.iter().map(|by| {
             let ordering = key(&pair[0], &by.field).cmp(&key(&pair[1], &by.field));

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command, Context, Runner};
-use serde_json::Value;
 
 use super::store::{Page, Store};
 use crate::{
@@ -93,13 +92,13 @@ fn show_page(page: &Page) -> String {
     for item in &page.items {
         let line = match item {
             ResultItem::Entry(entry) => {
-                let fields = Value::from(entry.fields.clone());
+                let fields = JsonValue::from(entry.fields.clone());
                 let measure =
                     entry.measure.as_ref().map_or(String::new(), |measure| format!(" measure {measure}"));
                 let covering = if entry.covering.is_empty() {
                     String::new()
                 } else {
-                    format!(" covering {}", Value::from(entry.covering.clone()))
+                    format!(" covering {}", JsonValue::from(entry.covering.clone()))
                 };
                 format!("{} {fields}{measure}{covering}", testing::show(&entry.key))
             }

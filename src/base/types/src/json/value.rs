@@ -1,0 +1,232 @@
+//! JSON values whose numbers keep all digits.
+//!
+//! The feature `arbitrary_precision` would do this for `serde_json::Value`, but it would also change how every program that
+//! uses kvorum handles its own JSON.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Index;
+use std::str::FromStr;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::error::Result;
+
+/// The maximum nesting of arrays and objects in a parsed value.
+const MAX_DEPTH: usize = 64;
+
+/// The members of a JSON object, by name.
+pub type JsonObject = BTreeMap<String, JsonValue>;
+
+/// A parameter or a result of a query. It resembles `serde_json::Value`, but never rounds a number.
+///
+/// Create it with `into`, or from JSON text with `parse`. `to_string` returns JSON text. With serde, it works only in
+/// `serde_json`'s functions that read or write text.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(untagged)]
+pub enum JsonValue {
+    /// `null`.
+    #[default]
+    Null,
+    /// `true` or `false`.
+    Bool(bool),
+    /// A number.
+    Number(JsonNumber),
+    /// A string.
+    String(String),
+    /// An array.
+    Array(Vec<JsonValue>),
+    /// An object.
+    Object(JsonObject),
+}
+
+/// A number as JSON text, which `to_string` returns. Numbers are equal if their texts are equal.
+///
+/// A number that was converted from NaN or an infinity can't be serialized, so queries reject it.
+#[derive(Clone, PartialEq, Eq, Debug, derive_more::Display)]
+pub struct JsonNumber(String);
+
+impl JsonValue {
+    /// Returns the number that `number` displays, which must have the syntax of JSON. Use it for decimal types.
+    pub fn number(number: impl fmt::Display) -> Self {
+        Self::Number(JsonNumber(number.to_string()))
+    }
+
+    /// Returns a member of an object.
+    pub fn get(&self, name: &str) -> Option<&Self> {
+        if let Self::Object(members) = self { members.get(name) } else { None }
+    }
+
+    /// Returns the text of a string.
+    pub fn as_str(&self) -> Option<&str> {
+        if let Self::String(text) = self { Some(text) } else { None }
+    }
+
+    /// Returns an integer, if it fits.
+    pub fn as_i64(&self) -> Option<i64> {
+        self.parse_number()
+    }
+
+    /// Returns an integer, if it fits.
+    pub fn as_u64(&self) -> Option<u64> {
+        self.parse_number()
+    }
+
+    /// Returns the `f64` that is nearest to a number.
+    pub fn as_f64(&self) -> Option<f64> {
+        self.parse_number()
+    }
+
+    /// Converts the value to another type, such as `u128` or `Option<bool>`.
+    ///
+    /// # Errors
+    /// `Corrupt` if the value is not valid JSON for `T`.
+    pub fn decode<T: DeserializeOwned>(&self) -> Result<T> {
+        crate::value::json(self.to_string().as_bytes())
+    }
+
+    fn parse_number<T: FromStr>(&self) -> Option<T> {
+        if let Self::Number(number) = self { number.0.parse().ok() } else { None }
+    }
+
+    fn from_raw(raw: &RawValue, depth: usize) -> serde_json::Result<Self> {
+        let text = raw.get();
+        let child = |raw: &RawValue| Self::from_raw(raw, depth + 1);
+        match text.as_bytes() {
+            [b'[' | b'{', ..] if depth == MAX_DEPTH => {
+                Err(de::Error::custom(format!("the value is nested more than {MAX_DEPTH} levels deep")))
+            }
+            [b'[', ..] => {
+                let items: Vec<&RawValue> = serde_json::from_str(text)?;
+                items.into_iter().map(child).collect::<serde_json::Result<_>>().map(Self::Array)
+            }
+            [b'{', ..] => {
+                let members: BTreeMap<String, &RawValue> = serde_json::from_str(text)?;
+                let members = members.into_iter().map(|(name, raw)| child(raw).map(|value| (name, value)));
+                members.collect::<serde_json::Result<_>>().map(Self::Object)
+            }
+            [b'"', ..] => serde_json::from_str(text).map(Self::String),
+            b"null" => Ok(Self::Null),
+            b"true" | b"false" => Ok(Self::Bool(text == "true")),
+            _ => Ok(Self::number(text)),
+        }
+    }
+}
+
+impl Index<&str> for JsonValue {
+    type Output = Self;
+
+    /// Returns null if there is no such member.
+    fn index(&self, name: &str) -> &Self {
+        static NULL: JsonValue = JsonValue::Null;
+        self.get(name).unwrap_or(&NULL)
+    }
+}
+
+impl FromStr for JsonValue {
+    type Err = serde_json::Error;
+
+    fn from_str(text: &str) -> serde_json::Result<Self> {
+        Self::from_raw(serde_json::from_str::<&RawValue>(text)?, 0)
+    }
+}
+
+impl fmt::Display for JsonValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&serde_json::to_string(self).unwrap_or_else(|error| format!("<{error}>")))
+    }
+}
+
+impl<'de> Deserialize<'de> for JsonValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::from_raw(&Box::<RawValue>::deserialize(deserializer)?, 0).map_err(de::Error::custom)
+    }
+}
+
+impl Serialize for JsonNumber {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match (self.0.as_bytes(), serde_json::from_str::<&RawValue>(&self.0)) {
+            ([b'-' | b'0'..=b'9', ..], Ok(raw)) => raw.serialize(serializer),
+            _ => Err(ser::Error::custom(format!("{self} is not a finite number"))),
+        }
+    }
+}
+
+macro_rules! conversions {
+    ($($($source:ty),+ => |$value:ident| $converted:expr;)+) => {$($(
+        impl From<$source> for JsonValue {
+            fn from($value: $source) -> Self {
+                $converted
+            }
+        }
+    )+)+};
+}
+
+conversions! {
+    bool => |value| Self::Bool(value);
+    i8, i16, i32, i64, i128, u8, u16, u32, u64, u128, usize => |number| Self::number(number);
+    f32, f64 => |number| Self::number(format_args!("{number:?}"));
+    &str, &String, uuid::Uuid => |text| Self::String(text.to_string());
+    String => |text| Self::String(text);
+    JsonObject => |members| Self::Object(members);
+}
+
+impl<T: Into<JsonValue>> From<Option<T>> for JsonValue {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}
+
+impl<T: Into<JsonValue>> From<Vec<T>> for JsonValue {
+    fn from(items: Vec<T>) -> Self {
+        items.into_iter().collect()
+    }
+}
+
+impl<T: Into<JsonValue>> FromIterator<T> for JsonValue {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        Self::Array(items.into_iter().map(Into::into).collect())
+    }
+}
+
+impl From<Value> for JsonValue {
+    fn from(value: Value) -> Self {
+        match value {
+            Value::Null => Self::Null,
+            Value::Bool(value) => Self::Bool(value),
+            Value::Number(number) => Self::number(number),
+            Value::String(text) => Self::String(text),
+            Value::Array(items) => items.into(),
+            Value::Object(members) => {
+                Self::Object(members.into_iter().map(|(name, value)| (name, value.into())).collect())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parsing_and_printing_keeps_all_digits() {
+        let text = r#"{"a":[89490200001234567890,-0.1000000000000000055,1e400],"b":"1\n","c":null,"d":true}"#;
+        assert_eq!(format!(" {text} ").parse::<JsonValue>().unwrap().to_string(), text);
+        assert_eq!(serde_json::from_str::<JsonValue>(text).unwrap().to_string(), text);
+        assert_eq!(JsonValue::from(u128::MAX).decode::<u128>(), Ok(u128::MAX));
+        assert_eq!(JsonValue::from(u128::MAX).as_u64(), None);
+        assert_eq!(JsonValue::from(0.1_f32).to_string(), "0.1");
+    }
+
+    #[test]
+    fn invalid_numbers_and_deep_values_are_rejected() {
+        for text in ["NaN", "-inf", "null", "1 or a = 2", ""] {
+            assert!(serde_json::to_string(&JsonValue::number(text)).is_err(), "{text}");
+        }
+        let nested = |depth| ("[".repeat(depth) + &"]".repeat(depth)).parse::<JsonValue>();
+        assert!(nested(MAX_DEPTH).is_ok() && nested(MAX_DEPTH + 1).is_err());
+    }
+}
