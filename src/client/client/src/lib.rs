@@ -124,7 +124,9 @@ pub use workflows::WorkflowAction;
 
 // Types from other crates that appear in the signatures of this crate.
 pub use bytes::Bytes;
-pub use kvorum_definitions::index::{Aggregate, IndexKind, MissingFieldPolicy, RowErrorPolicy, SortOrder};
+pub use kvorum_definitions::index::{
+    Aggregate, IndexKind, Language, MissingFieldPolicy, RowErrorPolicy, SortOrder,
+};
 pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStatus};
 pub use kvorum_protocol::trace::{TracePropagator, set_trace_propagator};
 pub use kvorum_routing::Credentials;

@@ -29,6 +29,9 @@ pub struct IndexSpec {
     /// the default), stop updating the index (`halt`), or leave it out silently (`skip`).
     #[prost(string, tag = "8")]
     pub on_error: ::prost::alloc::string::String,
+    /// For a text index: the language whose words are reduced to their stems, such as `english`. Empty for no stemming.
+    #[prost(string, tag = "9")]
+    pub stemming: ::prost::alloc::string::String,
 }
 /// A version of an index: a definition and the rows built from it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -165,9 +168,17 @@ pub struct IndexQuery {
     /// If `read_ts` comes from an `IndexReached` message: the watermark in this message. Otherwise 0.
     #[prost(uint64, tag = "12")]
     pub watermark: u64,
-    /// For a text index: the words that each result contains. `lam*` is a prefix, and `"desk lamp"` is a phrase.
+    /// For a text index: the words that each result contains. `lam*` is a prefix, `"desk lamp"` is a phrase,
+    /// and `-red` excludes a word. Results are ranked by BM25, the best first.
     #[prost(string, tag = "13")]
     pub search: ::prost::alloc::string::String,
+    /// For a search: the weights of fields, such as `title=10, body=0.5`. Each is from 0 to 1,000,000, and defaults to 1.
+    #[prost(string, tag = "14")]
+    pub weights: ::prost::alloc::string::String,
+    /// For a search: also return an excerpt of each matching field, with at most this number of words (up to 1,000).
+    /// Excerpts are HTML: the text is escaped, and matches are in `<mark>` elements. 0 means no excerpts.
+    #[prost(uint32, tag = "15")]
+    pub highlight_words: u32,
 }
 /// One result of a query.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -177,6 +188,7 @@ pub struct IndexItem {
     pub key: ::core::option::Option<::prost::bytes::Bytes>,
     /// A JSON object with the requested fields. For a row: `{"fields": {…}, "measure": …, "covering": {…}}`. For
     /// a group: `{"fields": {…}, "count": …, "sum": …, "min": …, "max": …}`.
+    /// A result of a search also has a `"score"` and, if requested, `"highlights": {FIELD: HTML}`.
     #[prost(string, tag = "2")]
     pub json: ::prost::alloc::string::String,
     /// The value of the row at the watermark, if requested. Unset if the row did not exist.
@@ -219,6 +231,9 @@ pub struct IndexPage {
     /// The first row, in key order, that could not be indexed. Unset if there is none.
     #[prost(message, optional, tag = "11")]
     pub first_dead_letter: ::core::option::Option<DeadLetter>,
+    /// For a search: the exact number of results on all pages.
+    #[prost(uint64, optional, tag = "12")]
+    pub total_hits: ::core::option::Option<u64>,
 }
 /// The reply to a request that waited until an index reached a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,6 +33,8 @@ pub struct IndexQuery {
 pub struct QueryPage {
     /// The results, in order.
     pub items: Vec<QueryItem>,
+    /// The exact number of results on all pages. `None` unless the query is a [search](IndexQuery::search).
+    pub total_hits: Option<u64>,
     /// The results include all writes up to this timestamp.
     pub watermark: Timestamp,
     /// The timestamp at which the index was read. It is the same for all pages of a query.
@@ -100,6 +102,16 @@ impl QueryItem {
     /// `Corrupt` if the value is not a counter.
     pub fn value_counter(&self) -> Result<Option<i64>> {
         self.value.as_deref().map(value::counter).transpose()
+    }
+
+    /// Returns the BM25 score of a result of a [search](IndexQuery::search). Higher is better.
+    pub fn score(&self) -> Option<f64> {
+        self.json.get("score")?.as_f64()
+    }
+
+    /// Returns the [excerpt](IndexQuery::highlight) of a field as HTML, or `None` if the field has no match.
+    pub fn highlight(&self, field: &str) -> Option<&str> {
+        self.json.get("highlights")?.get(field)?.as_str()
     }
 
     /// Returns the number of rows in the group, or `None` if `count` was not requested.
@@ -180,10 +192,26 @@ impl IndexQuery {
         self
     }
 
-    /// Returns only rows that contain all words of `text`. Requires an index of the kind `text`. `lam*` is a prefix, and
-    /// `"desk lamp"` is a phrase. There are no syntax errors, so the text can come from a user. Results are not ranked.
+    /// Returns the rows that contain all words of `text`, ranked by BM25. Requires an index of the kind `text`. `lam*` is
+    /// a prefix, `"desk lamp"` is a phrase, and `-red` excludes a word. There are no syntax errors, so the text can come
+    /// from a user. It can have 2 KiB, and 32 words or phrases.
     pub fn search(mut self, text: impl Into<String>) -> Self {
         self.request.search = text.into();
+        self
+    }
+
+    /// Makes each match of a search in `field` count `weight` times: from 0 to 1,000,000. Defaults to 1.
+    pub fn weight(mut self, field: &str, weight: f64) -> Self {
+        self.validity = self.validity.and(check_field(field));
+        let separator = if self.request.weights.is_empty() { "" } else { ", " };
+        self.request.weights += &format!("{separator}{field}={weight}");
+        self
+    }
+
+    /// Also returns an [excerpt](QueryItem::highlight) of each field that matches the search, with at most `max_words`
+    /// words (up to 1,000). Excerpts are HTML: the text is escaped, and matches are in `<mark>` elements.
+    pub fn highlight(mut self, max_words: u32) -> Self {
+        self.request.highlight_words = max_words;
         self
     }
 
@@ -239,6 +267,7 @@ impl IndexQuery {
             self.client.connection.query_index(&self.name, self.request.clone(), self.at_least).await?;
         Ok(QueryPage {
             items: each(page.items, item)?,
+            total_hits: page.total_hits,
             watermark: Timestamp(page.watermark),
             read_ts: Timestamp(page.read_ts),
             next: if_set(page.page_token),

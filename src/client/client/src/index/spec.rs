@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::decode::{if_set, variant};
-use kvorum_definitions::index::{IndexKind, MissingFieldPolicy, RowErrorPolicy};
+use kvorum_definitions::index::{IndexKind, Language, MissingFieldPolicy, RowErrorPolicy};
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 
@@ -30,6 +30,8 @@ pub struct IndexSpec {
     pub measure: Option<String>,
     /// Additional fields that are stored in the entries.
     pub covering: Vec<String>,
+    /// The language whose words a `text` index reduces to their stems.
+    pub stemming: Option<Language>,
     /// What to do with rows that lack a field.
     pub missing: MissingFieldPolicy,
     /// What to do with rows that can't be indexed. `None` matches the policy of an existing index.
@@ -46,6 +48,7 @@ impl IndexSpec {
             on: Vec::new(),
             measure: None,
             covering: Vec::new(),
+            stemming: None,
             missing: MissingFieldPolicy::default(),
             on_error: None,
         }
@@ -77,6 +80,11 @@ impl IndexSpec {
         self
     }
 
+    /// Makes a `text` index reduce words to their stems, so that `lamps` finds `lamp`.
+    pub fn stemming(self, language: Language) -> Self {
+        Self { stemming: Some(language), ..self }
+    }
+
     /// Sets what to do with rows that lack a field. By default, the index does not contain them.
     pub fn missing(self, missing: MissingFieldPolicy) -> Self {
         Self { missing, ..self }
@@ -95,6 +103,7 @@ impl IndexSpec {
             on: spec.on,
             measure: if_set(spec.measure),
             covering: spec.covering,
+            stemming: if_set(spec.stemming).map(|name| variant(&name, Language::from_name)).transpose()?,
             missing: variant(&spec.missing, MissingFieldPolicy::from_name)?,
             on_error: Some(variant(&spec.on_error, RowErrorPolicy::from_name)?),
         })
@@ -111,6 +120,7 @@ impl From<IndexSpec> for v1::IndexSpec {
             on: spec.on,
             measure: spec.measure.unwrap_or_default(),
             covering: spec.covering,
+            stemming: spec.stemming.map_or("", Language::name).to_owned(),
             missing: spec.missing.name().to_owned(),
             on_error: spec.on_error.map_or("", RowErrorPolicy::name).to_owned(),
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DatumType, Field, SortOrder, check_limit};
+use super::{DatumType, Field, Language, SortOrder, check_limit};
 use crate::unknown_name;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, Result, codec, is_valid_name};
@@ -132,6 +132,9 @@ pub struct ParsedIndexSpec {
     /// counts as null, regardless of `missing`.
     #[serde(default)]
     pub covering: Vec<Field>,
+    /// The language whose words a `text` index reduces to their stems.
+    #[serde(default)]
+    pub stemming: Option<Language>,
     /// What to do with a row that lacks one of the fields in `on`.
     #[serde(default)]
     pub missing: MissingFieldPolicy,
@@ -273,6 +276,13 @@ fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
 }
 
 fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
+    if spec.stemming.is_some() && spec.kind != IndexKind::Text {
+        return Err(Error::invalid(format!(
+            "index {} can't use stemming, since it is a {} index: use the kind text",
+            spec.name,
+            spec.kind.name()
+        )));
+    }
     let is_text = |field: &Field| {
         field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
     };

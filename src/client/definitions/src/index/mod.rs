@@ -4,6 +4,7 @@ mod aggregate;
 mod catalogue;
 mod definition;
 mod field;
+mod language;
 mod source;
 
 #[cfg(test)]
@@ -15,6 +16,7 @@ pub use definition::{
     IndexDefinition, IndexKind, IndexVersionId, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
 };
 pub use field::{DatumType, Field, SortOrder, is_name_byte};
+pub use language::Language;
 pub use source::{FieldPath, FieldSource};
 
 use kvorum_types::{Error, Result};

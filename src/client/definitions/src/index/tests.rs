@@ -13,6 +13,7 @@ fn spec(name: &str, on: &str) -> ParsedIndexSpec {
         on: vec![on.parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,
     }

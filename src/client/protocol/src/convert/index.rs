@@ -1,7 +1,7 @@
 //! Conversions of index definitions from and to protobuf messages.
 
 use crate::v1;
-use kvorum_definitions::index::{Field, IndexDefinition, ParsedIndexSpec};
+use kvorum_definitions::index::{Field, IndexDefinition, Language, ParsedIndexSpec};
 use kvorum_types::Result;
 
 /// Converts and validates an index definition.
@@ -18,6 +18,7 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
         on: fields(spec.on)?,
         measure: parse_if_set(&spec.measure)?,
         covering: fields(spec.covering)?,
+        stemming: parse_if_set(&spec.stemming)?,
         missing: parse_if_set(&spec.missing)?.unwrap_or_default(),
         on_error: parse_if_set(&spec.on_error)?.unwrap_or_default(),
     };
@@ -53,6 +54,7 @@ pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {
         on: texts(&spec.on),
         measure: spec.measure.as_ref().map(Field::to_string).unwrap_or_default(),
         covering: texts(&spec.covering),
+        stemming: spec.stemming.map_or("", Language::name).to_owned(),
         missing: spec.missing.name().to_owned(),
         on_error: spec.on_error.name().to_owned(),
     }
@@ -72,6 +74,7 @@ mod tests {
             on: vec!["$.team".into(), "key-part:1(-) desc".into()],
             measure: "score=$.result.score:number".into(),
             covering: vec!["$['e mail']".replace("$['e mail']", "mail=$['e mail']")],
+            stemming: String::new(),
             missing: String::new(),
             on_error: "dead-letter".into(),
         };
@@ -81,6 +84,7 @@ mod tests {
         assert_eq!((&*again.missing, &*again.on_error, again.on.len()), ("skip", "dead-letter", 2));
         for wrong in [
             v1::IndexSpec { kind: "hash".into(), ..sent.clone() },
+            v1::IndexSpec { stemming: "english".into(), ..sent.clone() },
             v1::IndexSpec { on: vec![], ..sent.clone() },
             v1::IndexSpec { measure: String::new(), ..sent.clone() },
             v1::IndexSpec { on_error: "ignore".into(), ..sent.clone() },

@@ -164,6 +164,9 @@ pub struct DefinitionArgs {
     /// 16 fields.
     #[arg(long, value_name = "FIELD")]
     covering: Vec<String>,
+    /// Reduce the words of a text index to their stems, in a language such as english. '' turns stemming off.
+    #[arg(long, value_name = "LANGUAGE")]
+    stemming: Option<String>,
     /// What to do with rows that lack a field: skip (leave them out) or null (index the field as null).
     /// [default: skip; index rebuild keeps the current rule]
     #[arg(long, value_name = "RULE")]
@@ -182,6 +185,7 @@ impl DefinitionArgs {
             on: if self.on.is_empty() { old.on } else { self.on },
             measure: self.measure.unwrap_or(old.measure),
             covering: if self.covering.is_empty() { old.covering } else { self.covering },
+            stemming: self.stemming.unwrap_or(old.stemming),
             missing: self.missing.unwrap_or(old.missing),
             on_error: self.on_error.unwrap_or(old.on_error),
             ..old

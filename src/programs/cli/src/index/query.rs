@@ -18,6 +18,7 @@ const EXAMPLES: &str = "\
 Examples:
   kvorum query by_team --where 'team = \"blue\" and name prefix \"A\"' --order 'name' --limit 10
   kvorum query items --search 'red \"desk lamp\" dim*'         a word, a phrase and a prefix in a text index
+  kvorum query items --search 'lamp -red' --weights name=10 --highlight 20
   kvorum query per_team                                      all groups with their counts
   kvorum query spent --group-by '' --aggregates sum          the sum over all rows
   kvorum query by_mail --duplicates                          values that occur in several rows
@@ -30,7 +31,7 @@ Values are written as in JSON.
 
 Each line of output is a row's key with its indexed fields, or a group. With --output json, each line is an \
 object. The last object contains the timestamp of the results (watermark) and, if there are more results, \
-the token of the next page (page_token).
+the token of the next page (page_token). For a search, it also has the number of results (total_hits).
 
 Numbers keep all of their digits, in conditions and in results.
 
@@ -42,10 +43,16 @@ error, and as \"dead_letters\" in JSON. Exit code 1: the index has halted, so th
 pub struct Args {
     /// The index's name.
     name: String,
-    /// The words that results must contain, for an index of the kind text. A prefix ends with *, and a phrase is in
-    /// double quotes.
+    /// The words that results must contain, for an index of the kind text. A prefix ends with *, a phrase is in
+    /// double quotes, and -word excludes a word. The best results come first.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     search: Option<String>,
+    /// How much a match in each field counts, such as `name=10, about=0.5`. The default weight is 1.
+    #[arg(long, value_name = "WEIGHTS", requires = "search")]
+    weights: Option<String>,
+    /// Also return an excerpt of each matching field as HTML, with at most this number of words.
+    #[arg(long, value_name = "WORDS", requires = "search")]
+    highlight: Option<u32>,
     /// The conditions that results must meet.
     #[arg(long = "where", value_name = "CONDITIONS", default_value = "")]
     filter: String,
@@ -86,7 +93,8 @@ pub struct Args {
 }
 
 /// The parts of a result, in the order in which they are printed.
-const PARTS: [&str; 7] = ["fields", "measure", "covering", "count", "sum", "min", "max"];
+const PARTS: [&str; 9] =
+    ["score", "fields", "measure", "covering", "highlights", "count", "sum", "min", "max"];
 /// The maximum number of results that one request returns.
 const PAGE_LIMIT: u32 = 1_000;
 
@@ -101,6 +109,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let request = kvorum_protocol::v1::IndexQuery {
         search: args.search.clone().unwrap_or_default(),
         filter: args.filter.clone(),
+        weights: args.weights.clone().unwrap_or_default(),
+        highlight_words: args.highlight.unwrap_or_default(),
         order: args.order.clone(),
         group_by: args.group_by.clone(),
         aggregates: args.aggregates.clone(),
@@ -197,13 +207,16 @@ fn print_summary(context: &CliContext, name: &str, page: &QueryPage, explain: bo
                     page.version, page.watermark, page.read_ts
                 ));
             }
+            if let Some(total_hits) = page.total_hits {
+                output::note(format!("hits: {total_hits}"));
+            }
             if let Some(next) = next {
                 output::note(format!("more results: --page-token {next}"));
             }
         }
         OutputFormat::Json => {
             let first = first.as_ref().map(|letter| dead_letter_json(letter, context.hex));
-            let end = fields!(page => watermark, read_ts, version, halted, dead_letters);
+            let end = fields!(page => watermark, read_ts, version, halted, dead_letters, total_hits);
             output::print_line(end.with("first_dead_letter", first).with("page_token", next))?;
         }
     }

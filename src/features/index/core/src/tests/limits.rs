@@ -30,6 +30,7 @@ pub(super) fn definition(
         on: fields(on),
         measure: measure.map(|text| text.parse().expect("a field")),
         covering: fields(covering),
+        stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,
     };

@@ -284,6 +284,7 @@ fn changes_need_previous_values() {
         on: vec!["$.a".parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        stemming: None,
         missing: Default::default(),
         on_error: RowErrorPolicy::Skip,
     };
@@ -321,6 +322,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         on: vec!["$.a:string".parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        stemming: None,
         missing: Default::default(),
         on_error: RowErrorPolicy::Halt,
     };
@@ -368,6 +370,7 @@ fn repeated_changes_of_a_row_are_written_once() {
         on: vec!["$.a".parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        stemming: None,
         missing: Default::default(),
         on_error: RowErrorPolicy::Halt,
     };

@@ -420,6 +420,7 @@ fn an_incomplete_group_is_read_again_on_the_next_page() {
         on: vec!["$.a".parse().expect("a field"), "whole=key".parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,
     };
