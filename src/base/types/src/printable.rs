@@ -36,8 +36,11 @@ pub fn quoted_key(key: &[u8]) -> String {
 
 /// Formats a whole key: as a tuple, or with `escape`. If the escaped text looks like a tuple, its first byte is escaped, too.
 pub fn tuple_or_text(key: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
-    match key {
-        [b'(', b'"', ..] => format!("\\x28{}", escape(&key[1..])),
-        _ => tuple::display(key).unwrap_or_else(|| escape(key)),
-    }
+    tuple::display(key).unwrap_or_else(|| {
+        let text = escape(key);
+        match tuple::parse(&text) {
+            Ok(None) => text,
+            _ => text.replacen('(', "\\x28", 1),
+        }
+    })
 }

@@ -181,7 +181,9 @@ fn is_name_pattern(target: &[u8]) -> bool {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.level.name(), self.scope.name())?;
-        if self.scope.has_target() {
+        if let Some(tuple) = kvorum_types::tuple::display(&self.target) {
+            write!(f, " {tuple}")?;
+        } else if self.scope.has_target() {
             write!(f, " {:?}", String::from_utf8_lossy(&self.target))?;
         }
         Ok(())

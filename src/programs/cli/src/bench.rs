@@ -135,6 +135,7 @@ impl BenchStats {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    crate::input::check_plain_prefix("--prefix", args.prefix.as_bytes())?;
     if matches!(args.load, BenchLoad::Txn | BenchLoad::Rmw) && args.txn_keys > args.keys {
         let message = format!("--txn-keys ({}) must not exceed --keys ({})", args.txn_keys, args.keys);
         return Err(Error::invalid(message).into());

@@ -58,7 +58,7 @@ impl CliError {
 pub fn to_json(error: &Error) -> Value {
     let conflict = error.conflict.as_ref().map(|conflict| {
         json!({ "reason": conflict.reason.name() })
-            .with_some_bytes("key", &conflict.key, false)
+            .and(conflict.key.as_ref().map(|key| crate::objects::key(key, false)).unwrap_or_default())
             .with_some("ts", conflict.ts.map(|ts| ts.0))
     });
     json!({ "kind": error.kind.name(), "message": error.message })

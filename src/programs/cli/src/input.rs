@@ -10,9 +10,10 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::exit::file_error;
+use kvorum_client::ScanOptions;
 use kvorum_protocol::validate;
 use kvorum_types::limits::MAX_VALUE_BYTES;
-use kvorum_types::{Error, Result, tuple};
+use kvorum_types::{Error, KeyRange, Result, tuple};
 
 /// Parses a key, in hexadecimal if `hex` is set, and checks its length.
 pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
@@ -23,12 +24,48 @@ pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
 
 /// Parses a prefix, or the start or end of a range. Unlike a key, it may be empty. Both can be tuples.
 pub fn bound(argument: &OsStr, hex: bool) -> Result<Bytes> {
-    let packed = argument
+    packed_tuple(argument, hex)?.map_or_else(|| literal(argument.as_bytes(), "key", hex), Ok)
+}
+
+/// Returns the key for an argument that is written as a tuple, and `None` for other arguments.
+pub fn packed_tuple(argument: &OsStr, hex: bool) -> Result<Option<Bytes>> {
+    argument
         .to_str()
         .filter(|_| !hex)
         .map_or(Ok(None), tuple::parse)
-        .map_err(|error| Error::invalid(format!("{}. If it is not a tuple, use --hex", error.message)))?;
-    packed.map_or_else(|| literal(argument.as_bytes(), "key", hex), Ok)
+        .map_err(|error| Error::invalid(format!("{}. If it is not a tuple, use --hex", error.message)))
+}
+
+/// Returns the keys that a prefix selects. A tuple selects whole elements.
+pub fn prefix_range(argument: &OsStr, hex: bool) -> Result<KeyRange> {
+    let prefix = bound(argument, hex)?;
+    validate::bound("prefix", &prefix)?;
+    Ok(if packed_tuple(argument, hex)?.is_some() { tuple::range(&prefix) } else { KeyRange::prefix(prefix) })
+}
+
+/// Returns the keys that the options `--prefix`, `--start` and `--end` select together.
+pub fn selection([prefix, start, end]: [Option<&OsStr>; 3], hex: bool) -> Result<ScanOptions> {
+    let prefix = prefix.unwrap_or_default();
+    let mut bounds = KeyRange::new(bound(start.unwrap_or_default(), hex)?, optional_bound(end, hex)?);
+    validate::range(&bounds.start, bounds.end.as_deref())?;
+    let range = prefix_range(prefix, hex)?;
+    if packed_tuple(prefix, hex)?.is_some() {
+        let nothing = KeyRange::new(range.start.clone(), Some(range.start.clone()));
+        bounds = bounds.intersect(&range).unwrap_or(nothing);
+    }
+    let mut options = ScanOptions::within(bounds);
+    options.prefix = range.start;
+    Ok(options)
+}
+
+/// Rejects a tuple as the value of `option`, which is a prefix for keys that are not tuples.
+pub fn check_plain_prefix(option: &str, prefix: &[u8]) -> Result<()> {
+    match std::str::from_utf8(prefix).map(tuple::parse) {
+        Ok(Ok(Some(_))) => Err(Error::invalid(format!(
+            "{option} is a tuple, but the keys that follow it are plain bytes: use a prefix such as app/"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Bytes>> {

@@ -34,6 +34,11 @@ pub trait ObjectExt: Sized {
         if let Some(bytes) = bytes { self.with_bytes(name, bytes, hex) } else { self }
     }
 
+    /// Like [`with_bytes`](Self::with_bytes). A tuple is also stored as text, in the field `{name}_tuple`.
+    fn with_key(self, name: &str, key: &[u8], hex: bool) -> Self {
+        self.with_bytes(name, key, hex).with_some(&format!("{name}_tuple"), tuple::display(key))
+    }
+
     /// Adds all fields of another object.
     fn and(self, other: Value) -> Self {
         let Value::Object(fields) = other else { return self };
@@ -57,7 +62,7 @@ pub fn with_exact(object: Value, mut fields: JsonObject) -> JsonValue {
 }
 
 pub fn key(key: &[u8], hex: bool) -> Value {
-    json!({}).with_bytes("key", key, hex).with_some("key_tuple", tuple::display(key))
+    json!({}).with_key("key", key, hex)
 }
 
 /// Returns a record's timestamps, version and lease and, unless `keys_only` is set, its value.

@@ -39,9 +39,18 @@ pub fn check_object(text: &[u8]) -> Result<&str, String> {
     Ok(text)
 }
 
+/// The value of the field that identifies an object.
+#[derive(PartialEq, Eq, Debug)]
+pub enum KeyField<'a> {
+    /// A string, without its quotes and escapes.
+    String(String),
+    /// The text of a number.
+    Number(&'a str),
+}
+
 /// Returns the key of a valid object: the string or number in `field`. A number is returned exactly as in the
 /// file. `field` is a name, or a JSON pointer such as `/address/city`.
-pub fn key(object: &str, field: &str) -> Result<String, String> {
+pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
     let found = match field.strip_prefix('/') {
         None => child(object, field),
         Some(path) => path
@@ -50,11 +59,11 @@ pub fn key(object: &str, field: &str) -> Result<String, String> {
     };
     match found {
         None => Err(format!("the object has no field {field:?}")),
-        Some(text) if text.starts_with('"') => {
-            serde_json::from_str(text).map_err(|error| format!("field {field:?} is not a string: {error}"))
-        }
+        Some(text) if text.starts_with('"') => serde_json::from_str(text)
+            .map(KeyField::String)
+            .map_err(|error| format!("field {field:?} is not a string: {error}")),
         Some(number) if number.starts_with(|first: char| first == '-' || first.is_ascii_digit()) => {
-            Ok(number.to_owned())
+            Ok(KeyField::Number(number))
         }
         Some(_) => Err(format!("field {field:?} is neither a string nor a number")),
     }
@@ -222,8 +231,11 @@ mod tests {
     fn numbers_keep_their_digits() {
         for digits in ["89490200001234567890", "1.50", "-0", "1e3", "0.1000000000000000055511151231257827"] {
             let object = format!(r#"{{"a":[1,{{"id" : {digits} }}],"id":{digits}}}"#);
-            assert_eq!(key(check_object(object.as_bytes()).expect("valid"), "id").expect("a key"), digits);
-            assert_eq!(key(&object, "/a/1/id").expect("a key"), digits);
+            assert_eq!(
+                key(check_object(object.as_bytes()).expect("valid"), "id").expect("a key"),
+                KeyField::Number(digits)
+            );
+            assert_eq!(key(&object, "/a/1/id").expect("a key"), KeyField::Number(digits));
         }
     }
 
@@ -235,7 +247,7 @@ mod tests {
         for (field, expected) in
             [("/x~1y/~0", "a\"b"), ("name", "c"), ("/list/0", "d"), ("/name", "c"), ("", "e"), ("/", "e")]
         {
-            assert_eq!(key(object, field).as_deref(), Ok(expected), "{field}");
+            assert_eq!(key(object, field), Ok(KeyField::String(expected.into())), "{field}");
         }
         for field in ["missing", "/list/2", "/list/00", "/name/x", "no", "list"] {
             assert!(key(object, field).is_err(), "{field}");

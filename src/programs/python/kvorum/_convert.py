@@ -36,7 +36,7 @@ def key_range(prefix: Key, start: Key | None = None, end: Key | None = None) -> 
     low, high = b"" if start is None else key(start), None if end is None else key(end)
     if isinstance(prefix, tuple):
         # As a byte prefix, ("a",) would also match ("a\0b",).
-        first, last = packed + b"\x00", packed + b"\xff"
+        first, last = packed, packed + b"\xff"
         low, high = (min(max(bound, first), last) for bound in (low, last if high is None else high))
     return packed, low, high
 

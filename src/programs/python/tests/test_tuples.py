@@ -47,9 +47,9 @@ def test_limits():
         unpack(b"plain")
 
 
-def test_a_prefix_selects_the_longer_tuples_in_order(client):
-    inside = [("a", None), ("a", (1,)), ("a", 1), ("a", 9), ("a", 10)]
-    for key in [("a",), ("a\0b",), ("ab", 1), *inside]:
+def test_a_prefix_selects_whole_elements_in_order(client):
+    inside = [("a",), ("a", None), ("a", (1,)), ("a", 1), ("a", 9), ("a", 10)]
+    for key in [("a\0b",), ("ab", 1), *inside]:
         client.put(key, "")
     assert [unpack(record.key) for record in client.scan(("a",))] == inside
     assert client.count(("a",), start=("a", 9), end=("b",)) == 2

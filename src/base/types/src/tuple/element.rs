@@ -4,7 +4,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::error::{Error, Result};
-use crate::key::{KeyRange, key_after};
+use crate::key::KeyRange;
 
 /// How deeply tuples can be nested within a key that is decoded or parsed.
 pub const MAX_DEPTH: usize = 32;
@@ -76,10 +76,10 @@ pub fn decode(key: &[u8]) -> Result<Vec<Element>> {
     Ok(elements)
 }
 
-/// Returns the range of all tuples that extend a packed tuple. Unlike the range of its byte prefix, the range for
-/// `("a",)` contains neither `("a",)` nor `("a\0b",)`.
+/// Returns the range of all tuples that begin with the elements of a packed tuple, including that tuple. Unlike the range
+/// of its byte prefix, the range for `("a",)` doesn't contain `("a\0b",)`.
 pub fn range(packed: &[u8]) -> KeyRange {
-    KeyRange::new(key_after(packed), Some([packed, &[ESCAPE]].concat().into()))
+    KeyRange::new(packed.to_vec(), Some([packed, &[ESCAPE]].concat().into()))
 }
 
 fn put_element(key: &mut Vec<u8>, element: &Element) {

@@ -42,10 +42,10 @@ fn unpacking_checks_types_sizes_and_nesting() {
 }
 
 #[test]
-fn a_range_contains_only_longer_tuples() {
+fn a_range_contains_the_tuples_with_the_same_first_elements() {
     let range = range(&pack("a"));
     assert!(range.contains(&pack(("a", None::<u8>))) && range.contains(&pack(("a", Uuid::max()))));
-    assert!(!range.contains(&pack("a")) && !range.contains(&pack("a\0b")) && !range.contains(&pack("ab")));
+    assert!(range.contains(&pack("a")) && !range.contains(&pack("a\0b")) && !range.contains(&pack("ab")));
 }
 
 #[test]
@@ -58,7 +58,9 @@ fn nesting_is_limited() {
 
 #[test]
 fn only_text_that_begins_like_a_tuple_must_be_one() {
-    assert_eq!((parse("(1)"), display(b"&")), (Ok(None), None));
+    assert_eq!((parse("(555) 123"), parse("()"), display(b"&")), (Ok(None), Ok(None), None));
+    assert_eq!(parse("( 1, true)"), Ok(Some(pack((1, true)))));
+    assert!(parse("('a', 1)").is_err());
     assert_eq!(parse(r#"("a" ,1 , )"#), Ok(Some(pack(("a", 1)))));
     for rest in ["", ",", " 1)", ",,)", ", b)", ")x", r#", "\xff")"#, &format!(", {})", u128::MAX)] {
         assert!(parse(&format!("(\"a\"{rest}")).is_err(), "{rest}");

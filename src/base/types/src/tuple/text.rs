@@ -37,17 +37,19 @@ pub fn display(key: &[u8]) -> Option<String> {
     (parse(&text).ok()?? == key).then_some(text)
 }
 
-/// Returns the key for a text such as `("users", 42)`, or `None` if the text doesn't begin with `("`.
+/// Returns the key for a text such as `("users", 42)` or `(7, true)`, or `None` if the text is not a tuple with at least
+/// one element.
 ///
 /// # Errors
-/// `Invalid` if the text begins like a tuple, but is malformed.
+/// `Invalid` if the text begins with a parenthesis and a quote, but is malformed.
 pub fn parse(text: &str) -> Result<Option<Bytes>> {
-    if !text.starts_with("(\"") {
-        return Ok(None);
-    }
+    let Some(inside) = text.strip_prefix('(') else { return Ok(None) };
     let mut rest = text;
     match take_element(&mut rest, 0) {
-        Some(Element::Tuple(elements)) if rest.trim().is_empty() => Ok(Some(encode(&elements))),
+        Some(Element::Tuple(elements)) if rest.trim().is_empty() && !elements.is_empty() => {
+            Ok(Some(encode(&elements)))
+        }
+        _ if !inside.trim_start().starts_with(['"', '\'']) => Ok(None),
         _ => Err(Error::invalid(format!(
             r#"the key begins like a tuple, but is malformed after {} bytes: write it like ("order", 17, -1.5, b"\xff", true, null)"#,
             text.len() - rest.len()

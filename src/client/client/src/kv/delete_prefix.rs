@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use crate::{Batch, BatchResult, Client, Row, ScanOptions};
-use kvorum_types::{Error, ErrorKind, Result, key_after};
+use kvorum_protocol::validate;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, key_after};
 
 /// The maximum number of keys that are read and deleted at a time.
 const PAGE_KEYS: u64 = 1000;
@@ -41,21 +42,20 @@ impl Client {
     /// After an error, some of the keys may have been deleted. The error message contains the number of keys
     /// that are known to be deleted. Call this again to delete the rest.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64> {
-        self.delete_prefix_with(prefix, |_| ()).await
+        validate::bound("prefix", prefix.as_ref())?;
+        let range = KeyRange::prefix(prefix.as_ref().to_vec());
+        self.delete_range(range, |_| ()).await
     }
 
-    /// Like [`delete_prefix`](Self::delete_prefix). Calls `progress` after each batch with the number of keys
-    /// deleted so far.
+    /// Like [`delete_prefix`](Self::delete_prefix), for any range, such as that of
+    /// [`tuple::range`](kvorum_types::tuple::range). Calls `progress` after each batch with the number of keys deleted so
+    /// far.
     ///
     /// # Errors
     /// As for [`delete_prefix`](Self::delete_prefix).
-    pub async fn delete_prefix_with(
-        &self,
-        prefix: impl AsRef<[u8]>,
-        mut progress: impl FnMut(u64),
-    ) -> Result<u64> {
+    pub async fn delete_range(&self, range: KeyRange, mut progress: impl FnMut(u64)) -> Result<u64> {
         let mut deleted = 0;
-        match self.delete_pages(ScanOptions::prefix(prefix), &mut deleted, &mut progress).await {
+        match self.delete_pages(ScanOptions::within(range), &mut deleted, &mut progress).await {
             Ok(()) => Ok(deleted),
             Err(error) if deleted == 0 => Err(error),
             Err(error) => Err(Error {
@@ -146,8 +146,10 @@ mod tests {
             client.put(key, "kept").await.expect("put");
         }
         let mut progress = Vec::new();
-        let deleted =
-            client.delete_prefix_with("user/", |deleted| progress.push(deleted)).await.expect("deleted");
+        let deleted = client
+            .delete_range(KeyRange::prefix("user/"), |deleted| progress.push(deleted))
+            .await
+            .expect("deleted");
         assert_eq!((deleted, progress), (1500, vec![1000, 1500]));
         assert_eq!(keys(&client).await, ["a", "user", "user.", "user0", "z"]);
         assert_eq!(client.delete_prefix("user/").await.expect("nothing there"), 0);
@@ -162,7 +164,7 @@ mod tests {
         cluster.state.lock().page_rows = 700;
         fill(&client, &"b".repeat(4092), 300).await;
         let mut progress = Vec::new();
-        client.delete_prefix_with("b", |deleted| progress.push(deleted)).await.expect("deleted");
+        client.delete_range(KeyRange::prefix("b"), |deleted| progress.push(deleted)).await.expect("deleted");
         assert_eq!(progress, [256, 300]);
     }
 
@@ -181,7 +183,7 @@ mod tests {
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(write));
             }
         };
-        assert_eq!(client.delete_prefix_with("b", others).await.expect("deleted"), 1001);
+        assert_eq!(client.delete_range(KeyRange::prefix("b"), others).await.expect("deleted"), 1001);
         assert_eq!(keys(&client).await, ["b0000", "b9999"]);
     }
 
@@ -203,7 +205,7 @@ mod tests {
                 state.shards.push(right);
             }
         };
-        assert_eq!(client.delete_prefix_with("", split).await.expect("deleted"), 9);
+        assert_eq!(client.delete_range(KeyRange::prefix(""), split).await.expect("deleted"), 9);
         assert_eq!(keys(&client).await, [""; 0]);
     }
 
@@ -217,7 +219,7 @@ mod tests {
             assert_eq!(deleted, 2);
             cluster.inject(2, [NodeFault::Reply(ErrorKind::Denied)]);
         };
-        let error = client.delete_prefix_with("", refuse).await.expect_err("denied");
+        let error = client.delete_range(KeyRange::prefix(""), refuse).await.expect_err("denied");
         assert!(error.kind == ErrorKind::Denied && error.message.contains("2 keys were deleted"), "{error}");
         assert_eq!(client.delete_prefix("").await.expect("the rest"), 2);
     }

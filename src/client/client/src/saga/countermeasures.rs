@@ -56,7 +56,7 @@ pub async fn semantic_lock(txn: &Txn, key: impl AsRef<[u8]>, saga_id: &str) -> R
     let key = key.as_ref();
     match locked_by(txn, key).await? {
         Some(other) if other != saga_id => {
-            Err(Failure::new(format!("saga {other} has locked {:?}", String::from_utf8_lossy(key)))
+            Err(Failure::new(format!("saga {other} has locked {}", kvorum_types::printable(key)))
                 .kind("locked")
                 .did_nothing())
         }
@@ -122,8 +122,8 @@ impl ReadVersion {
             return Ok(record);
         }
         Err(Failure::refused(format!(
-            "the value of {:?} was changed at {}, after the saga had read the version of {}",
-            String::from_utf8_lossy(&key),
+            "the value of {} was changed at {}, after the saga had read the version of {}",
+            kvorum_types::printable(&key),
             now.commit_ts,
             self.commit_ts
         ))

@@ -137,6 +137,9 @@ fn describe(ranges: &[KeyRange]) -> String {
         match &range.end {
             None if range.start.is_empty() => "all keys".to_owned(),
             _ if *range == KeyRange::prefix(range.start.clone()) => format!("keys with prefix {start}"),
+            _ if *range == kvorum_types::tuple::range(&range.start) => {
+                format!("tuples that begin with {start}")
+            }
             None => format!("keys from {start}"),
             Some(end) => format!("keys from {start} to {}", convert::printable(end)),
         }

@@ -58,11 +58,7 @@ fn grant_text(context: &CliContext, grant: &v1::Grant) -> String {
 
 fn grants_json(context: &CliContext, grants: &[v1::Grant]) -> Value {
     let object = |grant: &v1::Grant| {
-        fields!(grant => level, scope).with_bytes(
-            "target",
-            &grant.target,
-            context.hex && grant.scope == "keys",
-        )
+        fields!(grant => level, scope).with_key("target", &grant.target, context.hex && grant.scope == "keys")
     };
     grants.iter().map(object).collect()
 }

@@ -8,10 +8,10 @@ use super::grant_text;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::output;
-use kvorum_access::{AccessLevel, GrantScope};
+use kvorum_access::{AccessLevel, Grant, GrantScope};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::change_access_request::What;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, KeyRange, Result, tuple};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,9 +86,25 @@ impl TargetArgs {
                 )));
             }
             (GrantScope::Keys, Some(prefix)) => crate::input::bound(prefix.as_ref(), context.hex)?.to_vec(),
+            (GrantScope::Range | GrantScope::WriteOnlyRange, Some(text)) => match tuple_range(&text)? {
+                Some(range) => Grant::range_target(&range).to_vec(),
+                None => text.into_bytes(),
+            },
             (_, target) => target.unwrap_or_default().into_bytes(),
         };
         Ok(v1::Grant { level, scope: self.scope, target: target.into() })
+    }
+}
+
+/// Parses `KEY`, `START..END`, `START..` or `..END`, if the keys are tuples.
+fn tuple_range(text: &str) -> Result<Option<KeyRange>> {
+    let bound = |text: &str| if text.is_empty() { Some(None) } else { tuple::parse(text).ok()?.map(Some) };
+    // The strings in a tuple can contain dots, too.
+    let bounds =
+        text.match_indices("..").find_map(|(at, _)| Some((bound(&text[..at])?, bound(&text[at + 2..])?)));
+    match bounds {
+        Some((start, end)) => Ok(Some(KeyRange::new(start.unwrap_or_default(), end))),
+        None => Ok(tuple::parse(text)?.map(KeyRange::single)),
     }
 }
 
@@ -131,4 +147,24 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
         objects.push(json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }));
     }
     context.finish(table.trim_fmt(), json!({ "roles": objects }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bounds_of_a_range_can_be_tuples() {
+        let (low, high) = (tuple::pack("a..b"), tuple::pack(("c", 1)));
+        for (text, range) in [
+            (r#"("a..b")..("c", 1)"#, Some(KeyRange::new(low.clone(), Some(high.clone())))),
+            (r#"("a..b").."#, Some(KeyRange::new(low.clone(), None))),
+            (r#"..("c", 1)"#, Some(KeyRange::new("", Some(high)))),
+            (r#"("a..b")"#, Some(KeyRange::single(low))),
+            ("a..m", None),
+        ] {
+            assert_eq!(tuple_range(text), Ok(range), "{text}");
+        }
+        assert!(tuple_range(r#"("a")..m"#).is_err());
+    }
 }

@@ -61,7 +61,8 @@ pub struct Args {
 /// regular intervals.
 pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
     let format = Some(FileFormat::Lines);
-    let source = SourceArgs { file, format, key: None, prefix: OsString::new(), delimiter: None };
+    let source =
+        SourceArgs { file, format, key: None, key_type: None, prefix: OsString::new(), delimiter: None };
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
     for (at, next) in RecordReader::open(&source, false)?.enumerate() {

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 
-use bytes::Bytes;
 use serde_json::json;
 
 use crate::context::CliContext;
@@ -11,7 +10,7 @@ use crate::exit::{CliError, Exit};
 use crate::objects::fields;
 use crate::{confirm, input, output, progress};
 use kvorum_client::{Client, ScanOptions};
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, KeyRange, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,34 +50,33 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         let text = format!("{result} at {}", deleted.commit_ts);
         return context.answer(deleted.existed, text, fields!(deleted => existed, commit_ts));
     }
-    let prefix = input::bound(&args.prefix.unwrap_or_default(), context.hex)?;
-    if prefix.is_empty() && !args.all {
+    let range = input::prefix_range(&args.prefix.unwrap_or_default(), context.hex)?;
+    if range.start.is_empty() && !args.all {
         return Err(Error::invalid(
             "an empty prefix would delete every key in the store. Nothing was deleted. To delete all keys, \
              use --all",
         )
         .into());
     }
-    delete_prefix(context, prefix, args.yes).await
+    delete_prefix(context, range, args.yes).await
 }
 
 async fn delete_prefix(
     context: &CliContext,
-    prefix: Bytes,
+    range: KeyRange,
     skip_confirmation: bool,
 ) -> Result<Exit, CliError> {
     let client = context.client().await?;
-    check_tuple_prefix(context, &client, &prefix).await?;
     // Count the keys only if the confirmation or the progress bar needs their number.
     let total = if skip_confirmation && !io::stderr().is_terminal() {
         None
     } else {
-        Some(count(&client, &prefix).await?)
+        Some(count(&client, &range).await?)
     };
     if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation) {
-        let which = match prefix[..] {
+        let which = match range.start[..] {
             [] => format!("all {total} keys in the store"),
-            _ => format!("all {total} keys with the prefix {}", output::key(&prefix, context.hex)),
+            _ => format!("all {total} keys with the prefix {}", output::key(&range.start, context.hex)),
         };
         if !confirm::deletion(&which)? {
             output::note("nothing was deleted");
@@ -86,29 +84,14 @@ async fn delete_prefix(
         }
     }
     let bar = progress::bar(total, progress::Unit::Keys);
-    let deleted = client.delete_prefix_with(&prefix, |deleted| bar.set_position(deleted)).await?;
+    let deleted = client.delete_range(range, |deleted| bar.set_position(deleted)).await?;
     bar.finish_and_clear();
     context.answer(deleted > 0, format!("deleted {deleted} keys"), json!({ "deleted": deleted }))
 }
 
-/// The bytes of `("a")` are also a prefix of `("a\x00b")`, which the user doesn't expect to lose.
-async fn check_tuple_prefix(context: &CliContext, client: &Client, prefix: &[u8]) -> Result<(), Error> {
-    if context.hex || kvorum_types::tuple::display(prefix).is_none() {
-        return Ok(());
-    }
-    let others = ScanOptions::prefix([prefix, &[0xff]].concat()).keys_only().limit_rows(1);
-    let Some(other) = client.scan(others).next().await.transpose()? else { return Ok(()) };
-    Err(Error::invalid(format!(
-        "the key {} begins with the same bytes, but with other elements. Nothing was deleted. To delete such keys, \
-         too, use --hex --prefix {}",
-        kvorum_types::printable(&other.key),
-        hex::encode(prefix)
-    )))
-}
-
-async fn count(client: &Client, prefix: &Bytes) -> Result<u64> {
+async fn count(client: &Client, range: &KeyRange) -> Result<u64> {
     let bar = progress::bar(None, progress::Unit::Keys);
-    let mut rows = client.scan(ScanOptions::prefix(prefix).keys_only());
+    let mut rows = client.scan(ScanOptions::within(range.clone()).keys_only());
     let mut total = 0;
     while let Some(row) = rows.next().await {
         row?;

@@ -50,7 +50,7 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let mut options = ScanOptions::prefix(input::bound(&args.prefix, context.hex)?);
+    let mut options = ScanOptions::within(input::prefix_range(&args.prefix, context.hex)?);
     options.at = args.at;
     let client = context.client().await?;
     // Show no progress bar if the rows are printed on a terminal, because the bar would be mixed with the

@@ -58,11 +58,8 @@ pub struct Args {
 
 impl Args {
     fn options(&self, hex: bool) -> Result<ScanOptions> {
-        let key = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
-        let mut options = ScanOptions::all();
-        options.start = key(&self.start)?.unwrap_or_default();
-        options.end = key(&self.end)?;
-        options.prefix = key(&self.prefix)?.unwrap_or_default();
+        let mut options =
+            input::selection([&self.prefix, &self.start, &self.end].map(Option::as_deref), hex)?;
         options.reverse = self.reverse;
         options.keys_only = self.keys_only;
         options.limit_rows = self.limit;

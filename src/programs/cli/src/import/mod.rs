@@ -64,6 +64,7 @@ const OTHER_SOURCES: &[&str] = &[
 const EXAMPLES: &str = "\
 Examples:
   kvorum import users.ndjson --key id --prefix user/
+  kvorum import users.ndjson --key id --prefix '(\"user\")'
   kvorum import cities.csv --key code --prefix city/
   kvorum import cities.csv --key code --delimiter ';'
   kvorum import /usr/share/dict/words --format lines --prefix word/

@@ -18,7 +18,7 @@ const API_KEY: &str = "KVORUM_TEMPORAL_API_KEY";
 #[command(next_help_heading = "Importing from Temporal")]
 pub struct TemporalSourceArgs {
     /// Instead of a file, import the namespaces, schedules and workflows of this Temporal server.
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["file", "format", "key", "delimiter", "prefix"])]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["file", "format", "key", "key_type", "delimiter", "prefix"])]
     #[cfg_attr(feature = "etcd", arg(conflicts_with = "etcd_source"))]
     pub from_temporal: Option<String>,
     /// Import only these namespaces.

@@ -35,6 +35,7 @@ struct File {
 impl File {
     fn args(&self, prefix: &str) -> Args {
         let source = SourceArgs {
+            key_type: None,
             file: "-".into(),
             format: Some(self.format),
             key: self.key.map(str::to_owned),

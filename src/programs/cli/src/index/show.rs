@@ -17,7 +17,7 @@ pub(super) fn record(record: &IndexRecord) -> Value {
 }
 
 fn spec(spec: &IndexSpec) -> Value {
-    fields!(spec => kind, on, measure, covering, missing, on_error).with_bytes("prefix", &spec.prefix, false)
+    fields!(spec => kind, on, measure, covering, missing, on_error).with_key("prefix", &spec.prefix, false)
 }
 
 pub(super) fn progress(progress: &IndexProgress) -> Value {
@@ -29,7 +29,7 @@ pub(super) fn progress(progress: &IndexProgress) -> Value {
     if progress.state != "halted" {
         return object;
     }
-    object.and(fields!(progress => halted_ts, halted_reason)).with_bytes(
+    object.and(fields!(progress => halted_ts, halted_reason)).with_key(
         "halted_key",
         &progress.halted_key,
         false,
@@ -42,7 +42,7 @@ pub(super) fn status_json(status: &IndexStatus) -> Value {
 }
 
 pub(super) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
-    fields!(letter => commit_ts, reason).with_bytes("key", &letter.key, hex)
+    fields!(letter => commit_ts, reason).with_key("key", &letter.key, hex)
 }
 
 /// Returns a warning about the rows that are missing from an index because they can't be indexed. The warning

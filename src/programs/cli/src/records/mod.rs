@@ -1,5 +1,7 @@
 //! Reads the records of a file one at a time, from NDJSON, a JSON array, CSV or plain lines.
 
+mod keys;
+
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -9,6 +11,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use crate::exit::file_error;
+use keys::{KeyElementType, RecordId, RecordKeys};
 use kvorum_input_formats::array::ArrayScanner;
 pub use kvorum_input_formats::input::BadLine;
 use kvorum_input_formats::input::{self, LineReader, trim_line_break};
@@ -41,7 +44,11 @@ pub struct SourceArgs {
     /// The column or field that is the key. Use a path such as /address/city for a nested field.
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
-    /// A prefix to add to every key.
+    /// The type of the key's element, if the prefix is a tuple. Required for CSV files. [default: integer for a JSON
+    /// number, otherwise string]
+    #[arg(long, value_name = "TYPE")]
+    pub key_type: Option<KeyElementType>,
+    /// A prefix to add to every key. If it is a tuple, each key becomes an additional element.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     pub prefix: OsString,
     /// The column separator of a CSV file: one character, or `tab`. [default: tab for *.tsv, otherwise a
@@ -105,7 +112,7 @@ pub struct RecordReader {
     input: LineReader,
     layout: RecordLayout,
     args: SourceArgs,
-    prefix: Bytes,
+    keys: RecordKeys,
 }
 
 /// How records are separated.
@@ -145,7 +152,7 @@ impl RecordReader {
         if format != FileFormat::Csv && args.delimiter.is_some() {
             return Err(Error::invalid("--delimiter can only be used with CSV files: add --format csv"));
         }
-        let prefix = crate::input::bound(&args.prefix, hex)?;
+        let keys = RecordKeys::new(args, hex)?;
         let read_error = |error| file_error(&args.file, "read", &error);
         let mut input = LineReader::new(reader).map_err(read_error)?;
         if input.is_utf_16 {
@@ -162,7 +169,7 @@ impl RecordReader {
             FileFormat::Ndjson => RecordLayout::Objects,
             FileFormat::Csv => open_csv(&mut input, args)?,
         };
-        Ok(Self { input, layout, args: args.clone(), prefix })
+        Ok(Self { input, layout, args: args.clone(), keys })
     }
 
     /// Returns whether the next line can be read without waiting for input.
@@ -179,7 +186,7 @@ impl RecordReader {
                     Some(Ok(row)) => row,
                 };
                 let record = row_object(header, *key_column, fields)
-                    .and_then(|(key, value)| self.record(line, key.as_bytes(), value));
+                    .and_then(|(key, value)| self.record(line, RecordId::Text(key.as_bytes()), value));
                 Ok(Some(record.map_err(|reason| BadLine { line, reason })))
             }
             RecordLayout::Array(elements) => {
@@ -206,7 +213,7 @@ impl RecordReader {
                     let text = bytes.slice_ref(trim_line_break(&bytes));
                     match self.layout {
                         _ if text.is_empty() => continue,
-                        RecordLayout::Lines => self.record(line, &text, text.clone()),
+                        RecordLayout::Lines => self.record(line, RecordId::Text(&text), text.clone()),
                         _ if text.trim_ascii().is_empty() => continue,
                         _ => json::check_object(&text)
                             .and_then(|object| self.object_record(line, object, text.clone())),
@@ -221,20 +228,20 @@ impl RecordReader {
     /// is the value. Without `--key`, the object is a row in the format of `export`, which contains both.
     fn object_record(&self, line: u64, object: &str, value: Bytes) -> Result<InputRecord, String> {
         match &self.args.key {
-            Some(field) => self.record(line, json::key(object, field)?.as_bytes(), value),
+            Some(field) => match json::key(object, field)? {
+                json::KeyField::String(text) => self.record(line, RecordId::Text(text.as_bytes()), value),
+                json::KeyField::Number(text) => self.record(line, RecordId::Number(text.as_bytes()), value),
+            },
             None => {
                 let (key, value) = json::exported_row(object)?;
-                self.record(line, &key, value)
+                self.record(line, RecordId::Exported(&key), value)
             }
         }
     }
 
-    fn record(&self, line: u64, key: &[u8], value: impl Into<Bytes>) -> Result<InputRecord, String> {
+    fn record(&self, line: u64, id: RecordId<'_>, value: impl Into<Bytes>) -> Result<InputRecord, String> {
         let value = value.into();
-        if key.is_empty() {
-            return Err("the key is empty: every record needs a unique key".to_owned());
-        }
-        let key = [&self.prefix, key].concat();
+        let key = self.keys.key(id)?;
         if key.len() > MAX_KEY_BYTES {
             return Err(format!("the key has {} bytes, more than the limit of {MAX_KEY_BYTES}", key.len()));
         }

@@ -5,7 +5,14 @@ use super::*;
 
 fn args(format: FileFormat, key: Option<&str>) -> SourceArgs {
     let key = key.map(str::to_owned);
-    SourceArgs { file: "-".into(), format: Some(format), key, prefix: "p/".into(), delimiter: None }
+    SourceArgs {
+        file: "-".into(),
+        format: Some(format),
+        key,
+        key_type: None,
+        prefix: "p/".into(),
+        delimiter: None,
+    }
 }
 
 fn read_with(args: &SourceArgs, text: impl Into<Vec<u8>>) -> Vec<ParsedRecord> {
@@ -127,4 +134,32 @@ fn a_line_over_the_limit_is_skipped_and_reported() {
     let records = read(FileFormat::Lines, None, text);
     assert!(bad(&records[0]).1.contains("limit"));
     assert_eq!(records[1], record(2, "p/short", "short"));
+}
+
+#[test]
+fn a_tuple_prefix_gives_tuple_keys_in_every_format() {
+    use FileFormat::{Csv, Lines, Ndjson};
+    use KeyElementType::{Double, Integer, Uuid};
+    let id = Some("id");
+    let with_tuple =
+        |format, key, key_type| SourceArgs { prefix: r#"("p")"#.into(), key_type, ..args(format, key) };
+    let uuid = "12345678-9abc-def0-1234-56789abcdef0";
+    for (format, key, key_type, text, elements) in [
+        (Ndjson, id, None, r#"{"id":89490200001234567891}"#, Some("89490200001234567891")),
+        (Ndjson, id, None, r#"[{"id":"7"}]"#, Some(r#""7""#)),
+        (Ndjson, id, None, r#"{"id":1.5}"#, None),
+        (Ndjson, id, Some(Double), r#"{"id":1.5}"#, Some("1.5")),
+        (Ndjson, None, None, r#"{"key_hex":"0261001507","value":""}"#, Some(r#""a", 7"#)),
+        (Ndjson, None, None, r#"{"key":"plain","value":""}"#, None),
+        (Csv, id, Some(Integer), "id\n-7", Some("-7")),
+        (Csv, id, Some(Integer), "id\nx", None),
+        (Lines, None, None, "7", Some(r#""7""#)),
+        (Lines, None, Some(Uuid), uuid, Some(uuid)),
+    ] {
+        let record = read_with(&with_tuple(format, key, key_type), text).remove(0);
+        let shown = record.ok().map(|record| kvorum_types::quoted_key(&record.key));
+        assert_eq!(shown, elements.map(|elements| format!(r#"("p", {elements})"#)), "{text}");
+    }
+    assert!(rejection(&with_tuple(Csv, id, None), "id\n7").contains("--key-type"));
+    assert!(rejection(&SourceArgs { key_type: Some(Integer), ..args(Lines, None) }, "7").contains("a tuple"));
 }

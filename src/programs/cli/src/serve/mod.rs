@@ -259,6 +259,7 @@ impl ServeSettings {
         node.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
         node.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
         kvorum_protocol::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
+        crate::input::check_plain_prefix("--etcd-prefix", &node.etcd_prefix)?;
         check_minimum("--etcd-progress-interval", node.etcd_progress_interval, Duration::from_millis(100))?;
         check_cluster_version(node.max_cluster_version)?;
         self.http.iter().try_for_each(|address| check_address(address, "--http"))?;

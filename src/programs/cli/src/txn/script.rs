@@ -156,7 +156,6 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         ))
     })?;
     let key = |key: &OsStr| input::key(key, hex);
-    let bound = |bound: Option<OsString>| input::optional_bound(bound.as_deref(), hex);
     // In a script, `@FILE` and `-` have no special meaning.
     let literal = |value: OsString| input::literal(&value.into_vec(), "value", hex);
     Ok(match line {
@@ -170,15 +169,10 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
         ScriptLine::Scan { prefix, start, end, reverse, keys_only, limit } => {
             validate::limit("--limit", limit)?;
-            let mut options = ScanOptions::all();
-            options.prefix = bound(prefix)?.unwrap_or_default();
-            options.start = bound(start)?.unwrap_or_default();
-            options.end = bound(end)?;
+            let mut options = input::selection([&prefix, &start, &end].map(Option::as_deref), hex)?;
             options.reverse = reverse;
             options.keys_only = keys_only;
             options.limit_rows = limit;
-            validate::range(&options.start, options.end.as_deref())?;
-            validate::bound("prefix", &options.prefix)?;
             Command::Scan(options)
         }
         ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),

@@ -143,7 +143,7 @@ impl Args {
         let mut options = SubscribeOptions::all().since(self.since.clone().unwrap_or_default());
         options.before_images = self.before_images;
         for prefix in &self.prefix {
-            options = options.and_prefix(input::bound(prefix, hex)?);
+            options = options.and_range(input::prefix_range(prefix, hex)?);
         }
         if self.start.is_some() || self.end.is_some() {
             let bound = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);

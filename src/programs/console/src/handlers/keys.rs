@@ -36,7 +36,7 @@ fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRa
         while length <= prefix_bytes {
             length += tuple::encode(elements.next()?).len();
         }
-        return elements.next().map(|_| KeyRange::new(key.slice(..length), tuple::range(&key[..length]).end));
+        return elements.next().map(|_| tuple::range(&key[..length]));
     }
     let position = key.get(prefix_bytes..)?.windows(delimiter.len()).position(|part| part == delimiter)?;
     Some(KeyRange::prefix(key.slice(..prefix_bytes + position + delimiter.len())))
@@ -47,7 +47,8 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let client = request.caller.client().await?;
     let at_ts = request.timestamp("at_ts", &client).await?;
-    let range = KeyRange::prefix(prefix.clone());
+    let is_tuple = tuple::parse(request.text("prefix"))?.is_some();
+    let range = if is_tuple { tuple::range(&prefix) } else { KeyRange::prefix(prefix.clone()) };
     // The first key that has not been listed, or `None` at the end.
     let mut next = Some(request.key("from")?.max(prefix.clone()));
     let mut entries = Vec::new();

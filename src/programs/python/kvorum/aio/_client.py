@@ -182,7 +182,7 @@ class Client:
         The deadline applies to each page of about 1 MiB, not to the whole scan. The stream raises the errors below.
 
         Args:
-            prefix: The prefix of the keys. A tuple selects all longer tuples that begin with its elements.
+            prefix: The prefix of the keys. A tuple selects all tuples that begin with its elements, including itself.
             start: The inclusive lower bound: a whole key, including the prefix.
             end: The exclusive upper bound: a whole key, including the prefix.
             reverse: Whether to return the largest key first. The bounds keep their meaning.

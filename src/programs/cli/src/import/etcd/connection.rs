@@ -36,13 +36,13 @@ const PASSWORD: &str = "KVORUM_ETCD_PASSWORD";
 #[command(next_help_heading = "Importing from etcd")]
 pub struct EtcdSourceArgs {
     /// Instead of a file, import the etcd cluster with these client addresses.
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', group = "etcd_source", conflicts_with_all = ["file", "format", "key", "delimiter"])]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', group = "etcd_source", conflicts_with_all = ["file", "format", "key", "key_type", "delimiter"])]
     pub from_etcd: Vec<String>,
     /// Exit as soon as the copy has caught up, instead of following the changes until Ctrl-C.
     #[arg(long, requires = "from_etcd")]
     pub no_follow: bool,
     /// Import this file, which `etcdctl snapshot save` has received from etcd.
-    #[arg(long, value_name = "FILE", group = "etcd_source", conflicts_with_all = ["file", "format", "key", "delimiter"])]
+    #[arg(long, value_name = "FILE", group = "etcd_source", conflicts_with_all = ["file", "format", "key", "key_type", "delimiter"])]
     pub from_etcd_snapshot: Option<PathBuf>,
     /// Import even if the cluster has keys with the prefix. They are overwritten, or deleted if etcd doesn't have them.
     #[arg(long, requires = "etcd_source")]

@@ -64,6 +64,7 @@ pub async fn run(
     prefix: &OsStr,
     retry_timeout: Duration,
 ) -> Result<Exit, CliError> {
+    input::check_plain_prefix("--prefix", prefix.as_encoded_bytes())?;
     let prefix = input::bound(prefix, context.hex)?;
     let (mut source, follows) = match &args.from_etcd_snapshot {
         Some(path) => (EtcdSource::open_file(path)?, false),
