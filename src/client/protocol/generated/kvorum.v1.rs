@@ -11,8 +11,8 @@ pub struct IndexSpec {
     /// value, unique, count, sum, min, max or text.
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
-    /// The fields to sort by, group by or search: 1 to 8 fields of the form `\[NAME=\]SOURCE[:TYPE][ asc| desc]`, such as
-    /// `$.country`, `score=$.result.score:number desc`, `key-part:1` or `key`.
+    /// The fields to sort by, group by or search: 1 to 8 fields of the form `\[NAME=\]SOURCE[:TYPE][ nocase][ asc| desc]`, such as
+    /// `$.country`, `score=$.result.score:number desc`, `key-part:1` or `key`. One of them can be a list, such as `$.tags\[*\]`.
     #[prost(string, repeated, tag = "4")]
     pub on: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The field to aggregate, in the same form as `on`. Only for sum, min and max.
@@ -21,8 +21,12 @@ pub struct IndexSpec {
     /// Additional fields to store in the entries, in the same form as `on`. At most 16. Not for count and sum.
     #[prost(string, repeated, tag = "6")]
     pub covering: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// What to do with a row that lacks one of the fields in `on`: skip the row (`skip`, the default), or index
-    /// the field as null (`null`).
+    /// Makes the index partial: it contains only the rows that match this filter, such as `deleted_at = null`. The syntax
+    /// is that of `IndexQuery.filter`. Besides the index's fields, it can use top-level members and JSON paths.
+    #[prost(string, tag = "15")]
+    pub filter: ::prost::alloc::string::String,
+    /// What to do with a row that lacks one of the fields in `on`: skip the row (`skip`), or index
+    /// the field as null (`null`, the default).
     #[prost(string, tag = "7")]
     pub missing: ::prost::alloc::string::String,
     /// What to do with a row that can't be indexed: leave it out and record it as a dead letter (`dead-letter`,
@@ -127,7 +131,8 @@ pub struct IndexProgress {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexQuery {
     /// A filter such as `country = "FR" and score >= 10`. Operators: =, !=, <, <=, >, >=, prefix and in (…).
-    /// Values are written as in JSON.
+    /// Values are written as in JSON. `and`, `or`, `not` and parentheses combine conditions. A condition on a list
+    /// holds if one element meets it. At most 32 conditions, 2,000 values and 256 KiB.
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
     /// The sort order, such as `score desc, name`.

@@ -24,7 +24,7 @@ pub struct Filter(pub(super) Result<String>);
 
 impl Filter {
     /// Creates a filter from a text with the syntax of `kvorum query --where`. Each `?` outside of quotes stands
-    /// for the next parameter.
+    /// for the next parameter. For `id in ?`, the parameter is an array.
     pub fn bind(text: impl AsRef<str>, parameters: impl IntoIterator<Item = JsonValue>) -> Self {
         Self(substitute(text.as_ref(), &parameters.into_iter().collect::<Vec<_>>()))
     }
@@ -34,9 +34,34 @@ impl Filter {
         let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
         Self(both.map(|mut texts| {
             texts.retain(|text| !text.trim().is_empty());
-            texts.join(" and ")
+            if texts.len() == 1 {
+                return texts.concat();
+            }
+            texts.into_iter().map(operand_of_and).collect::<Vec<_>>().join(" and ")
         }))
     }
+
+    /// Returns a filter that requires the conditions of at least one of the filters. An empty filter matches all rows.
+    pub fn or(self, other: impl Into<Self>) -> Self {
+        let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
+        let matches_all = |texts: &[String]| texts.iter().any(|text| text.trim().is_empty());
+        Self(both.map(|texts| if matches_all(&texts) { String::new() } else { texts.join(" or ") }))
+    }
+}
+
+/// `!filter` matches exactly the rows that `filter` doesn't match. The filter must not be empty.
+impl std::ops::Not for Filter {
+    type Output = Self;
+
+    fn not(self) -> Self {
+        Self(self.0.map(|text| format!("not ({text})")))
+    }
+}
+
+/// Adds parentheses if the text may contain an `or`, which has a lower precedence than `and`.
+fn operand_of_and(text: String) -> String {
+    let has_or = text.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word.eq_ignore_ascii_case("or"));
+    if has_or { format!("({text})") } else { text }
 }
 
 impl From<&'static str> for Filter {
@@ -93,10 +118,9 @@ impl FilterField<'_> {
         self.condition("prefix", literal(prefix.as_ref()))
     }
 
-    /// Requires that the field equals one of `values`. There must be at least one.
+    /// Requires that the field equals one of `values`. A filter can have up to 2,000 values.
     pub fn one_of(self, values: impl IntoIterator<Item = impl Serialize>) -> Filter {
-        let values: Result<Vec<String>> = values.into_iter().map(literal).collect();
-        self.condition("in", values.map(|values| format!("({})", values.join(", "))))
+        self.condition("in", list_literal(values))
     }
 
     fn condition(self, operator: &str, operand: Result<String>) -> Filter {
@@ -133,12 +157,20 @@ fn is_non_finite(value: &impl Serialize) -> bool {
     as_key.is_err_and(|error| error.to_string().contains("finite"))
 }
 
+fn list_literal(values: impl IntoIterator<Item = impl Serialize>) -> Result<String> {
+    Ok(format!("({})", values.into_iter().map(literal).collect::<Result<Vec<_>>>()?.join(", ")))
+}
+
+fn parameter(value: &JsonValue) -> Result<String> {
+    if let JsonValue::Array(values) = value { list_literal(values) } else { literal(value) }
+}
+
 fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
     let (mut filter, mut placeholders) = (String::new(), 0);
     let (mut is_quoted, mut is_escaped) = (false, false);
     for character in text.chars() {
         if character == '?' && !is_quoted {
-            filter.extend(parameters.get(placeholders).map(literal).transpose()?);
+            filter.extend(parameters.get(placeholders).map(parameter).transpose()?);
             placeholders += 1;
             continue;
         }
@@ -166,6 +198,10 @@ mod tests {
             (field("a").eq(r#"x" and b = "y"#), r#"a = "x\" and b = \"y""#),
             (field("a").ne(None::<u8>).and("").and(field("b").lt(-1.5)), "a != null and b < -1.5"),
             (field("a").one_of([1, u128::MAX]), "a in (1, 340282366920938463463374607431768211455)"),
+            (field("a").eq(1).or("b = 2").and(!field("c").eq(3)), "(a = 1 or b = 2) and not (c = 3)"),
+            (field("a").eq(1).and(r#"b = ""OR(c = 3)"#), r#"a = 1 and (b = ""OR(c = 3))"#),
+            (field("a").eq(1).or(""), ""),
+            (Filter::bind("a in ?", [vec!["x", ")"].into()]), r#"a in ("x", ")")"#),
             (field("a").starts_with("\\"), r#"a prefix "\\""#),
             (Filter::bind("a = ? and b = ?", ["?".into(), true.into()]), r#"a = "?" and b = true"#),
             (Filter::bind(r#"a = "\"?\\" and b = ?"#, [1.into()]), r#"a = "\"?\\" and b = 1"#),

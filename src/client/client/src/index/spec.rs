@@ -32,6 +32,8 @@ pub struct IndexSpec {
     pub covering: Vec<String>,
     /// The language whose words a `text` index reduces to their stems.
     pub stemming: Option<Language>,
+    /// The filter of a partial index.
+    pub filter: Option<String>,
     /// What to do with rows that lack a field.
     pub missing: MissingFieldPolicy,
     /// What to do with rows that can't be indexed. `None` matches the policy of an existing index.
@@ -49,6 +51,7 @@ impl IndexSpec {
             measure: None,
             covering: Vec::new(),
             stemming: None,
+            filter: None,
             missing: MissingFieldPolicy::default(),
             on_error: None,
         }
@@ -59,9 +62,11 @@ impl IndexSpec {
         Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..self }
     }
 
-    /// Adds a field to sort or group by, in the form `[NAME=]SOURCE[:TYPE][ asc| desc]`. Examples:
+    /// Adds a field to sort or group by, in the form `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`. Examples:
     ///
     /// - `$.country` and `score=$.result.score:number desc` are fields of the JSON value.
+    /// - `$.tags[*]` indexes each element of a list. An index can be on one list.
+    /// - `$.mail nocase` ignores the case of strings.
     /// - `key` is the row's key without the index's prefix.
     /// - `key-part:1` is the second part of this key. The parts are separated by `/`, and numbered from 0.
     pub fn on(mut self, field: impl Into<String>) -> Self {
@@ -85,7 +90,15 @@ impl IndexSpec {
         Self { stemming: Some(language), ..self }
     }
 
-    /// Sets what to do with rows that lack a field. By default, the index does not contain them.
+    /// Makes the index partial: it contains only the rows that match `filter`, such as `deleted_at = null`.
+    ///
+    /// The syntax is that of queries, with at most 2 KiB. Besides the index's fields, the filter can use other top-level
+    /// members of the value, and JSON paths. Missing fields count as null.
+    pub fn filter(self, filter: impl Into<String>) -> Self {
+        Self { filter: Some(filter.into()), ..self }
+    }
+
+    /// Sets what to do with rows that lack a field. By default, the field counts as null.
     pub fn missing(self, missing: MissingFieldPolicy) -> Self {
         Self { missing, ..self }
     }
@@ -104,6 +117,7 @@ impl IndexSpec {
             measure: if_set(spec.measure),
             covering: spec.covering,
             stemming: if_set(spec.stemming).map(|name| variant(&name, Language::from_name)).transpose()?,
+            filter: if_set(spec.filter),
             missing: variant(&spec.missing, MissingFieldPolicy::from_name)?,
             on_error: Some(variant(&spec.on_error, RowErrorPolicy::from_name)?),
         })
@@ -121,6 +135,7 @@ impl From<IndexSpec> for v1::IndexSpec {
             measure: spec.measure.unwrap_or_default(),
             covering: spec.covering,
             stemming: spec.stemming.map_or("", Language::name).to_owned(),
+            filter: spec.filter.unwrap_or_default(),
             missing: spec.missing.name().to_owned(),
             on_error: spec.on_error.map_or("", RowErrorPolicy::name).to_owned(),
         }

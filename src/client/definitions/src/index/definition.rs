@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DatumType, Field, Language, SortOrder, check_limit};
+use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
 use crate::unknown_name;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, Result, codec, is_valid_name};
@@ -60,9 +60,9 @@ kvorum_types::named_enum! {
     #[serde(rename_all = "snake_case")]
     pub enum MissingFieldPolicy {
         /// The row is not in the index.
-        #[default]
         Skip = "skip",
         /// The field counts as null.
+        #[default]
         Null = "null",
     }
 }
@@ -135,6 +135,10 @@ pub struct ParsedIndexSpec {
     /// The language whose words a `text` index reduces to their stems.
     #[serde(default)]
     pub stemming: Option<Language>,
+    /// The filter that rows must match to be in the index; empty for all rows. It can use the index's fields, other
+    /// top-level members of the value, and JSON paths. Missing fields count as null.
+    #[serde(default)]
+    pub filter: String,
     /// What to do with a row that lacks one of the fields in `on`.
     #[serde(default)]
     pub missing: MissingFieldPolicy,
@@ -148,7 +152,7 @@ pub type IndexVersionId = (u64, u32);
 
 /// A validated definition of an index. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IndexDefinition(Arc<StoredDefinition>);
+pub struct IndexDefinition(Arc<StoredDefinition>, Arc<PartialFilter>);
 
 /// The serialized form of an [`IndexDefinition`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -178,7 +182,19 @@ impl IndexDefinition {
                 field.name
             )));
         }
-        Ok(Self(Arc::new(StoredDefinition { id, version, spec })))
+        check_lists(&spec)?;
+        let partial = PartialFilter::parse(&mut spec)?;
+        Ok(Self(Arc::new(StoredDefinition { id, version, spec }), Arc::new(partial)))
+    }
+
+    /// Returns the filter that rows must match to be in the index.
+    pub fn partial(&self) -> &PartialFilter {
+        &self.1
+    }
+
+    /// Returns the list among the [`entry_columns`](Self::entry_columns), and its position.
+    pub fn list_column(&self) -> Option<(usize, &Field)> {
+        self.entry_columns().enumerate().find(|(_, field)| field.is_list())
     }
 
     /// Returns the index's id.
@@ -217,7 +233,7 @@ impl IndexDefinition {
     pub fn with_dead_letters(&self) -> Self {
         let mut lenient = StoredDefinition::clone(&self.0);
         lenient.spec.on_error = RowErrorPolicy::DeadLetter;
-        Self(Arc::new(lenient))
+        Self(Arc::new(lenient), self.1.clone())
     }
 
     /// Returns the index's id and the version of the definition.
@@ -255,6 +271,17 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
         seen.push(&field.name);
     }
     Ok(())
+}
+
+fn check_lists(spec: &ParsedIndexSpec) -> Result<()> {
+    match spec.on.iter().filter(|field| field.is_list()).collect::<Vec<_>>()[..] {
+        [first, second, ..] if spec.kind != IndexKind::Text => Err(Error::invalid(format!(
+            "index {} is on the lists {} and {}, but can only be on one: add the other one to `covering`, or create a \
+             second index",
+            spec.name, first.name, second.name
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
@@ -312,6 +339,10 @@ fn check_measure(spec: &mut ParsedIndexSpec) -> Result<()> {
         ))),
         Some(measure) if measure.order == SortOrder::Desc => Err(Error::invalid(format!(
             "the measure {} of index {name} can't be desc: measures are always stored in ascending order",
+            measure.name
+        ))),
+        Some(measure) if measure.is_list() || measure.ignores_case => Err(Error::invalid(format!(
+            "the measure {} of index {name} can't be a list or nocase: use a single value, such as $.amount",
             measure.name
         ))),
         Some(measure) if kind == IndexKind::Sum => match measure.known_type() {

@@ -1,11 +1,12 @@
 //! A field of an index: its name, source, order and type.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::FieldSource;
+use super::{Datum, FieldSource};
 use kvorum_types::limits::MAX_NAME_BYTES;
 use kvorum_types::{Error, Result};
 
@@ -54,7 +55,7 @@ kvorum_types::named_enum! {
     }
 }
 
-/// A field of an index. Its text form is `[NAME=]SOURCE[:TYPE][ asc| desc]`, for example
+/// A field of an index. Its text form is `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, for example
 /// `country=$.country:string` or `$.score:number desc`. The default name is the last name in the path. If the
 /// value comes from the row's key, the default name is `key` or, for example, `key_part_1`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -69,9 +70,27 @@ pub struct Field {
     /// The only allowed type; `None` allows all types.
     #[serde(default)]
     pub datum_type: Option<DatumType>,
+    /// Whether strings that differ only in case are equal: `nocase` in the text form.
+    #[serde(default)]
+    pub ignores_case: bool,
 }
 
 impl Field {
+    /// Whether the field can have several values in one row, as `$.tags[*]` does.
+    pub fn is_list(&self) -> bool {
+        matches!(&self.source, FieldSource::Path(path) if path.is_list())
+    }
+
+    /// Whether `name` is the field's name or its JSON path.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name || matches!(&self.source, FieldSource::Path(path) if path.text == name)
+    }
+
+    /// Returns a value of this field in the form in which it is compared, and stored in keys.
+    pub fn comparable<'d>(&self, datum: &'d Datum) -> Cow<'d, Datum> {
+        if self.ignores_case { Cow::Owned(datum.fold_case()) } else { Cow::Borrowed(datum) }
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         let name = &self.name;
         if !is_field_name(name) {
@@ -82,6 +101,10 @@ impl Field {
             )));
         }
         match self.datum_type {
+            Some(wanted) if wanted != DatumType::String && self.ignores_case => Err(Error::invalid(format!(
+                "the field {name} is a {}, so it can't be nocase: only strings have a case",
+                wanted.name()
+            ))),
             Some(wanted) if wanted != DatumType::String && self.source.is_always_text() => {
                 Err(Error::invalid(format!(
                     "the field {name} can't be a {}: parts of keys are strings",
@@ -117,6 +140,9 @@ impl fmt::Display for Field {
         if let Some(datum_type) = self.datum_type {
             write!(f, ":{}", datum_type.name())?;
         }
+        if self.ignores_case {
+            f.write_str(" nocase")?;
+        }
         match self.order {
             SortOrder::Asc => Ok(()),
             SortOrder::Desc => f.write_str(" desc"),
@@ -138,13 +164,15 @@ impl FromStr for Field {
             (_, Some(rest)) => (rest.trim_end(), SortOrder::Desc),
             _ => (rest, SortOrder::Asc),
         };
+        let (rest, ignores_case) =
+            rest.strip_suffix(" nocase").map_or((rest, false), |rest| (rest.trim_end(), true));
         let typed = rest.rsplit_once(':').map(|(source, name)| (source, DatumType::from_name(name)));
         let (rest, datum_type) = typed.filter(|(_, known)| known.is_some()).unwrap_or((rest, None));
         let source: FieldSource = rest.parse()?;
         let name = name
             .or_else(|| source.default_name())
             .ok_or_else(|| Error::invalid(format!("the field {text:?} needs a name: use NAME={rest}")))?;
-        let field = Self { name, source, order, datum_type };
+        let field = Self { name, source, order, datum_type, ignores_case };
         field.check()?;
         Ok(field)
     }

@@ -2,21 +2,30 @@
 
 mod aggregate;
 mod catalogue;
+mod datum;
 mod definition;
 mod field;
+mod filter;
 mod language;
+mod number;
+mod partial;
 mod source;
+pub mod syntax;
 
 #[cfg(test)]
 mod tests;
 
 pub use aggregate::Aggregate;
 pub use catalogue::{CatalogueEntry, SpecVersion};
+pub use datum::{Datum, describe_number, string_prefix_range, type_range};
 pub use definition::{
     IndexDefinition, IndexKind, IndexVersionId, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
 };
 pub use field::{DatumType, Field, SortOrder, is_name_byte};
+pub use filter::{FilterCondition, FilterExpr, Predicate};
 pub use language::Language;
+pub use number::Number;
+pub use partial::PartialFilter;
 pub use source::{FieldPath, FieldSource};
 
 use kvorum_types::{Error, Result};

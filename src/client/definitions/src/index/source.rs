@@ -34,13 +34,16 @@ pub enum FieldSource {
     KeyElement(u16),
 }
 
-/// A JSON path (RFC 9535) to the single value of a field. The path can contain names, indexes, slices and
+/// A JSON path (RFC 9535) to the values of a field. The path can contain names, indexes, slices and
 /// wildcards, but no filters or lists of selectors. `..` is allowed only once, so that the path is evaluated
 /// in linear time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FieldPath {
-    text: String,
+    pub(super) text: String,
     compiled: JsonPath,
+    is_list: bool,
+    /// The parts of the path before each wildcard and slice.
+    containers: Vec<JsonPath>,
     names: Option<Vec<String>>,
 }
 
@@ -63,8 +66,8 @@ impl FieldPath {
         for (part, what) in [("?", "a filter"), (",", "a list of selectors"), ("(", "a function")] {
             if plain.contains(part) {
                 return Err(Error::invalid(format!(
-                    "the JSON path {text:?} has {what}, but must select a single value, as $.address.country \
-                     does{quoted}"
+                    "the JSON path {text:?} has {what}, which is not supported: use a path such as $.address.country \
+                     or $.tags[*]{quoted}"
                 )));
             }
         }
@@ -78,19 +81,27 @@ impl FieldPath {
                 "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
             ))
         })?;
-        Ok(Self { text: text.to_owned(), compiled, names: plain_names(text) })
+        let is_list = plain.contains(['*', ':']) || plain.contains("..");
+        Ok(Self {
+            text: text.to_owned(),
+            compiled,
+            is_list,
+            containers: containers(text),
+            names: plain_names(text),
+        })
     }
 
-    /// Returns the last name in the path, or `None` if there is none. An index or wildcard after the name is
+    /// Returns the last name in the path, or `None` if there is none. An index or slice after the name is
     /// part of the result, as in `tags[0]`. Such a result is not a valid field name, so the user must choose
     /// another name.
     fn last_name(&self) -> Option<&str> {
+        let text = self.text.trim_end_matches("[*]");
         let quoted = |quote: char| {
-            let inner = self.text.strip_suffix(']')?.trim_end().strip_suffix(quote)?;
+            let inner = text.strip_suffix(']')?.trim_end().strip_suffix(quote)?;
             // An escaped quote belongs to the name and does not mark its start.
             inner.rsplit_once(quote).filter(|(before, _)| !before.ends_with('\\')).map(|(_, name)| name)
         };
-        let plain = || self.text.rsplit_once('.').map(|(_, name)| name);
+        let plain = || text.rsplit_once('.').map(|(_, name)| name);
         quoted('\'').or_else(|| quoted('"')).or_else(plain)
     }
 
@@ -99,10 +110,30 @@ impl FieldPath {
         self.compiled.query(value).all()
     }
 
+    /// Whether the path can select several values, because it has a wildcard, a slice or `..`.
+    pub fn is_list(&self) -> bool {
+        self.is_list
+    }
+
+    /// Returns a string, number or boolean in `value` where the path expects a list. The path selects nothing in it.
+    pub fn misplaced_scalar<'v>(&self, value: &'v serde_json::Value) -> Option<&'v serde_json::Value> {
+        let mut parts = self.containers.iter().flat_map(|container| container.query(value).all());
+        parts.find(|part| part.is_string() || part.is_number() || part.is_boolean())
+    }
+
     /// Returns the steps of a path such as `$.address.country`, or `None` if the path has any other syntax.
     pub fn names(&self) -> Option<&[String]> {
         self.names.as_deref()
     }
+}
+
+/// Returns `$.a` and `$.a[*].b` for the valid path `$.a[*].b[1:3]`.
+fn containers(path: &str) -> Vec<JsonPath> {
+    let before = path.match_indices(['*', ':']).map(|(at, _)| &path[..at]);
+    let unquoted = before.filter(|before| without_quoted_names(before).1.is_none());
+    let containers = unquoted.filter_map(|before| Some(before[..before.rfind(['.', '['])?].trim_end()));
+    // A wildcard after `..` applies to values of all types.
+    containers.filter(|text| !text.ends_with('.')).filter_map(|text| compile(text).ok()).collect()
 }
 
 fn plain_names(path: &str) -> Option<Vec<String>> {

@@ -8,6 +8,7 @@ use kvorum_types::{ErrorKind, Timestamp};
 fn spec(name: &str, on: &str) -> ParsedIndexSpec {
     ParsedIndexSpec {
         name: name.into(),
+        filter: String::new(),
         prefix: Bytes::from_static(b"p/"),
         kind: IndexKind::Value,
         on: vec![on.parse().expect("a field")],

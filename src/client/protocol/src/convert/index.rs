@@ -19,6 +19,7 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
         measure: parse_if_set(&spec.measure)?,
         covering: fields(spec.covering)?,
         stemming: parse_if_set(&spec.stemming)?,
+        filter: spec.filter,
         missing: parse_if_set(&spec.missing)?.unwrap_or_default(),
         on_error: parse_if_set(&spec.on_error)?.unwrap_or_default(),
     };
@@ -55,6 +56,7 @@ pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {
         measure: spec.measure.as_ref().map(Field::to_string).unwrap_or_default(),
         covering: texts(&spec.covering),
         stemming: spec.stemming.map_or("", Language::name).to_owned(),
+        filter: spec.filter.clone(),
         missing: spec.missing.name().to_owned(),
         on_error: spec.on_error.name().to_owned(),
     }
@@ -75,13 +77,14 @@ mod tests {
             measure: "score=$.result.score:number".into(),
             covering: vec!["$['e mail']".replace("$['e mail']", "mail=$['e mail']")],
             stemming: String::new(),
+            filter: "not(gone=true or $.a.b<1)".into(),
             missing: String::new(),
             on_error: "dead-letter".into(),
         };
         let spec = index_spec_from_proto(sent.clone()).expect("right");
         let again = index_spec_to_proto(&spec);
         assert_eq!(index_spec_from_proto(again.clone()), Ok(spec));
-        assert_eq!((&*again.missing, &*again.on_error, again.on.len()), ("skip", "dead-letter", 2));
+        assert_eq!((&*again.missing, &*again.on_error, again.on.len()), ("null", "dead-letter", 2));
         for wrong in [
             v1::IndexSpec { kind: "hash".into(), ..sent.clone() },
             v1::IndexSpec { stemming: "english".into(), ..sent.clone() },

@@ -39,7 +39,7 @@ impl FixedDecimal {
         fraction.resize(DIGITS, 0);
         let units = |digits: &[u8]| digits.iter().fold(0, |units, digit| 10 * units + u128::from(*digit));
         let sum = Self { integer: i128::try_from(units(&integer)).ok()?, fraction: units(&fraction) };
-        if number.is_negative { sum.checked_neg() } else { Some(sum) }
+        if number.is_negative() { sum.checked_neg() } else { Some(sum) }
     }
 
     /// Returns the sum, or `None` if it overflows.

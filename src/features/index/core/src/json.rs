@@ -12,8 +12,7 @@
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::datum::describe_number;
-use super::{Datum, Number};
+use super::{Datum, Number, describe_number};
 use kvorum_types::json::parse_json;
 
 /// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.

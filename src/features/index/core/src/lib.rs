@@ -27,7 +27,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod datum;
 mod delta;
 mod explain;
 mod extract;
@@ -36,7 +35,6 @@ mod json;
 mod layout;
 mod lookup;
 mod members;
-mod number;
 mod page_token;
 mod parse;
 mod plan;
@@ -51,18 +49,16 @@ mod unique;
 #[cfg(test)]
 mod tests;
 
-pub use datum::Datum;
 pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
 pub use kvorum_definitions::index::*;
-pub use number::Number;
 pub use plan::{QueryPlan, plan};
 pub use projection::{
     DeadLetter, IndexCheckpoint, IndexState, ProjectionBatch, checkpoint_key, dead_letter_range,
     definition_key,
 };
-pub use query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText};
+pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
 pub use search::{SearchAction, SearchReader};
 pub use unique::{

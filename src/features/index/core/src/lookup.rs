@@ -4,8 +4,7 @@ use std::cell::OnceCell;
 
 use super::json::JsonDocument;
 use super::members::JsonMembers;
-use super::number::Number;
-use super::{Datum, FieldPath, FieldSource};
+use super::{Datum, FieldPath, FieldSource, Number};
 use kvorum_types::tuple::{self, Element};
 
 /// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,

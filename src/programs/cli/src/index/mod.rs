@@ -32,6 +32,8 @@ Examples:
     --covering '$.mail'
   kvorum index create per_team --prefix user/ --kind count --on '$.team' --wait
   kvorum index create per_team --prefix user/ --kind count --on '$.team' --on '$.site' --if-changed --wait
+  kvorum index create by_tag --prefix post/ --kind value --on '$.tags[*]' --on '$.date desc'
+  kvorum index create by_mail --prefix user/ --kind unique --on '$.mail nocase' --where 'deleted_at = null'
   kvorum index create spent --prefix order/ --kind sum --on '$.customer' --measure '$.amount'
   kvorum index create by_part --prefix log/ --kind value --on 'day=key-part:0' --on '$.level desc'
   kvorum index create items --prefix item/ --kind text --on '$.name' --on '$.about' --covering '$.price'
@@ -39,13 +41,15 @@ Examples:
   kvorum index status by_team
   kvorum query by_team --where 'team = \"blue\"'
 
-A field has the form `[NAME=]SOURCE[:TYPE][ asc| desc]`. The source is a JSON path in the value \
+A field has the form `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`. The source is a JSON path in the value \
 (`$.address.city`), the whole key after the prefix (`key`), or one part of that key. `key-part:0` splits the \
 key at / and selects the first part; `key-part:0(-)` splits it at - instead. With a type (string, number \
 or bool), only values of this type can be indexed. Quote field names with characters other than letters, digits \
 and _: --on '$[\"first-name\"]'.
 
-Rows that lack a field are not in the index, unless you specify `--missing null`. Rows with a field that \
+`$.tags[*]` indexes each element of a list. With `nocase`, strings that differ only in case are equal.
+
+A field that a row lacks counts as null, unless you specify `--missing skip`. Rows with a field that \
 can't be indexed are left out, and queries report their number; see --on-error for other policies.
 
 In scripts that run repeatedly, use `create --if-changed --wait`.";
@@ -154,6 +158,10 @@ pub struct DefinitionArgs {
     /// Index only rows whose keys have this prefix.
     #[arg(long, value_name = "KEY")]
     prefix: Option<OsString>,
+    /// Index only rows that match this filter, such as 'deleted_at = null'. It can use the index's fields, other
+    /// top-level members of the value, and JSON paths. '' removes the filter.
+    #[arg(long = "where", value_name = "FILTER")]
+    filter: Option<String>,
     /// A field to index or group by. Repeat the option for up to 8 fields.
     #[arg(long, value_name = "FIELD")]
     on: Vec<String>,
@@ -168,7 +176,7 @@ pub struct DefinitionArgs {
     #[arg(long, value_name = "LANGUAGE")]
     stemming: Option<String>,
     /// What to do with rows that lack a field: skip (leave them out) or null (index the field as null).
-    /// [default: skip; index rebuild keeps the current rule]
+    /// [default: null; index rebuild keeps the current rule]
     #[arg(long, value_name = "RULE")]
     missing: Option<String>,
     /// What to do with a row that can't be indexed: dead-letter (leave it out, record it, and report it in
@@ -183,6 +191,7 @@ impl DefinitionArgs {
         Ok(IndexSpec {
             prefix: input::optional_bound(self.prefix.as_deref(), hex)?.unwrap_or(old.prefix),
             on: if self.on.is_empty() { old.on } else { self.on },
+            filter: self.filter.unwrap_or(old.filter),
             measure: self.measure.unwrap_or(old.measure),
             covering: if self.covering.is_empty() { old.covering } else { self.covering },
             stemming: self.stemming.unwrap_or(old.stemming),

@@ -35,7 +35,7 @@ class Indexes:
             kind: `value` finds rows by their fields, `unique` also rejects duplicates, and `text` finds words. The
                 other kinds aggregate the rows that have the same fields.
             prefix: The prefix of the keys to index.
-            on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ asc| desc]`, such as `$.email` or `$.score:number desc`.
+            on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, such as `$.email` or `$.score:number desc`.
             measure: The field to aggregate. Required for `sum`, `min` and `max`, and not allowed otherwise.
             covering: Up to 16 more fields to store in the index. Not allowed for `count` and `sum`.
             missing: Whether a row that lacks a field of `on` is skipped, or indexed with null.

@@ -72,6 +72,7 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
             };
             let spec = ParsedIndexSpec {
                 name: "x".into(),
+                filter: String::new(),
                 prefix: Bytes::from_static(b"p/"),
                 kind,
                 on: fields(on),

@@ -25,6 +25,7 @@ pub(super) fn definition(
         |texts: &[&str]| -> Vec<Field> { texts.iter().map(|text| text.parse().expect("a field")).collect() };
     let spec = ParsedIndexSpec {
         name: "x".into(),
+        filter: String::new(),
         prefix: Bytes::new(),
         kind,
         on: fields(on),

@@ -279,6 +279,7 @@ fn has_key(event: &Input, key: &Bytes) -> bool {
 fn changes_need_previous_values() {
     let spec = ParsedIndexSpec {
         name: "x".into(),
+        filter: String::new(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Count,
         on: vec!["$.a".parse().expect("a field")],
@@ -317,6 +318,7 @@ fn changes_need_previous_values() {
 fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
     let spec = ParsedIndexSpec {
         name: "x".into(),
+        filter: String::new(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Value,
         on: vec!["$.a:string".parse().expect("a field")],
@@ -365,6 +367,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
 fn repeated_changes_of_a_row_are_written_once() {
     let spec = ParsedIndexSpec {
         name: "x".into(),
+        filter: String::new(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Unique,
         on: vec!["$.a".parse().expect("a field")],

@@ -415,6 +415,7 @@ fn an_incomplete_group_is_read_again_on_the_next_page() {
     use crate::{ParsedIndexSpec, RowErrorPolicy};
     let spec = ParsedIndexSpec {
         name: "x".into(),
+        filter: String::new(),
         prefix: Bytes::from_static(b"p/"),
         kind: IndexKind::Count,
         on: vec!["$.a".parse().expect("a field"), "whole=key".parse().expect("a field")],

@@ -34,6 +34,7 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
     let version = args.take_key("version").map_or(Ok(1), str::parse)?;
     let mut spec = ParsedIndexSpec {
         name,
+        filter: args.take_key("where").unwrap_or_default().to_owned(),
         kind,
         prefix: testing::bytes(args.take_key("prefix").unwrap_or_default()),
         on: Vec::new(),

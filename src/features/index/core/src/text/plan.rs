@@ -56,7 +56,7 @@ impl SearchPlan {
 
 fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
     let spec = definition.spec();
-    let mut filtered = query.filter.iter().map(|condition| &condition.field);
+    let mut filtered = query.filter.conditions().into_iter().map(|condition| &condition.field);
     let problem = if spec.kind != IndexKind::Text {
         (!query.search.is_empty()).then(|| "can't search for words: create a text index".to_owned())
     } else if !query.order.is_empty() {

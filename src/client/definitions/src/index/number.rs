@@ -32,7 +32,7 @@ const MAX_PLAIN_ZEROS: i64 = 5;
 /// representation can be different, such as 0.1 and 0.1000000000000000055.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Number {
-    pub(super) is_negative: bool,
+    is_negative: bool,
     exponent: i16,
     /// Digits from 0 to 9, without leading and trailing zeros. Empty for the number 0.
     digits: Vec<u8>,
@@ -95,7 +95,7 @@ impl Number {
     /// Returns the digits before and after the decimal point, without an exponent. For 0.25, there are no
     /// digits before the point. Returns `None` if there are more than `max[0]` digits before the point, or
     /// more than `max[1]` digits after it.
-    pub(super) fn plain_digits(&self, max: [usize; 2]) -> Option<[Vec<u8>; 2]> {
+    pub fn plain_digits(&self, max: [usize; 2]) -> Option<[Vec<u8>; 2]> {
         let (exponent, length) = (i64::from(self.exponent), self.digits.len());
         let integer_length = usize::try_from(exponent.max(0)).ok()?;
         let zeros = usize::try_from((-exponent).max(0)).ok()?;
@@ -108,6 +108,11 @@ impl Number {
         let mut fraction = vec![0; zeros];
         fraction.extend_from_slice(&self.digits[length.min(integer_length)..]);
         Some([integer, fraction])
+    }
+
+    /// Whether the number is less than zero.
+    pub fn is_negative(&self) -> bool {
+        self.is_negative
     }
 
     fn signum(&self) -> i8 {

@@ -18,6 +18,8 @@ const FALSE: u8 = 0x20;
 const TRUE: u8 = 0x21;
 // Numbers have the tags `number::TAGS`.
 const STRING: u8 = 0x40;
+const LIST: u8 = 0x50;
+const LIST_END: u8 = 0x01;
 
 /// Messages show at most this many characters of a value.
 const SHOWN_CHARS: usize = 40;
@@ -34,9 +36,29 @@ pub enum Datum {
     Number(Number),
     /// A string.
     String(String),
+    /// The elements of a [list field](super::Field::is_list), in the order of the row. They are not lists themselves.
+    List(Vec<Datum>),
 }
 
 impl Datum {
+    /// Returns the elements of a list, or else the value itself. An empty list counts as null.
+    pub fn elements(&self) -> &[Self] {
+        match self {
+            Self::List(elements) if elements.is_empty() => &[Self::Null],
+            Self::List(elements) => elements,
+            single => std::slice::from_ref(single),
+        }
+    }
+
+    /// Returns the value with Unicode's full case folding applied to its strings.
+    pub(super) fn fold_case(&self) -> Self {
+        match self {
+            Self::String(text) => Self::String(fold_case(text)),
+            Self::List(elements) => Self::List(elements.iter().map(Self::fold_case).collect()),
+            other => other.clone(),
+        }
+    }
+
     /// Returns whether a field of this type can have the value. Null is always allowed.
     pub fn fits(&self, datum_type: DatumType) -> bool {
         self.datum_type().is_none_or(|found| found == datum_type)
@@ -60,13 +82,14 @@ impl Datum {
             Self::Bool(value) => JsonValue::Bool(*value),
             Self::Number(number) => JsonValue::number(number),
             Self::String(text) => text.into(),
+            Self::List(elements) => JsonValue::Array(elements.iter().map(Self::to_json).collect()),
         }
     }
 
-    /// Returns the value's type; `None` for null, which belongs to every type.
+    /// Returns the value's type; `None` for null, which belongs to every type, and for a list.
     pub fn datum_type(&self) -> Option<DatumType> {
         match self {
-            Self::Null => None,
+            Self::Null | Self::List(_) => None,
             Self::Bool(_) => Some(DatumType::Bool),
             Self::Number(_) => Some(DatumType::Number),
             Self::String(_) => Some(DatumType::String),
@@ -74,9 +97,10 @@ impl Datum {
     }
 
     /// Describes the value for messages.
-    pub(super) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Null => "null".into(),
+            Self::List(elements) => format!("a list of {} elements", elements.len()),
             Self::Bool(value) => format!("the bool {value}"),
             Self::Number(number) => describe_number(&number.to_string()),
             Self::String(text) if text.chars().count() <= SHOWN_CHARS => format!("the string {text:?}"),
@@ -100,6 +124,11 @@ impl Datum {
                 buffer.put_u8(STRING);
                 ordered::put_bytes(buffer, text.as_bytes());
             }
+            Self::List(elements) => {
+                buffer.put_u8(LIST);
+                elements.iter().for_each(|element| element.encode(SortOrder::Asc, buffer));
+                buffer.put_u8(LIST_END);
+            }
         }
         invert_if_desc(order, &mut buffer[start..]);
     }
@@ -121,6 +150,16 @@ impl Datum {
     }
 
     fn take_ascending(input: &mut &[u8]) -> Option<Self> {
+        let Some(mut rest) = input.strip_prefix(&[LIST]) else { return Self::take_single(input) };
+        let mut elements = Vec::new();
+        while *rest.first()? != LIST_END {
+            elements.push(Self::take_single(&mut rest)?);
+        }
+        *input = &rest[1..];
+        Some(Self::List(elements))
+    }
+
+    fn take_single(input: &mut &[u8]) -> Option<Self> {
         let (&tag, mut rest) = input.split_first()?;
         if number::TAGS.contains(&tag) {
             return Number::take(input).map(Self::Number);
@@ -146,13 +185,18 @@ impl fmt::Display for Datum {
 
 /// Describes a JSON number for messages. Long numbers are shortened, because a number can have as many digits
 /// as fit into a row.
-pub(super) fn describe_number(text: &str) -> String {
+pub fn describe_number(text: &str) -> String {
     match text.get(..SHOWN_CHARS) {
         Some(shown) if text.len() > SHOWN_CHARS => {
             format!("a number of {} characters that starts with {shown}", text.len())
         }
         _ => format!("the number {text}"),
     }
+}
+
+/// Folds each character on its own, so that prefixes remain prefixes. The result is part of stored keys.
+pub(super) fn fold_case(text: &str) -> String {
+    unicase::UniCase::new(text).to_folded_case()
 }
 
 fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {
@@ -164,7 +208,7 @@ fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {
 }
 
 /// Returns the range of all keys that start with `base`, followed by a value of the given type.
-pub(super) fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -> KeyRange {
+pub fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -> KeyRange {
     let (mut first, mut last) = match datum_type {
         DatumType::Bool => ([FALSE], [TRUE]),
         DatumType::Number => ([*number::TAGS.start()], [*number::TAGS.end()]),
@@ -177,7 +221,7 @@ pub(super) fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -
 }
 
 /// Returns the range of all keys that start with `base`, followed by a string that starts with `prefix`.
-pub(super) fn string_prefix_range(base: &[u8], order: SortOrder, prefix: &str) -> KeyRange {
+pub fn string_prefix_range(base: &[u8], order: SortOrder, prefix: &str) -> KeyRange {
     let mut buffer = BytesMut::from(base);
     buffer.put_u8(STRING);
     ordered::put_bytes(&mut buffer, prefix.as_bytes());
