@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use super::extract::{self, RowContribution, RowError};
@@ -43,19 +44,22 @@ pub(super) struct ContributionChange {
 impl ContributionChange {
     /// Returns an upper bound for the number of index rows to write.
     pub(super) fn max_writes(&self) -> usize {
-        2 + self.before.postings().len() + self.after.postings().len()
+        self.before.parts().len()
+            + self.after.parts().len()
+            + self.before.postings().len()
+            + self.after.postings().len()
     }
 
     fn size_bytes(&self) -> usize {
         let size = |row: &RowContribution| match row {
-            RowContribution::Nothing => 0,
+            RowContribution::Nothing | RowContribution::Several(_) => 0,
             RowContribution::Entry { key, value } => key.len() + value.len(),
             RowContribution::Document { key, value, postings } => {
                 key.len() + value.len() + postings.iter().map(|posting| posting.key.len() + 1).sum::<usize>()
             }
             RowContribution::Group { key, .. } => key.len() + GroupValue::MAX_BYTES,
         };
-        size(&self.before) + size(&self.after)
+        self.before.parts().iter().chain(self.after.parts()).map(size).sum()
     }
 }
 
@@ -195,7 +199,8 @@ impl CombinedDeltas {
     pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
         let overflow = || Error::invalid("the combined changes of an index group overflow");
         let mut groups = HashMap::new();
-        for (row, count) in self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]) {
+        let sides = self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]);
+        for (row, count) in sides.flat_map(|(row, count)| row.parts().iter().map(move |part| (part, count))) {
             let RowContribution::Group { key, summand } = row else { continue };
             let zero = GroupChange { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
             let total = groups.entry(key).or_insert(zero);
@@ -214,6 +219,10 @@ impl CombinedDeltas {
         let mut entries = Vec::new();
         for ContributionChange { before, after } in self.rows.into_values() {
             entries.extend(posting_writes(before.postings(), after.postings()));
+            if before.parts().len() > 1 || after.parts().len() > 1 {
+                entries.extend(changed_entries(&before, &after));
+                continue;
+            }
             let new = after.into_entry();
             let removed =
                 before.into_entry().filter(|(old, _)| new.as_ref().is_none_or(|(key, _)| key != old));
@@ -223,6 +232,20 @@ impl CombinedDeltas {
         entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         entries
     }
+}
+
+/// Returns the writes for a row with a list, without the entries that stay the same.
+fn changed_entries(before: &RowContribution, after: &RowContribution) -> Vec<(Bytes, Option<Bytes>)> {
+    let entry = |part: &RowContribution| part.clone().into_entry();
+    let mut removed: BTreeMap<_, _> = before.parts().iter().filter_map(entry).collect();
+    let changed = after
+        .parts()
+        .iter()
+        .filter_map(entry)
+        .filter(|(key, value)| removed.remove(key).as_ref() != Some(value));
+    let mut writes: Vec<_> = changed.map(|(key, value)| (key, Some(value))).collect();
+    writes.extend(removed.into_keys().map(|key| (key, None)));
+    writes
 }
 
 /// Computes the whole index from all user rows, given as pairs of a user key and a value. Returns the index
@@ -237,8 +260,9 @@ pub fn from_scan<'r>(
 ) -> Result<BTreeMap<Bytes, Bytes>> {
     let mut index = BTreeMap::new();
     let mut groups: BTreeMap<Bytes, GroupValue> = BTreeMap::new();
-    for (key, value) in rows {
-        let (key, summand) = match extract::contribution(definition, key, value) {
+    let parts = |(key, value)| extract::contribution(definition, key, value).map(|row| row.parts().to_vec());
+    for part in rows.into_iter().map(parts).flatten_ok() {
+        let (key, summand) = match part {
             Ok(RowContribution::Group { key, summand }) => (key, summand),
             Ok(row) => {
                 let postings = posting_writes(&[], row.postings());

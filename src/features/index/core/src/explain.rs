@@ -4,7 +4,7 @@ use bytes::Bytes;
 use itertools::Itertools;
 
 use super::ranges::describe_fields;
-use super::{FilterCondition, QueryPlan};
+use super::{FilterExpr, QueryPlan};
 use kvorum_types::{Direction, KeyRange};
 
 const SHOWN_RANGES: usize = 4;
@@ -23,9 +23,10 @@ impl QueryPlan {
             spec.kind.name(),
             if columns.is_empty() { spec.on.iter().join(", ") } else { describe_fields(&columns) }
         )];
+        lines.extend((!spec.filter.is_empty()).then(|| format!("partial: only rows with {}", spec.filter)));
         lines.extend(self.explain_ranges());
         lines.push(format!("conditions served by the ranges: {}", conjunction(self.served.iter())));
-        let residual = self.residual.iter().map(|(_, condition)| condition);
+        let residual = self.filter.conjuncts().iter().filter(|part| !self.served.contains(part));
         lines.push(format!("conditions checked on each index row: {}", conjunction(residual)));
         lines.push(match self.direction {
             Direction::Forward => "order: as in the index".into(),
@@ -91,7 +92,7 @@ impl QueryPlan {
     }
 }
 
-fn conjunction<'c>(mut conditions: impl Iterator<Item = &'c FilterCondition>) -> String {
-    let text = conditions.join(" and ");
+fn conjunction<'c>(parts: impl Iterator<Item = &'c FilterExpr>) -> String {
+    let text = FilterExpr::all(parts.cloned()).to_string();
     if text.is_empty() { "none".into() } else { text }
 }

@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 use derive_more::Display;
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use super::fixed_decimal::SUMMAND;
 use super::layout;
+use super::lists;
 use super::lookup::RowFields;
 use super::text::{self, TextPosting};
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
@@ -64,9 +66,15 @@ pub(super) enum RowContribution {
         key: Bytes,
         summand: Option<FixedDecimal>,
     },
+    /// The entries or groups for the elements of a list.
+    Several(Vec<RowContribution>),
 }
 
 impl RowContribution {
+    pub(super) fn parts(&self) -> &[Self] {
+        if let Self::Several(parts) = self { parts } else { std::slice::from_ref(self) }
+    }
+
     pub(super) fn into_entry(self) -> Option<(Bytes, Bytes)> {
         match self {
             Self::Entry { key, value } | Self::Document { key, value, .. } => Some((key, value)),
@@ -104,6 +112,9 @@ pub(super) fn contribution(
     let spec = definition.spec();
     let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::Nothing) };
     let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
+    if !row.is_selected()? {
+        return Ok(RowContribution::Nothing);
+    }
     if spec.kind == IndexKind::Text {
         return row.document();
     }
@@ -122,26 +133,69 @@ pub(super) fn contribution(
             Some(datum) => fields.push(datum),
         }
     }
-    if !spec.kind.has_entries() {
-        return Ok(RowContribution::Group { key: row.index_key(INDEX_GROUP, &fields, b"")?, summand: sum });
+    let keys = lists::key_fields(definition, fields);
+    if spec.kind.has_entries() {
+        return row.entries(keys);
     }
-    let value = row.entry_value()?;
-    Ok(RowContribution::Entry { key: row.index_key(INDEX_ENTRY, &fields, key)?, value })
+    let group = |fields: Vec<Datum>| {
+        row.index_key(INDEX_GROUP, &fields, b"").map(|key| RowContribution::Group { key, summand: sum })
+    };
+    keys.map(group).exactly_one().unwrap_or_else(|all| all.try_collect().map(RowContribution::Several))
 }
 
-/// Returns the fields in `on`, unless one of them is missing or null.
+/// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field.
 pub(super) fn unique_fields(
     definition: &IndexDefinition,
     key: &[u8],
     value: &[u8],
-) -> Result<Option<Vec<Datum>>, RowError> {
+) -> Result<Vec<Vec<Datum>>, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(None) };
+    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(Vec::new()) };
     let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
-    spec.on.iter().map(|field| Ok(row.extract(field)?.filter(|datum| *datum != Datum::Null))).collect()
+    if !row.is_selected()? {
+        return Ok(Vec::new());
+    }
+    let fields = spec.on.iter().map(|field| row.extract(field)).collect::<Result<Option<Vec<_>>, _>>()?;
+    let keys = fields.into_iter().flat_map(|fields| lists::key_fields(definition, fields));
+    let checked = |fields: Vec<Datum>| {
+        // The other fields are repeated for each element of a list, so their size needs a limit.
+        if definition.list_column().is_some() {
+            row.index_key(INDEX_ENTRY, &fields, key)?;
+        }
+        Ok(fields)
+    };
+    keys.map(checked).filter_ok(|fields| !fields.contains(&Datum::Null)).collect()
 }
 
 impl UserRow<'_> {
+    /// Whether the row matches the filter of a partial index.
+    fn is_selected(&self) -> Result<bool, RowError> {
+        let partial = self.definition.partial();
+        partial.filter.try_matches(&|condition| {
+            let Some(field) = partial.field(&condition.field) else { return Ok(false) };
+            Ok(condition.matches(&field.comparable(&self.extract(field)?.unwrap_or(Datum::Null))))
+        })
+    }
+
+    /// Returns an entry for each of the keys' fields.
+    fn entries(&self, keys: impl Iterator<Item = Vec<Datum>>) -> Result<RowContribution, RowError> {
+        let mut value = self.entry_value()?;
+        let keys = match keys.map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key)).exactly_one() {
+            Ok(key) => return Ok(RowContribution::Entry { key: key?, value }),
+            Err(keys) => keys,
+        };
+        let mut entries = Vec::new();
+        if value.len() > lists::MAX_COPIED_BYTES {
+            entries
+                .push(RowContribution::Entry { key: layout::shared_key(self.definition, self.key), value });
+            value = Bytes::from_static(layout::SHARED);
+        }
+        for key in keys {
+            entries.push(RowContribution::Entry { key: key?, value: value.clone() });
+        }
+        Ok(RowContribution::Several(entries))
+    }
+
     fn error(&self, field: &Field, found: String, expected: String) -> RowError {
         RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }
     }
@@ -150,9 +204,10 @@ impl UserRow<'_> {
     fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
         match (self.fields.find(&field.source), field.datum_type) {
             (Err((found, expected)), _) => Err(self.error(field, found, expected.into())),
-            (Ok(Some(datum)), Some(wanted)) if !datum.fits(wanted) => {
-                Err(self.error(field, datum.describe(), format!("a {}", wanted.name())))
-            }
+            (Ok(Some(datum)), Some(wanted)) => match datum.elements().iter().find(|one| !one.fits(wanted)) {
+                Some(other) => Err(self.error(field, other.describe(), format!("a {}", wanted.name()))),
+                None => Ok(Some(datum)),
+            },
             (Ok(datum), _) => Ok(datum),
         }
     }
@@ -208,14 +263,15 @@ impl UserRow<'_> {
 
     /// Encodes the covering fields. If they are too large, the error names the largest one.
     fn entry_value(&self) -> Result<Bytes, RowError> {
-        let fields = &self.definition.spec().covering;
-        let datum = |field: &Field| Ok(self.extract(field)?.unwrap_or(Datum::Null));
-        let covering = fields.iter().map(datum).collect::<Result<Vec<_>, RowError>>()?;
+        let fields = || layout::value_fields(self.definition);
+        let missing = |field: &Field| if field.is_list() { Datum::List(Vec::new()) } else { Datum::Null };
+        let datum = |field: &Field| Ok(self.extract(field)?.unwrap_or_else(|| missing(field)));
+        let covering = fields().map(datum).collect::<Result<Vec<_>, RowError>>()?;
         let value = layout::entry_value(&covering);
         if value.len() <= MAX_INDEX_COVERING_BYTES {
             return Ok(value);
         }
-        let Some((field, length)) = longest(fields.iter(), &covering) else { return Ok(value) };
+        let Some((field, length)) = longest(fields(), &covering) else { return Ok(value) };
         let found = format!("{length} bytes long, which makes {} bytes of covering fields", value.len());
         let expected = format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes");
         Err(self.error(field, found, expected))

@@ -59,7 +59,10 @@ impl JsonDocument {
     pub(super) fn datum(&self, part: &Value) -> Result<Datum, (String, &'static str)> {
         let scalar = "a string, a number, a bool or null";
         let index = match part {
-            Value::Array(items) => return Err((format!("an array of {} items", items.len()), scalar)),
+            Value::Array(items) => {
+                let expected = "a string, a number, a bool or null (to index the items, add [*] to the path)";
+                return Err((format!("an array of {} items", items.len()), expected));
+            }
             Value::Object(members) => {
                 return Err((format!("an object of {} members", members.len()), scalar));
             }

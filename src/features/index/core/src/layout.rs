@@ -4,17 +4,20 @@
 //! | --- | --- | --- |
 //! | entry of a `value` or `unique` index | fields, user key | format, covering fields |
 //! | entry of a `min` or `max` index | fields, measure, user key | format, covering fields |
+//! | shared value of the entries for a list | user key | format, covering fields |
 //! | group of a `count` index | fields | format, count (8 bytes) |
 //! | group of a `sum` index | fields | format, count (8 bytes), sum (32 bytes) |
 //!
 //! The header consists of the keyspace, the index's id and version, and the kind of row (entry or group).
 //! [`Datum::encode`] encodes the fields. The fields of a key are encoded for ascending or descending order,
 //! as the index's definition specifies. Covering fields are always encoded for ascending order.
+//! A key has only one element of a list, and the folded form of a `nocase` field. The original values of these fields
+//! follow the covering fields. The module `lists` describes shared values.
 //! The module `text` describes the entries of a `text` index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Datum, FixedDecimal, IndexDefinition, IndexKind, SortOrder, text};
+use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, SortOrder, text};
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
@@ -22,6 +25,8 @@ use kvorum_types::{Error, Result};
 const FORMAT: u8 = 1;
 /// The format of groups with sums.
 const SUM_FORMAT: u8 = 2;
+/// The whole value of an entry that refers to a shared value.
+pub(super) const SHARED: &[u8] = &[3];
 
 /// The decoded key of an index row.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -77,6 +82,17 @@ pub(super) fn encode_key(definition: &IndexDefinition, rows: u8, fields: &[Datum
     key.freeze()
 }
 
+/// Returns the key of the value that the entries of a user row share. An index with entries has no groups.
+pub(super) fn shared_key(definition: &IndexDefinition, user_key: &[u8]) -> Bytes {
+    encode_key(definition, INDEX_GROUP, &[], user_key)
+}
+
+/// Returns the fields in the value of an entry: the covering fields, then those that its key doesn't preserve.
+pub(super) fn value_fields(definition: &IndexDefinition) -> impl Iterator<Item = &Field> {
+    let originals = definition.entry_columns().filter(|field| field.is_list() || field.ignores_case);
+    definition.spec().covering.iter().chain(originals)
+}
+
 pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
     if covering.is_empty() {
         return Bytes::from_static(&[FORMAT]);
@@ -89,7 +105,7 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
     value.freeze()
 }
 
-/// Decodes the covering fields in the value of an entry. Also returns the words that follow them in a `text` index.
+/// Decodes the [`value_fields`] of an entry. Also returns the words that follow them in a `text` index.
 ///
 /// # Errors
 ///
@@ -101,7 +117,7 @@ pub(super) fn read_entry_value<'v>(
     let corrupt = || malformed(&format!("an entry of index {}", definition.name()), value.len());
     let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
     let take = |_| Datum::take(SortOrder::Asc, &mut input);
-    let covering: Option<Vec<_>> = definition.spec().covering.iter().map(take).collect();
+    let covering: Option<Vec<_>> = value_fields(definition).map(take).collect();
     let has_words = definition.spec().kind == IndexKind::Text;
     Ok((covering.filter(|_| has_words || input.is_empty()).ok_or_else(corrupt)?, input))
 }

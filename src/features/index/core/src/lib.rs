@@ -33,6 +33,7 @@ mod extract;
 mod fixed_decimal;
 mod json;
 mod layout;
+mod lists;
 mod lookup;
 mod members;
 mod page_token;
@@ -53,6 +54,7 @@ pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
 pub use kvorum_definitions::index::*;
+pub use lists::ScannedRows;
 pub use plan::{QueryPlan, plan};
 pub use projection::{
     DeadLetter, IndexCheckpoint, IndexState, ProjectionBatch, checkpoint_key, dead_letter_range,

@@ -5,6 +5,7 @@ use std::cell::OnceCell;
 use super::json::JsonDocument;
 use super::members::JsonMembers;
 use super::{Datum, FieldPath, FieldSource, Number};
+use kvorum_types::limits::MAX_INDEX_LIST_ELEMENTS;
 use kvorum_types::tuple::{self, Element};
 
 /// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,
@@ -71,12 +72,24 @@ impl<'r> RowFields<'r> {
             Ok(document) => document,
             Err(error) => return Err((format!("in a value that is not JSON ({error})"), "in a JSON value")),
         };
-        match path.select(document.value()).as_slice() {
-            [] => Ok(None),
-            [node] => document.datum(node).map(Some),
-            nodes => Err((format!("{} values", nodes.len()), "a single value")),
+        if path.is_list() {
+            return find_list(document, path);
         }
+        path.select(document.value()).first().map(|node| document.datum(node)).transpose()
     }
+}
+
+/// An empty list counts as missing.
+fn find_list(document: &JsonDocument, path: &FieldPath) -> FieldLookup {
+    if let Some(scalar) = path.misplaced_scalar(document.value()) {
+        return Err((document.datum(scalar)?.describe(), "a list"));
+    }
+    let nodes = path.select(document.value());
+    if nodes.len() > MAX_INDEX_LIST_ELEMENTS {
+        return Err((format!("a list of {} elements", nodes.len()), "a list of at most 1000 elements"));
+    }
+    let elements = nodes.into_iter().map(|node| document.datum(node)).collect::<Result<Vec<_>, _>>()?;
+    Ok((!elements.is_empty()).then_some(Datum::List(elements)))
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! Query planning: which key ranges to read in which direction, and how to turn the index rows into results.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use itertools::Itertools;
 
 use super::layout;
+use super::lists;
 use super::page_token::{PageToken, query_digest};
 use super::query::{OrderBy, check_page_limit};
-use super::ranges::{self, ColumnCondition, Columns, describe_fields};
+use super::ranges::{self, Columns, describe_fields, required_conditions};
 use super::text::SearchPlan;
-use super::{Aggregate, Datum, Field, FilterCondition, IndexDefinition, IndexKind, Predicate, Query};
+use super::{Aggregate, Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, Query};
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, prefix_end};
 
 /// A plan for serving a query from an index. [`plan`] creates it, and an [`IndexReader`](super::IndexReader)
@@ -23,10 +25,12 @@ pub struct QueryPlan {
     /// The ranges that have not been read yet, in the order in which to read them.
     pub(super) ranges: VecDeque<KeyRange>,
     pub(super) direction: Direction,
-    /// The filter conditions that all rows in `ranges` meet.
-    pub(super) served: Vec<FilterCondition>,
-    /// The filter conditions to check on each index row, because `ranges` don't guarantee them.
-    pub(super) residual: Vec<ColumnCondition>,
+    /// The [resolved](FilterExpr::resolve) filter.
+    pub(super) filter: FilterExpr,
+    /// The filter that `ranges` are computed from: see [`lists::key_filter`].
+    pub(super) key_filter: FilterExpr,
+    /// The parts of the filter that all rows in `ranges` meet.
+    pub(super) served: Vec<FilterExpr>,
     pub(super) grouping: Option<Grouping>,
     /// If set, a [`SearchReader`](super::SearchReader) executes the plan.
     pub(super) search: Option<SearchPlan>,
@@ -66,7 +70,13 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
     let search = SearchPlan::of(definition, query)?;
     let aggregates = aggregates(definition, query)?;
     let (header, columns) = (layout::header(definition), Columns::of(definition));
-    let ranged = ranges::ranges(&columns, &header, &query.filter)?;
+    let filter = resolve_filter(definition, &columns, &query.filter)?;
+    let on_keys = filter.relaxed(&|one| columns.key.iter().any(|field| field.name == one.field));
+    let key_filter = match definition.list_column() {
+        Some((_, list)) if aggregates.is_none() => lists::key_filter(&on_keys, &list.name),
+        _ => on_keys,
+    };
+    let ranged = ranges::ranges(&columns.key, &header, &key_filter)?;
     let mut grouping = aggregates.map(|all| grouping(definition, query, &ranged.fixed, all)).transpose()?;
     let ordered = &columns.key[..grouping.as_ref().map_or(columns.key.len(), |grouping| grouping.fields)];
     let required = direction(&columns, ordered, &ranged.fixed, query)?;
@@ -77,7 +87,8 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         ranges: ranged.ranges.into(),
         direction,
         served: ranged.served,
-        residual: ranged.residual,
+        filter,
+        key_filter,
         grouping,
         search,
         limit: query.limit,
@@ -106,11 +117,31 @@ impl QueryPlan {
         self.snapshot
     }
 
-    /// Whether an index row with these fields meets the `residual` conditions.
-    pub(super) fn matches(&self, key: &[Datum], covering: &[Datum]) -> bool {
-        self.residual.iter().all(|(at, condition)| {
-            key.iter().chain(covering).nth(*at).is_some_and(|datum| condition.predicate.matches(datum))
-        })
+    /// Whether an index row matches the filter. `stored` contains its [`value_fields`](layout::value_fields).
+    pub(super) fn matches(&self, key: &[Datum], stored: &[Datum]) -> bool {
+        self.filter.matches(|condition| self.meets(condition, key, stored))
+    }
+
+    pub(super) fn meets(&self, condition: &FilterCondition, key: &[Datum], stored: &[Datum]) -> bool {
+        self.comparable(&condition.field, key, stored).is_some_and(|datum| condition.matches(&datum))
+    }
+
+    /// Returns the comparable value of a field. A group belongs to one element of a list, and a row has all of them.
+    pub(super) fn comparable<'d>(
+        &self,
+        name: &str,
+        key: &'d [Datum],
+        stored: &'d [Datum],
+    ) -> Option<Cow<'d, Datum>> {
+        if let Some((field, datum)) =
+            self.definition.entry_columns().zip(key).find(|(field, _)| field.name == name)
+            && (self.grouping.is_some() || !field.is_list())
+        {
+            return Some(Cow::Borrowed(datum));
+        }
+        let (field, datum) =
+            layout::value_fields(&self.definition).zip(stored).find(|(field, _)| field.name == name)?;
+        Some(field.comparable(datum))
     }
 
     /// Restricts the plan to the keys after the page that returned `token`.
@@ -128,7 +159,11 @@ impl QueryPlan {
             Direction::Forward => KeyRange::new(bound, None),
             Direction::Reverse => KeyRange::new("", Some(bound)),
         };
-        self.ranges = self.ranges.iter().filter_map(|range| range.intersect(&left)).collect();
+        while let Some(range) = self.ranges.pop_front() {
+            if let Some(rest) = range.intersect(&left) {
+                return self.ranges.push_front(rest);
+            }
+        }
     }
 
     /// Returns the bound at which a scan continues after all index rows with this prefix.
@@ -138,6 +173,45 @@ impl QueryPlan {
             Direction::Reverse => prefix,
         }
     }
+}
+
+/// Resolves the filter of a query. It may repeat conditions of a partial index, even on fields that are not stored. It
+/// must not ask for a value that the index leaves out.
+fn resolve_filter(
+    definition: &IndexDefinition,
+    columns: &Columns<'_>,
+    filter: &FilterExpr,
+) -> Result<FilterExpr> {
+    filter.check_size()?;
+    let (index, partial) = (definition.name(), definition.partial());
+    let resolve = |part: &FilterExpr| {
+        part.resolve(index, &|name| Ok(columns.find(name)?.1)).or_else(|error| {
+            let repeated = part.resolve(index, &|name| partial.field(name).ok_or_else(|| error.clone()))?;
+            if partial.filter.conjuncts().contains(&repeated) {
+                Ok(FilterExpr::default())
+            } else {
+                Err(error)
+            }
+        })
+    };
+    let filter = FilterExpr::all(filter.conjuncts().iter().map(resolve).collect::<Result<Vec<_>>>()?);
+    for condition in filter.conditions() {
+        let name = &condition.field;
+        let is_left_out =
+            |value: &&Datum| !partial.filter.matches(|one| one.field != *name || one.matches(value));
+        if partial.field(name).is_some_and(|field| !field.is_list())
+            && let Some(value) = condition.listed_values().unwrap_or_default().iter().find(is_left_out)
+        {
+            return Err(Error::invalid(format!(
+                "index {index} only contains rows with {}, so it can't find those whose {name} is {}: create an index \
+                 on {} without this filter",
+                partial.filter,
+                value.describe(),
+                definition.spec().on.iter().join(", ")
+            )));
+        }
+    }
+    Ok(filter)
 }
 
 /// Returns the direction in which to read the index: `required` if it is set, and otherwise the direction in
@@ -219,9 +293,32 @@ fn grouping(
             columns.key[missing].name
         )));
     }
+    if let Some((at, list)) = definition.list_column() {
+        check_list_groups(definition.name(), list, &query.filter, shown.contains(&at) || fixed[at])?;
+    }
     aggregates.sort_unstable_by_key(|aggregate| aggregate.name());
     aggregates.dedup();
     Ok(Grouping { fields, shown, aggregates, duplicates: query.duplicates, skips: false })
+}
+
+/// Rejects groups that would count a row once for each element, or that need to know several elements of a row.
+fn check_list_groups(index: &str, list: &Field, filter: &FilterExpr, has_one_element: bool) -> Result<()> {
+    let (name, required) = (&list.name, required_conditions(filter));
+    let problem = if required
+        .iter()
+        .filter(|one| list.is_called(&one.field) && one.listed_values().is_some())
+        .count()
+        > 1
+    {
+        "a group can't require several elements: query the rows of a value index".to_owned()
+    } else if has_one_element {
+        return Ok(());
+    } else {
+        format!(
+            "rows would count several times: group by {name} or restrict it with =; or create an index without it"
+        )
+    };
+    Err(Error::invalid(format!("index {index} has groups for each element of the list {name}, so {problem}")))
 }
 
 /// Returns the direction in which the index must be read to return the results in the query's order. Returns
@@ -265,11 +362,8 @@ fn direction(
 }
 
 fn not_in_order(columns: &Columns<'_>, ordered: &[&Field], query: &Query) -> Error {
-    let is_equal = |condition: &&FilterCondition| {
-        let predicate = &condition.predicate;
-        matches!(predicate, Predicate::In(values) if values.len() == 1)
-    };
-    let equal = query.filter.iter().filter(is_equal).map(|condition| condition.field.clone());
+    let is_equal = |one: &&FilterCondition| one.listed_values().is_some_and(|values| values.len() == 1);
+    let equal = required_conditions(&query.filter).into_iter().filter(is_equal).map(|one| one.field.clone());
     let leading = equal.filter(|field| query.order.iter().all(|item| item.field != *field)).unique();
     let mut suggested = leading.chain(query.order.iter().map(OrderBy::to_string));
     let what = if ordered.len() < columns.key.len() { "groups of index" } else { "index" };

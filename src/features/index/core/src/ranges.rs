@@ -3,15 +3,22 @@
 //! For an index on `country` and `score`, the filter `country = "FR" and score >= 10 and name = "Ada"`
 //! becomes the key range from ("FR", 10) to the last number in "FR". `name` is a covering field and not part
 //! of the key, so its condition must be checked on each index row.
+//!
+//! A filter with `or` is expanded into its disjunctive normal form, and the ranges of all terms are merged. The ranges
+//! may contain more rows than needed, because the reader checks the whole filter on each row.
 
 use bytes::BytesMut;
 use itertools::Itertools;
 
-use super::datum::{string_prefix_range, type_range};
-use super::query::{FilterCondition, Predicate};
-use super::{Datum, Field, IndexDefinition, SortOrder, check_limit};
-use kvorum_types::limits::{MAX_KEY_BYTES, MAX_QUERY_CONDITIONS, MAX_QUERY_RANGES};
+use super::{
+    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, Predicate, SortOrder, string_prefix_range,
+    type_range,
+};
+use kvorum_types::limits::{MAX_KEY_BYTES, MAX_QUERY_RANGES};
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
+
+/// The maximum number of terms in the normal form of a filter.
+const MAX_TERMS: usize = 64;
 
 /// The fields that a query can use. They are numbered from 0: first the key fields, then the covering fields.
 pub(super) struct Columns<'d> {
@@ -28,13 +35,14 @@ impl<'d> Columns<'d> {
 
     pub(super) fn find(&self, name: &str) -> Result<(usize, &'d Field)> {
         let mut all = self.key.iter().copied().chain(self.covering);
-        all.find_position(|field| field.name == name).ok_or_else(|| {
+        all.find_position(|field| field.is_called(name)).ok_or_else(|| {
             let covering = match self.covering {
                 [] => String::new(),
                 fields => format!(", and covers {}", fields.iter().map(|field| &field.name).join(", ")),
             };
+            let name: String = name.chars().take(100).collect();
             Error::invalid(format!(
-                "index {} has no field {name:?} that this query can use: it is on {}{covering}",
+                "index {} has no field {name:?} that this query can use: it is on {}{covering}; create an index on {name}",
                 self.index,
                 self.key.iter().map(|field| &field.name).join(", ")
             ))
@@ -42,16 +50,15 @@ impl<'d> Columns<'d> {
     }
 }
 
-/// A filter condition, and the number of its field in [`Columns`].
-pub(super) type ColumnCondition = (usize, FilterCondition);
+/// Conditions that are joined by `and`.
+type Conjunction<'f> = Vec<&'f FilterCondition>;
 
 /// The key ranges to read for a filter.
 pub(super) struct KeyRangePlan {
     /// Disjoint, non-adjacent ranges in key order. Empty if no row can match.
     pub ranges: Vec<KeyRange>,
-    /// The filter conditions that all rows in `ranges` meet.
-    pub served: Vec<FilterCondition>,
-    pub residual: Vec<ColumnCondition>,
+    /// The parts of the filter that all rows in `ranges` meet.
+    pub served: Vec<FilterExpr>,
     /// For each field in the key, whether the filter restricts it to a single value.
     pub fixed: Vec<bool>,
 }
@@ -64,87 +71,113 @@ pub(super) struct KeyRangePlan {
 ///
 /// # Errors
 ///
-/// `Invalid` if the index rows lack a field of the filter, a value in the filter does not have the field's
-/// type, or the values exceed the maximum length of a key.
-pub(super) fn ranges(
-    columns: &Columns<'_>,
-    header: &[u8],
-    filter: &[FilterCondition],
-) -> Result<KeyRangePlan> {
-    let mut residual = locate(columns, filter)?;
-    let values: Vec<_> = (0..columns.key.len()).map(|at| values(&residual, at)).collect();
-    let mut bases = vec![BytesMut::from(header)];
-    let mut served = Vec::new();
-    let mut exact = 0;
-    while let Some(Some(values)) = values.get(exact)
-        && bases.len() * values.len() <= MAX_QUERY_RANGES
-    {
-        bases = extend(&bases, values, columns.key[exact].order);
-        served.extend(residual.extract_if(.., |(at, _)| *at == exact).map(|(_, condition)| condition));
-        exact += 1;
+/// `Invalid` if the values exceed the maximum length of a key.
+pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Result<KeyRangePlan> {
+    let required = required_conditions(filter);
+    let fixed = key.iter().map(|field| values(&required, field).is_some_and(|all| all.len() == 1)).collect();
+    // Use fewer fields until the number of ranges is within the limit.
+    for key in (1..=key.len()).rev().map(|fields| &key[..fields]) {
+        let usable = filter.relaxed(&|condition| key.iter().any(|field| field.name == condition.field));
+        let terms = normal_form(&usable);
+        let scans = terms.iter().map(|term| TermScan::of(key, term)).collect_vec();
+        if scans.iter().map(TermScan::range_count).fold(0, usize::saturating_add) > MAX_QUERY_RANGES {
+            continue;
+        }
+        let ranges =
+            scans.iter().map(|scan| scan.ranges(key, header)).flatten_ok().collect::<Result<Vec<_>>>()?;
+        let is_served =
+            |part: &&FilterExpr| scans.iter().all(|scan| part.matches(|one| scan.served.contains(&one)));
+        let served = filter.conjuncts().iter().filter(is_served).cloned().collect();
+        return Ok(KeyRangePlan { ranges: KeyRange::merge(ranges), served, fixed });
     }
-    let is_bound = |(at, condition): &mut ColumnCondition| {
-        *at == exact && values.get(exact) == Some(&None) && condition.predicate.is_bound()
-    };
-    let bounds: Vec<_> = residual.extract_if(.., is_bound).map(|(_, condition)| condition).collect();
-    let narrow = |base: &BytesMut| {
-        bounds.iter().try_fold(KeyRange::prefix(base.to_vec()), |range, bound| {
-            range.intersect(&bound_range(base, columns.key[exact].order, &bound.predicate)?)
-        })
-    };
-    let narrowed = bases.iter().filter_map(narrow).collect();
-    served.extend(bounds);
-    let fixed = values.iter().map(|values| values.as_ref().is_some_and(|values| values.len() == 1)).collect();
-    Ok(KeyRangePlan { ranges: check_length(KeyRange::merge(narrowed))?, served, residual, fixed })
+    Ok(KeyRangePlan { ranges: vec![KeyRange::prefix(header.to_vec())], served: Vec::new(), fixed })
 }
 
-fn locate(columns: &Columns<'_>, filter: &[FilterCondition]) -> Result<Vec<ColumnCondition>> {
-    check_limit("the filter", filter.len(), "conditions", MAX_QUERY_CONDITIONS)?;
-    let mut located = Vec::with_capacity(filter.len());
-    for condition in filter {
-        let (column, field) = columns.find(&condition.field)?;
-        check_types(columns.index, field, &condition.predicate)?;
-        located.push((column, condition.clone()));
-    }
-    Ok(located)
+/// Returns the conditions that are not inside an `or`.
+pub(super) fn required_conditions(filter: &FilterExpr) -> Conjunction<'_> {
+    let single = filter.conjuncts().iter().filter(|part| matches!(part, FilterExpr::Condition(_)));
+    single.flat_map(FilterExpr::conditions).collect()
 }
 
-fn check_types(index: &str, field: &Field, predicate: &Predicate) -> Result<()> {
-    let values = predicate.values();
-    if let Some(known) = field.known_type()
-        && let Some(other) = values.iter().find(|value| !value.fits(known))
-    {
-        return Err(Error::invalid(format!(
-            "{} is a {} in index {index} and can't be compared with {other}",
-            field.name,
-            known.name()
-        )));
-    }
-    if values.contains(&Datum::Null) && predicate.is_bound() {
-        Err(Error::invalid(format!("{} is compared with null, which has no order: use = or !=", field.name)))
-    } else {
-        Ok(())
+/// Returns terms of which each matching row meets at least one. Leaves out parts of an `and` that need too many terms.
+fn normal_form(filter: &FilterExpr) -> Vec<Conjunction<'_>> {
+    match filter {
+        FilterExpr::Condition(condition) => vec![vec![condition]],
+        FilterExpr::Any(parts) => parts.iter().flat_map(normal_form).collect(),
+        FilterExpr::All(parts) => parts.iter().map(normal_form).fold(vec![Vec::new()], |terms, more| {
+            if terms.len() * more.len() > MAX_TERMS {
+                return terms;
+            }
+            terms
+                .iter()
+                .cartesian_product(&more)
+                .map(|(left, right)| [&left[..], &right[..]].concat())
+                .collect()
+        }),
     }
 }
 
-/// Returns the sorted values that a field can have if it meets all predicates. Returns `None` if no predicate
+/// The keys to read for one term of a filter.
+struct TermScan<'f> {
+    /// The possible values of each leading field.
+    values: Vec<Vec<&'f Datum>>,
+    /// The comparisons of the field after them.
+    bounds: Conjunction<'f>,
+    served: Conjunction<'f>,
+}
+
+impl<'f> TermScan<'f> {
+    fn of(key: &[&Field], term: &[&'f FilterCondition]) -> Self {
+        let values = key.iter().map_while(|field| values(term, field)).collect_vec();
+        let column = |one: &FilterCondition| key.iter().position(|field| field.name == one.field);
+        let bounds = term
+            .iter()
+            .copied()
+            .filter(|one| column(one) == Some(values.len()) && !one.is_negated)
+            .collect_vec();
+        let exact = term.iter().copied().filter(|one| column(one).is_some_and(|at| at < values.len()));
+        let served = exact.chain(bounds.iter().copied()).collect();
+        Self { values, bounds, served }
+    }
+
+    fn range_count(&self) -> usize {
+        self.values.iter().map(Vec::len).fold(1, usize::saturating_mul)
+    }
+
+    fn ranges(&self, key: &[&Field], header: &[u8]) -> Result<Vec<KeyRange>> {
+        if self.range_count() == 0 {
+            return Ok(Vec::new());
+        }
+        let mut bases = vec![BytesMut::from(header)];
+        for (values, field) in self.values.iter().zip(key) {
+            bases = extend(&bases, values, field.order)?;
+        }
+        let narrow = |base: &BytesMut| {
+            self.bounds.iter().try_fold(KeyRange::prefix(base.to_vec()), |range, bound| {
+                range.intersect(&bound_range(base, key[self.values.len()].order, &bound.predicate)?)
+            })
+        };
+        let checked = |range: KeyRange| {
+            check_length(range.start.len().max(range.end.as_ref().map_or(0, |end| end.len()))).map(|()| range)
+        };
+        bases.iter().filter_map(narrow).map(checked).collect()
+    }
+}
+
+/// Returns the sorted values that a field can have if it meets all conditions. Returns `None` if no condition
 /// lists values with `=` or `in`.
-fn values(conditions: &[ColumnCondition], field: usize) -> Option<Vec<Datum>> {
-    let predicates = conditions.iter().filter(|(at, _)| *at == field).map(|(_, one)| &one.predicate);
-    let listed = predicates.clone().find_map(|predicate| match predicate {
-        Predicate::In(values) => Some(values),
-        _ => None,
-    })?;
-    let matching = listed.iter().filter(|value| predicates.clone().all(|predicate| predicate.matches(value)));
-    Some(matching.sorted_unstable().dedup().cloned().collect())
+fn values<'f>(term: &[&'f FilterCondition], field: &Field) -> Option<Vec<&'f Datum>> {
+    let conditions = term.iter().copied().filter(|condition| condition.field == field.name).collect_vec();
+    let listed = conditions.iter().copied().find_map(FilterCondition::listed_values)?;
+    Some(listed.iter().filter(|value| conditions.iter().all(|condition| condition.matches(value))).collect())
 }
 
 /// Appends each of the values to each key prefix in `bases`, and returns all combinations.
-fn extend(bases: &[BytesMut], values: &[Datum], order: SortOrder) -> Vec<BytesMut> {
-    let append = |(base, value): (&BytesMut, &Datum)| {
+fn extend(bases: &[BytesMut], values: &[&Datum], order: SortOrder) -> Result<Vec<BytesMut>> {
+    let append = |(base, value): (&BytesMut, &&Datum)| {
         let mut key = base.clone();
         value.encode(order, &mut key);
-        key
+        check_length(key.len()).map(|()| key)
     };
     bases.iter().cartesian_product(values).map(append).collect()
 }
@@ -158,7 +191,7 @@ fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<K
         Predicate::LessOrEqual(bound) => (bound, false, true),
         Predicate::Greater(bound) => (bound, true, false),
         Predicate::GreaterOrEqual(bound) => (bound, true, true),
-        Predicate::In(_) | Predicate::Not(_) => return Some(KeyRange::prefix(base.to_vec())),
+        Predicate::In(_) => return Some(KeyRange::prefix(base.to_vec())),
     };
     let same_type = type_range(base, order, bound.datum_type()?);
     let mut key = BytesMut::from(base);
@@ -177,14 +210,13 @@ fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<K
 
 /// Rejects ranges whose start or end is longer than the maximum key length. This only happens if the filter
 /// contains very long values.
-fn check_length(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>> {
-    let longest = |range: &KeyRange| range.start.len().max(range.end.as_ref().map_or(0, |end| end.len()));
-    match ranges.iter().map(longest).max() {
-        Some(longest) if longest > MAX_KEY_BYTES => Err(Error::invalid(format!(
-            "the values in the filter make a key of {longest} bytes, over the limit of {MAX_KEY_BYTES}"
-        ))),
-        _ => Ok(ranges),
+fn check_length(bytes: usize) -> Result<()> {
+    if bytes > MAX_KEY_BYTES {
+        return Err(Error::invalid(format!(
+            "the values in the filter make a key of {bytes} bytes, over the limit of {MAX_KEY_BYTES}"
+        )));
     }
+    Ok(())
 }
 
 pub(super) fn describe_fields(fields: &[&Field]) -> String {

@@ -16,6 +16,7 @@ use super::page_token::PageToken;
 use super::plan::{Grouping, QueryPlan};
 use super::{Aggregate, Datum, FixedDecimal, IndexKind};
 use kvorum_types::json::{JsonObject, JsonValue};
+use kvorum_types::limits::MAX_QUERY_GROUP_ROWS;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, key_after, prefix_end};
 
 /// What the caller of an [`IndexReader`] must do next.
@@ -134,6 +135,26 @@ impl IndexReader {
             Self { plan, group: None, first_group: None, items: Vec::new(), item_count: 0, resume_at: None };
         let next = reader.next_scan();
         (reader, next)
+    }
+
+    /// Returns the plan for the rows that have not been read yet.
+    pub fn plan(&self) -> &QueryPlan {
+        &self.plan
+    }
+
+    /// Fails with `Invalid` if the page has read too many index rows without completing a group.
+    pub fn check_cost(&self, rows_read: usize) -> Result<()> {
+        let is_over = rows_read > MAX_QUERY_GROUP_ROWS && !self.has_progress();
+        let Some(grouping) = self.plan.grouping.as_ref().filter(|_| is_over) else { return Ok(()) };
+        let spec = self.plan.definition.spec();
+        let kind = grouping.aggregates.last().map_or("count", |aggregate| aggregate.name());
+        let fields: Vec<_> = grouping.shown.iter().map(|at| spec.on[*at].to_string()).collect();
+        Err(Error::invalid(format!(
+            "one group of this query needs more than {MAX_QUERY_GROUP_ROWS} rows of index {}, which is the limit: \
+             narrow the filter, or create a {kind} index on {}",
+            spec.name,
+            if fields.is_empty() { "a field with few values".to_owned() } else { fields.join(", ") }
+        )))
     }
 
     /// Returns the scan to start next. If a scan has failed, call this to continue with the rows that have
@@ -266,13 +287,16 @@ impl IndexReader {
 
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
         let (covering, _) = layout::read_entry_value(&self.plan.definition, value)?;
-        if !self.plan.matches(&row.fields, &covering) {
+        if !(self.plan.is_first_entry(&row.fields, &covering) && self.plan.matches(&row.fields, &covering)) {
             return Ok(ScanAction::Continue);
         }
         let spec = self.plan.definition.spec();
+        let mut fields = named_fields(&spec.on, &row.fields);
+        let originals = layout::value_fields(&self.plan.definition).zip(&covering).skip(spec.covering.len());
+        fields.extend(originals.map(|(field, datum)| (field.name.clone(), datum.to_json())));
         let item = EntryItem {
             key: key.slice(row.ends[row.fields.len()]..),
-            fields: named_fields(&spec.on, &row.fields),
+            fields,
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
             covering: named_fields(&spec.covering, &covering),
         };

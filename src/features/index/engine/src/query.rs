@@ -12,7 +12,7 @@ use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan, QueryText,
-    ResultItem, ScanAction, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
+    ResultItem, ScanAction, ScannedRows, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
 };
 use kvorum_protocol::{v1, validate};
 use kvorum_shard::ScanPage;
@@ -176,10 +176,14 @@ impl VersionReader<'_> {
         while let ScanAction::SeekTo(range) = next {
             let at = ReadAt::Snapshot(read_ts);
             let page = self.store.page(range.clone(), direction, at, batch_rows, self.deadline).await?;
-            results.rows_read += page.rows.len();
-            batch_rows = (batch_rows * 4).min(limits::MAX_PAGE_ROWS);
             let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
-            next = reader.push_page(range, rows, page.next)?;
+            let scanned = ScannedRows::new(reader.plan(), rows, page.next)?;
+            let shared = self.store.values(&scanned.shared_keys(), read_ts, self.deadline).await?;
+            let (rest, rows) = (scanned.rest.clone(), scanned.resolve(&shared)?);
+            results.rows_read += rows.len();
+            batch_rows = (rows.len() * 4).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
+            next = reader.push_page(range, rows, rest)?;
+            reader.check_cost(results.rows_read)?;
             results.add(reader.take_items());
             if next != ScanAction::Done && results.is_enough() && reader.has_progress() {
                 reader.stop();
