@@ -22,7 +22,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Datum, IndexDefinition, IndexVersionId, RowError, RowErrorPolicy, extract, layout};
+use super::{Datum, IndexDefinition, IndexVersionId, RowError, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::{ConstraintStage, KeyRange, TxnPart, TxnWrite, WriteConstraint};
 
@@ -83,6 +83,8 @@ pub struct DuplicateKeys {
     pub key: Bytes,
     /// The key that has it.
     pub owner: Bytes,
+    /// The [owner row](UniqueValue::owner_row) of the value.
+    pub row: Bytes,
 }
 
 /// The duplicates that a scan has found.
@@ -107,21 +109,22 @@ impl FoundDuplicates {
 pub struct UniqueValue<'d>(&'d IndexDefinition, Vec<Datum>);
 
 impl<'d> UniqueValue<'d> {
-    /// Returns `None` if the index doesn't cover the key, or if a field is missing or null.
+    /// Returns the values of a row: one for each distinct element of a list. There are none if the index doesn't cover
+    /// the row, or if a field is missing or null.
     ///
     /// # Errors
     ///
-    /// If the value looks like a JSON object, but a field can't be indexed, and the index doesn't skip such rows. A more
+    /// If the value looks like a JSON object, but a field can't be indexed. A more
     /// lenient parser might find a duplicate in it.
-    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Result<Option<Self>, RowError> {
-        let Some(key) = key.strip_prefix(&[keyspace::USER]) else { return Ok(None) };
+    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Result<Vec<Self>, RowError> {
+        let Some(key) = key.strip_prefix(&[keyspace::USER]) else { return Ok(Vec::new()) };
         let is_object = || {
             value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start().starts_with(b"{")
         };
         match extract::unique_fields(definition, key, value) {
-            Ok(fields) => Ok(fields.map(|fields| Self(definition, fields))),
-            Err(error) if definition.spec().on_error != RowErrorPolicy::Skip && is_object() => Err(error),
-            Err(_) => Ok(None),
+            Ok(values) => Ok(values.into_iter().map(|fields| Self(definition, fields)).collect()),
+            Err(error) if is_object() => Err(error),
+            Err(_) => Ok(Vec::new()),
         }
     }
 
@@ -144,8 +147,8 @@ impl<'d> UniqueValue<'d> {
     }
 }
 
-/// The [owner row](UniqueValue::owner_row) for the value of each key. `None` if the key has no unique value.
-pub type ValuesByKey = BTreeMap<Bytes, Option<Bytes>>;
+/// The [owner rows](UniqueValue::owner_row) for the values of each key.
+pub type ValuesByKey = BTreeMap<Bytes, BTreeSet<Bytes>>;
 
 /// Assigns values to the keys of one transaction. All input must be from the snapshot at its start.
 pub struct OwnerAssignment {
@@ -172,16 +175,18 @@ impl OwnerAssignment {
     /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
     pub fn assign(&self, others: &ValuesByKey) -> (TxnPart, Vec<DuplicateKeys>) {
         let has = |key: &Bytes, row: &Bytes| {
-            self.written.get(key).or(others.get(key)).and_then(Option::as_ref) == Some(row)
+            self.written.get(key).or(others.get(key)).is_some_and(|rows| rows.contains(row))
         };
         let (mut taken, mut duplicates) = (BTreeMap::new(), Vec::new());
         let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
-        for (key, row) in self.written.iter().filter_map(|(key, row)| Some((key, row.as_ref()?))) {
+        for (key, row) in self.written.iter().flat_map(|(key, rows)| rows.iter().map(move |row| (key, row))) {
             match taken.get(row).copied().or(self.owners.get(row)) {
                 Some(owner) if owner == key => {}
-                Some(owner) if has(owner, row) => {
-                    duplicates.push(DuplicateKeys { key: key.clone(), owner: owner.clone() })
-                }
+                Some(owner) if has(owner, row) => duplicates.push(DuplicateKeys {
+                    key: key.clone(),
+                    owner: owner.clone(),
+                    row: row.clone(),
+                }),
                 previous => {
                     // The previous owner could take the value back without writing the owner row.
                     reads.extend(previous);

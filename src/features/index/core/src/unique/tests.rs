@@ -5,30 +5,27 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// User rows and owner rows, each with the time of its last write. A user row contains the key of its owner row.
-type ModelRows = BTreeMap<Bytes, (usize, Option<Bytes>)>;
+/// User rows and owner rows, each with the time of its last write. A user row contains the keys of its owner rows.
+type ModelRows = BTreeMap<Bytes, (usize, BTreeSet<Bytes>)>;
 
 fn has_duplicates(rows: &ModelRows) -> bool {
     let mut seen = BTreeSet::new();
-    rows.iter()
-        .filter(|(key, _)| key[0] == b'k')
-        .filter_map(|(_, row)| row.1.as_ref())
-        .any(|value| !seen.insert(value))
+    rows.iter().filter(|(key, _)| key[0] == b'k').flat_map(|(_, row)| &row.1).any(|value| !seen.insert(value))
 }
 
 proptest! {
     #[test]
     fn concurrent_transactions_are_rejected_exactly_if_they_create_duplicates(
-        txns in vec((0..3_usize, btree_map(0..4_u8, proptest::option::weighted(0.7, 0..3_u8), 1..3)), 1..60),
+        txns in vec((0..3_usize, btree_map(0..4_u8, vec(0..4_u8, 0..3), 1..3)), 1..60),
     ) {
         let mut snapshots = vec![ModelRows::new()];
         for (age, writes) in txns {
             let (now, start) = (snapshots.len(), snapshots.len().saturating_sub(1 + age));
-            let get = |key: &Bytes| snapshots[start].get(key).and_then(|row| row.1.clone());
+            let get = |key: &Bytes| snapshots[start].get(key).map(|row| row.1.clone()).unwrap_or_default();
             let name = |kind: u8, number: u8| Bytes::from(vec![kind, number]);
-            let written = writes.into_iter().map(|(key, value)| (name(b'k', key), value.map(|value| name(b'v', value)))).collect();
+            let written = writes.into_iter().map(|(key, value)| (name(b'k', key), value.into_iter().map(|value| name(b'v', value)).collect())).collect();
             let mut txn = OwnerAssignment { written, owners: BTreeMap::new() };
-            txn.owners = txn.owner_rows().into_iter().filter_map(|row| Some((row.clone(), get(&row)?))).collect();
+            txn.owners = txn.owner_rows().into_iter().filter_map(|row| Some((row.clone(), get(&row).pop_first()?))).collect();
             let others = txn.other_owners(&[]).into_iter().map(|key| (key.clone(), get(&key))).collect();
             let (part, duplicates) = txn.assign(&others);
             let with_writes = |mut rows: ModelRows| {
@@ -44,7 +41,7 @@ proptest! {
             let mut rows = with_writes(latest);
             for write in part.writes {
                 let TxnWrite::Put { key, value } = write else { panic!("{write:?}") };
-                rows.insert(key, (now, Some(value)));
+                rows.insert(key, (now, [value].into()));
             }
             prop_assert!(!has_duplicates(&rows), "{:?}", rows);
             snapshots.push(rows);

@@ -144,10 +144,17 @@ impl UniqueIndexBuilder {
         next: Bytes,
         mut found: FoundDuplicates,
     ) -> Result<()> {
-        let page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
-        let mut values = ValuesByKey::new();
+        let mut page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
+        let (mut values, mut count) = (ValuesByKey::new(), 0);
         for (key, record) in page.rows {
-            values.insert(key.clone(), snapshot.owner_row(&key, Some(record.value)).await);
+            // A row with a list has many values.
+            if count >= self.step_rows {
+                page.next = Some(key);
+                break;
+            }
+            let rows = snapshot.owner_rows(&key, Some(record.value)).await;
+            count += rows.len();
+            values.insert(key, rows);
         }
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
         if let Some(write) = part.writes.first() {
@@ -176,9 +183,10 @@ impl UniqueIndexBuilder {
         let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
         let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
         let owners = page.rows.iter().map(|(_, record)| record.value.clone()).sorted().dedup().collect_vec();
-        let (values, mut part) = (snapshot.values(&owners).await?, TxnPart::default());
+        let by_row = page.rows.iter().map(|(row, record)| (row.clone(), record.value.clone())).collect();
+        let (values, mut part) = (snapshot.values(&owners, &by_row).await?, TxnPart::default());
         for (row, record) in page.rows {
-            if values.get(&record.value).and_then(Option::as_ref) == Some(&row) {
+            if values.get(&record.value).is_some_and(|rows| rows.contains(&row)) {
                 kept += 1;
             } else {
                 part.reads.extend([row.clone(), record.value]);
@@ -228,9 +236,10 @@ async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Re
     let mut texts = Vec::new();
     for duplicate in &found.named {
         let (owner, key) = (&duplicate.owner, &duplicate.key);
-        let values = snapshot.values(&[owner.clone(), key.clone()]).await?;
-        if values.get(key).is_some_and(Option::is_some) && values.get(key) == values.get(owner) {
-            let value = snapshot.describe(key, snapshot.get(key).await?).await;
+        if snapshot.has_value(owner, &duplicate.row).await?
+            && let Some(value) = snapshot.duplicate_value(duplicate, snapshot.get(key).await?).await
+        {
+            let value = value.describe();
             texts.push(format!("{} and {} have {value}", printable_internal(owner), printable_internal(key)));
         }
     }

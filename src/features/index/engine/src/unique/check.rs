@@ -1,6 +1,6 @@
 //! Checks the writes of a transaction for duplicates, on its coordinator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -15,6 +15,7 @@ use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
+use kvorum_types::limits::MAX_TXN_KEYS;
 use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, ReadAt, Result, TxnPart, TxnWrite};
 
 pub struct UniqueCheck(pub IndexStore);
@@ -43,30 +44,39 @@ impl WriteCheck for UniqueCheck {
 async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: bool) -> Result<TxnPart> {
     let prefix = keyspace::user_key(&snapshot.definition.spec().prefix);
     let (mut values, mut written, mut reads) = (BTreeMap::new(), ValuesByKey::new(), Vec::new());
+    let (is_partial, mut count) = (!snapshot.definition.spec().filter.is_empty(), 0);
     for write in &part.writes {
         let key = write.key();
         if !key.starts_with(&prefix) {
             continue;
         }
         let value = new_value(snapshot, write).await?;
-        let row = snapshot.new_owner_row(key, value.clone()).await;
-        let row = row.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
-        // If this sum has no unique value, no other sum has one. Concurrent additions then don't conflict.
-        if matches!(write, TxnWrite::Add { .. }) && (row.is_some() || value.is_none()) {
+        let rows = snapshot.new_owner_rows(key, value.clone()).await;
+        let rows = rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
+        count += rows.len();
+        check_count(snapshot.definition.name(), count)?;
+        // If this sum has no unique value, no other sum has one, unless a filter decides.
+        // Concurrent additions then don't conflict.
+        if matches!(write, TxnWrite::Add { .. }) && (is_partial || !rows.is_empty() || value.is_none()) {
             reads.push(key.clone());
         }
         values.insert(key, value);
-        written.insert(key.clone(), row);
+        written.insert(key.clone(), rows);
     }
-    let (mut added, duplicates) = snapshot.assign(written.clone(), &part.deletions).await?;
+    let (mut added, duplicates) = snapshot.assign(written, &part.deletions).await?;
+    let mut stored = (Bytes::new(), BTreeSet::new());
     for duplicate in duplicates {
         let key = &duplicate.key;
+        if !is_complete && stored.0 != *key {
+            stored = (key.clone(), snapshot.owner_rows(key, snapshot.get(key).await?).await);
+            reads.push(key.clone());
+        }
         // A duplicate from before the index may keep its value, so that a blocked build doesn't disturb applications.
-        if is_complete || snapshot.values(std::slice::from_ref(key)).await?.get(key) != written.get(key) {
-            let value = snapshot.describe(key, values.get(key).cloned().flatten()).await;
+        if is_complete || !stored.1.contains(&duplicate.row) {
+            let value = snapshot.duplicate_value(&duplicate, values.get(key).cloned().flatten()).await;
+            let value = value.map(|value| value.describe()).unwrap_or_default();
             return Err(duplicate_error(snapshot.definition.name(), &value, &duplicate));
         }
-        reads.push(duplicate.key);
     }
     added.reads.extend(reads);
     Ok(added)
@@ -78,10 +88,23 @@ async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Op
     Ok(counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text))
 }
 
+fn check_count(index: &str, values: usize) -> Result<()> {
+    if values <= MAX_TXN_KEYS {
+        return Ok(());
+    }
+    Err(refusal(format!(
+        "the written rows have at least {values} values for the unique index {index}, over the limit of {MAX_TXN_KEYS}. \
+         Nothing was written: write fewer rows at once"
+    )))
+}
+
 fn unreadable_error(index: &str, error: &RowError) -> Error {
-    let message = format!(
+    refusal(format!(
         "the unique index {index} can't check a value: {error}. Nothing was written: correct the value"
-    );
+    ))
+}
+
+fn refusal(message: String) -> Error {
     let details = Conflict { reason: ConflictReason::Other, key: None, ts: None, is_final: true };
     Error { kind: ErrorKind::Invalid, ..Error::conflict(message, details) }
 }

@@ -1,6 +1,6 @@
 //! Reads the state, the values and the owners of a unique index at one timestamp.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -36,37 +36,56 @@ impl UniqueSnapshot<'_> {
     }
 
     /// For stored rows. One that can't be indexed has no unique value, and the projector reports it.
-    pub async fn owner_row(&self, key: &Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        self.new_owner_row(key, value).await.ok()?
+    pub async fn owner_rows(&self, key: &Bytes, value: Option<Bytes>) -> BTreeSet<Bytes> {
+        self.new_owner_rows(key, value).await.unwrap_or_default()
     }
 
-    pub async fn new_owner_row(&self, key: &Bytes, value: Option<Bytes>) -> Result<Option<Bytes>, RowError> {
-        let Some(value) = value else { return Ok(None) };
+    pub async fn new_owner_rows(
+        &self,
+        key: &Bytes,
+        value: Option<Bytes>,
+    ) -> Result<BTreeSet<Bytes>, RowError> {
+        let Some(value) = value else { return Ok(BTreeSet::new()) };
         // A transaction can have thousands of values.
         tokio::task::consume_budget().await;
         self.store
             .parse(value.len(), || {
-                Ok(UniqueValue::of(self.definition, key, &value)?.map(|found| found.owner_row()))
+                Ok(UniqueValue::of(self.definition, key, &value)?
+                    .iter()
+                    .map(UniqueValue::owner_row)
+                    .collect())
             })
             .await
     }
 
-    pub async fn describe(&self, key: &Bytes, value: Option<Bytes>) -> String {
-        let value = value.unwrap_or_default();
-        self.store
-            .parse(value.len(), || Some(UniqueValue::of(self.definition, key, &value).ok()??.describe()))
-            .await
-            .unwrap_or_default()
+    /// Returns the duplicate among the values in `value`, which is the row of `duplicate.key`.
+    pub async fn duplicate_value(
+        &self,
+        duplicate: &DuplicateKeys,
+        value: Option<Bytes>,
+    ) -> Option<UniqueValue<'_>> {
+        let value = value?;
+        let all =
+            self.store.parse(value.len(), || UniqueValue::of(self.definition, &duplicate.key, &value)).await;
+        all.ok()?.into_iter().find(|found| found.owner_row() == duplicate.row)
     }
 
-    /// Returns the stored values of user keys, with about 1 MiB of rows in memory at a time.
-    pub async fn values(&self, mut keys: &[Bytes]) -> Result<ValuesByKey> {
+    /// Whether the stored row of a user key has the value with this owner row.
+    pub async fn has_value(&self, key: &Bytes, row: &Bytes) -> Result<bool> {
+        Ok(self.owner_rows(key, self.get(key).await?).await.contains(row))
+    }
+
+    /// Returns those stored values of user keys that they own according to `owners`, with about 1 MiB of rows in memory
+    /// at a time.
+    pub async fn values(&self, mut keys: &[Bytes], owners: &BTreeMap<Bytes, Bytes>) -> Result<ValuesByKey> {
         let mut values = ValuesByKey::new();
         while !keys.is_empty() {
             let (_, records) = self.store.read_first(keys, ReadAt::Snapshot(self.at), self.deadline).await?;
             let (read, rest) = keys.split_at(records.len().min(keys.len()));
             for (key, record) in read.iter().zip(records) {
-                values.insert(key.clone(), self.owner_row(key, record.map(|record| record.value)).await);
+                let mut rows = self.owner_rows(key, record.map(|record| record.value)).await;
+                rows.retain(|row| owners.get(row) == Some(key));
+                values.insert(key.clone(), rows);
             }
             keys = rest;
         }
@@ -87,7 +106,7 @@ impl UniqueSnapshot<'_> {
             kvorum_memory::charge(owners.values().map(Bytes::len).sum())?;
             assignment.owners.extend(owners);
         }
-        let others = self.values(&assignment.other_owners(deletions)).await?;
+        let others = self.values(&assignment.other_owners(deletions), &assignment.owners).await?;
         Ok(assignment.assign(&others))
     }
 }
