@@ -17,6 +17,7 @@ use kvorum_types::{ClusterId, Error, NodeId, Result, limits};
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// A builder that sets the options of a new [`Client`] and connects it. Created by [`Client::builder`].
+#[derive(Clone)]
 #[must_use]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
@@ -65,7 +66,8 @@ impl ClientBuilder {
 
     /// Like [`from_env`](Self::from_env), but calls `value_of` with the name of each variable to get its
     /// value. An empty value counts as not set.
-    fn from_variables(value_of: impl Fn(&str) -> Result<Option<String>>) -> Result<Self> {
+    #[doc(hidden)]
+    pub fn from_variables(value_of: impl Fn(&str) -> Result<Option<String>>) -> Result<Self> {
         let set = |name| Ok::<_, Error>(value_of(name)?.filter(|value| !value.trim().is_empty()));
         let mut builder = Self::default();
         builder =
@@ -199,6 +201,24 @@ impl ClientBuilder {
     }
 
     async fn connect_to_endpoints(self) -> Result<Client> {
+        let client = self.build()?;
+        let Connection { shared, deadline, .. } = &client.connection;
+        let first = shared.map.fetch_until(deadline.until()?).await?;
+        shared.observed.observe_fresh(first.seen_ts);
+        Ok(client)
+    }
+
+    /// Returns a client that starts with the knowledge of `inherited`, but shares no connection or task with it. This is
+    /// for a child process after a fork. Nothing is sent until the first call.
+    #[doc(hidden)]
+    pub fn reconnect(self, inherited: &Client) -> Result<Client> {
+        let client = self.cluster_id(inherited.connection.cluster()?).build()?;
+        client.connection.shared.map.start_from(&inherited.connection.shared.map);
+        Ok(client)
+    }
+
+    /// Returns a client that has no shard map yet.
+    fn build(self) -> Result<Client> {
         let endpoints = self.endpoints.iter().flat_map(|some| some.split(','));
         let endpoints = endpoints.filter(|one| !one.trim().is_empty());
         let endpoints = endpoints.map(|one| match self.tls {
@@ -210,7 +230,6 @@ impl ClientBuilder {
             return Err(Error::invalid("no endpoints: name at least one node as host:port"));
         }
         let deadline = Deadline::After(self.deadline);
-        let until = deadline.until()?;
         let dialer = match self.dialer {
             Some(dialer) => dialer,
             None => Arc::new(GrpcDialer::new(self.tls, self.credentials)?),
@@ -231,8 +250,6 @@ impl ClientBuilder {
             zone: self.zone,
             prefer: self.prefer,
         };
-        let first = shared.map.fetch_until(until).await?;
-        shared.observed.observe_fresh(first.seen_ts);
         Ok(Client { connection: Connection { shared: Arc::new(shared), deadline, policy: self.policy } })
     }
 }

@@ -52,6 +52,11 @@ impl MapCache {
         }
     }
 
+    /// Replaces the cached map with that of another client of the same cluster.
+    pub fn start_from(&self, other: &Self) {
+        *self.router.write() = other.router();
+    }
+
     pub fn dialer(&self) -> &dyn Dialer {
         &*self.dialer
     }

@@ -8,17 +8,22 @@
 for activities.
 """
 
-from . import aio, testing, tuples
+from . import _process, aio, testing, tuples
 from ._blocking._calls import Stream
 from ._blocking._client import Client, Consumer, connect
 from ._blocking._indexes import Indexes, Query
 from ._blocking._leases import Leases
 from ._blocking._sagas import Sagas, SagaWorker
+from ._blocking._tables import TableClient, TableQuery, TableTxn
 from ._blocking._txn import Txn
+from ._table import Table, TableItem, TablePage, TableRecord
 from ._types import (
     Change,
     Committed,
+    DeadLetter,
     Event,
+    IndexProgress,
+    IndexStatus,
     Key,
     Lease,
     Payload,
@@ -50,10 +55,13 @@ __all__ = [
     "ConflictError",
     "Consumer",
     "CorruptError",
+    "DeadLetter",
     "DeniedError",
     "DuplicateError",
     "Error",
     "Event",
+    "IndexProgress",
+    "IndexStatus",
     "Indexes",
     "InvalidError",
     "Key",
@@ -70,6 +78,13 @@ __all__ = [
     "Since",
     "StepFailure",
     "Stream",
+    "Table",
+    "TableClient",
+    "TableItem",
+    "TablePage",
+    "TableQuery",
+    "TableRecord",
+    "TableTxn",
     "Task",
     "TooOldError",
     "Txn",
@@ -81,3 +96,5 @@ __all__ = [
     "testing",
     "tuples",
 ]
+
+_process.install()

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from . import _json, _native
-from ._types import Change, Event, Key, Payload, QueryItem, Record, Value
+from ._types import Change, DeadLetter, Event, IndexProgress, Key, Payload, QueryItem, Record, Value
 
 
 def wrong_type(name: str, expected: str, actual: object) -> TypeError:
@@ -72,6 +72,11 @@ def workflow_payload(data: object) -> tuple[str, bytes]:
 
 def record(native: Any) -> Record | None:
     return None if native is None else Record(*native)
+
+
+def index_progress(fields: dict[str, Any]) -> IndexProgress:
+    row = fields.pop("halted_at")
+    return IndexProgress(**fields, halted_at=row and DeadLetter(*row))
 
 
 def event(kind: Any, ts: int, changes: list[tuple[bytes, bytes | None]], cursor: bytes) -> Event:

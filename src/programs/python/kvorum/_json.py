@@ -16,7 +16,7 @@ Scalar: TypeAlias = str | int | float | Decimal | UUID | date | Enum | None
 """A value that an index can store. `bool` is an `int`, and `datetime` is a `date`."""
 
 
-def _simplify(data: object) -> object:
+def simplify(data: object) -> object:
     if isinstance(data, UUID):
         return str(data)
     if isinstance(data, datetime):
@@ -44,7 +44,7 @@ def dumps(data: object) -> str:
     def default(part: object) -> object:
         nonlocal marker
         if not isinstance(part, Decimal):
-            return _simplify(part)
+            return simplify(part)
         if not part.is_finite():
             raise ValueError(f"{part} is not a finite number")
         marker = marker or secrets.token_hex(16)

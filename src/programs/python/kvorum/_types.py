@@ -116,6 +116,52 @@ class QueryPage:
 
 
 @dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A row that could not be indexed."""
+
+    key: bytes
+    commit_ts: int
+    """The row's commit timestamp. If the initial scan found the row: the scan's timestamp, or 0."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class IndexProgress:
+    """The progress of one version of an index."""
+
+    version: int
+    """The version's number, starting at 1."""
+    phase: Literal["building", "ready", "halted"]
+    watermark: int | None
+    """The index includes all writes up to this timestamp. `None` while it is being built."""
+    scanned_rows: int
+    """The number of rows that the initial scan has read."""
+    changed_rows: int
+    """The number of changed rows that were processed after the initial scan."""
+    dead_letters: int
+    """The number of rows that could not be indexed. `Indexes.dead_letters` lists them."""
+    halted_at: DeadLetter | None
+    """The row at which the index has halted. For duplicates, the key is empty, and the reason names them."""
+    lag_ms: int | None
+    """How far the watermark is behind the current time. `None` if unknown."""
+    failing: str | None
+    """The error that currently prevents progress. The cluster keeps retrying."""
+
+
+@dataclass(frozen=True, slots=True)
+class IndexStatus:
+    """An index and the progress of its versions."""
+
+    name: str
+    active: IndexProgress | None
+    """The version that serves queries. `None` until the first version is built."""
+    building: IndexProgress | None
+    """The version that is being built, or that waits for `kvorum index swap`."""
+    dropped: bool
+    """Whether the index was deleted, and its rows are still being removed."""
+
+
+@dataclass(frozen=True, slots=True)
 class Lease:
     """A time to live for a set of keys."""
 
@@ -162,12 +208,12 @@ class Task:
     _responder: _native.Responder = field(repr=False)
 
     def input_json(self) -> Any:
-        """Parses the saga's input as JSON.
+        """Parses the saga's input as JSON. Returns `None` if the saga has no input.
 
         Raises:
-            ValueError: The input is empty or is not JSON.
+            ValueError: The input is not JSON.
         """
-        return _json.loads(self.input)
+        return _json.loads(self.input) if self.input else None
 
     @property
     def cancelled(self) -> bool:

@@ -62,7 +62,7 @@ class DeniedError(Error):
 
 
 class CorruptError(Error):
-    """Stored or received data is damaged, or `counter` has read a value that is not a counter."""
+    """Stored or received data is damaged, a value is not a counter, or a row doesn't have the types of its table."""
 
     kind = "corrupt"
 

@@ -21,11 +21,11 @@ class TestStore:
 
     def client(self) -> Client:
         """Returns a blocking client."""
-        return Client(self._client)
+        return Client(self._client.duplicate())
 
     def aio_client(self) -> aio.Client:
         """Returns a client for asyncio."""
-        return aio.Client(self._client)
+        return aio.Client(self._client.duplicate())
 
     def serve_temporal(self) -> str:
         """Serves Temporal's API on a free local port, and returns its address as `host:port`.

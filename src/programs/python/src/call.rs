@@ -20,12 +20,15 @@ use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::convert::{DeferredObject, ToPython, exception};
+use crate::runtime::InRuntime;
 
 /// `None` while the call is running. The result is in a tuple, because it may be Python's `None`.
 type PolledCall = PyResult<Option<(DeferredObject,)>>;
 
+type CallTask = AbortOnDropHandle<Result<DeferredObject>>;
+
 #[pyclass(frozen, name = "Call", module = "kvorum._native")]
-pub struct NativeCall(Mutex<Option<AbortOnDropHandle<Result<DeferredObject>>>>);
+pub struct NativeCall(InRuntime<Mutex<Option<CallTask>>>);
 
 pub fn panicked(error: JoinError) -> Error {
     Error::undetermined(format!(
@@ -40,11 +43,12 @@ impl NativeCall {
     ) -> Self {
         // With a box, Tokio's task is compiled only once.
         let work: BoxFuture<'static, Result<DeferredObject>> = work.map_ok(DeferredObject::new).boxed();
-        Self(Mutex::new(Some(AbortOnDropHandle::new(runtime.spawn(work)))))
+        let _context = runtime.enter();
+        Self(InRuntime::new(Mutex::new(Some(AbortOnDropHandle::new(runtime.spawn(work))))))
     }
 
     fn take_result(&self, waker: &Waker) -> PolledCall {
-        let mut slot = self.0.lock();
+        let mut slot = self.0.get()?.lock();
         let task = slot.as_mut().ok_or_else(|| PyRuntimeError::new_err("the operation has already ended"))?;
         let Poll::Ready(result) = task.poll_unpin(&mut Context::from_waker(waker)) else { return Ok(None) };
         *slot = None;
@@ -70,8 +74,11 @@ impl NativeCall {
         self.take_result(&Waker::from(Arc::new(LoopWaker { queue: Arc::clone(&notifier.0), token })))
     }
 
+    /// Has no effect on a call of the parent process.
     fn cancel(&self) {
-        *self.0.lock() = None;
+        if let Ok(task) = self.0.get() {
+            *task.lock() = None;
+        }
     }
 
     /// Allows annotations such as `Call[int]`.

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use kvorum::client::{
-    ChangeEvent, ChangeStream, Consumer, Cursor, Delivery, Since, SubscribeOptions, Timestamp,
+    CancellationToken, ChangeEvent, ChangeStream, Consumer, Cursor, Delivery, Since, SubscribeOptions,
+    Timestamp,
 };
 use kvorum::types::KeyRange;
 use pyo3::exceptions::PyValueError;
@@ -55,21 +56,24 @@ fn event(delivery: Delivery) -> EventTuple {
     }
 }
 
-pub fn events(changes: ChangeStream) -> NativeStream {
-    NativeStream::new(changes.map_ok(event))
+pub fn events(changes: ChangeStream, client_closed: &CancellationToken) -> NativeStream {
+    NativeStream::until(changes.map_ok(event), client_closed)
 }
 
 #[pyclass(frozen, name = "Consumer", module = "kvorum._native")]
-pub struct NativeConsumer(pub InRuntime<Consumer>);
+pub struct NativeConsumer {
+    pub consumer: InRuntime<Consumer>,
+    pub closed: CancellationToken,
+}
 
 #[pymethods]
 impl NativeConsumer {
     fn subscribe(&self) -> PyResult<NativeStream> {
-        self.0.with(|consumer| consumer.subscribe().map(events))
+        self.consumer.with(|consumer| Ok(events(consumer.subscribe()?, &self.closed)))
     }
 
     fn acknowledge(&self, cursor: &[u8]) -> PyResult<NativeCall> {
         let cursor = Cursor::decode(cursor).map_err(exception)?;
-        self.0.spawn(|consumer| async move { consumer.acknowledge(&cursor).await })
+        self.consumer.spawn(|consumer| async move { consumer.acknowledge(&cursor).await })
     }
 }

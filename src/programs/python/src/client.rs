@@ -1,69 +1,23 @@
 //! The client.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use kvorum::client::{
-    CancellationToken, ClientBuilder, Credentials, Expect, Lease, LeaseId, Timestamp, TlsFiles,
-};
-use kvorum::{Client, Result};
+use kvorum::client::{Expect, Lease, LeaseId, Timestamp};
+use kvorum::types::KeyRange;
 use pyo3::prelude::*;
 
 use crate::call::NativeCall;
 use crate::changes::{self, NativeConsumer};
-use crate::convert::{self, RangeTuple, SagaStartTuple, exception};
+use crate::connection::{ClientHandle, closed_error};
+use crate::convert::{self, RangeTuple, SagaStartTuple};
+use crate::index_status;
 use crate::indexes::{IndexKeywords, NativeQuery, QueryKeywords};
-use crate::runtime::{InRuntime, runtime};
+use crate::runtime::InRuntime;
 use crate::sagas::{self, NativeWorker};
 use crate::stream::{NativeStream, PythonCallback};
 use crate::txn;
-
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-pub struct ConnectKeywords {
-    endpoints: Option<Vec<String>>,
-    deadline_ms: Option<u64>,
-    zone: Option<String>,
-    tls_ca: Option<PathBuf>,
-    tls_cert: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
-    user: Option<String>,
-    password: Option<String>,
-    token: Option<String>,
-}
-
-fn builder(options: ConnectKeywords) -> Result<ClientBuilder> {
-    let mut builder = match options.endpoints {
-        Some(endpoints) => Client::builder().endpoints(endpoints),
-        None => ClientBuilder::from_env()?,
-    };
-    if let Some(deadline_ms) = options.deadline_ms {
-        builder = builder.deadline(Duration::from_millis(deadline_ms));
-    }
-    if let Some(zone) = options.zone {
-        builder = builder.zone(zone);
-    }
-    if let Some(files) = TlsFiles::from_options(options.tls_ca, options.tls_cert, options.tls_key)? {
-        builder = builder.tls(files);
-    }
-    let password =
-        options.user.zip(options.password).map(|(user, password)| Credentials::Password { user, password });
-    if let Some(credentials) = password.or(options.token.map(Credentials::Token)) {
-        builder = builder.credentials(credentials);
-    }
-    Ok(builder)
-}
-
-#[pyfunction]
-pub fn connect(options: ConnectKeywords) -> PyResult<NativeCall> {
-    let builder = builder(options).map_err(exception)?;
-    Ok(NativeCall::spawn(
-        runtime()?,
-        async move { Ok(NativeClient(InRuntime::new(builder.connect().await?))) },
-    ))
-}
 
 /// Returns the fields of Python's `Lease`.
 fn lease_fields(lease: Lease) -> (u64, f64, f64) {
@@ -71,13 +25,21 @@ fn lease_fields(lease: Lease) -> (u64, f64, f64) {
 }
 
 #[pyclass(frozen, name = "Client", module = "kvorum._native")]
-pub struct NativeClient(pub InRuntime<Client>);
+pub struct NativeClient(pub ClientHandle);
 
 #[pymethods]
 impl NativeClient {
-    fn with_deadline(&self, deadline_ms: u64) -> PyResult<Self> {
-        self.0
-            .with(|client| Ok(Self(InRuntime::new(client.with_deadline(Duration::from_millis(deadline_ms))))))
+    fn with_deadline(&self, deadline_ms: u64) -> Self {
+        Self(self.0.with_deadline(Duration::from_millis(deadline_ms)))
+    }
+
+    /// Returns another client of an in-memory store, which is closed separately.
+    fn duplicate(&self) -> PyResult<Self> {
+        self.0.with(|client| Ok(Self(ClientHandle::new(client.clone(), None))))
+    }
+
+    fn close(&self) {
+        self.0.close();
     }
 
     fn timestamp(&self) -> PyResult<NativeCall> {
@@ -137,6 +99,17 @@ impl NativeClient {
         self.0.spawn(|client| async move { Ok(client.delete(key).await?.existed) })
     }
 
+    fn delete_prefix(&self, (prefix, start, end): RangeTuple) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            match end {
+                Some(end) => {
+                    client.delete_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end))), drop).await
+                }
+                None => client.delete_prefix(prefix).await,
+            }
+        })
+    }
+
     fn add(&self, key: Vec<u8>, delta: i64) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move { Ok(client.add(key, delta).await?.value) })
     }
@@ -164,7 +137,7 @@ impl NativeClient {
 
     fn subscribe(&self, ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<NativeStream> {
         let options = changes::options(ranges, since)?;
-        self.0.with(|client| client.subscribe(options).map(changes::events))
+        self.0.with(|client| Ok(changes::events(client.subscribe(options)?, self.0.closed())))
     }
 
     fn consumer(
@@ -175,19 +148,39 @@ impl NativeClient {
         reset: bool,
     ) -> PyResult<NativeCall> {
         let options = changes::options(ranges, since)?;
+        let closed = self.0.closed().clone();
         self.0.spawn(|client| async move {
             let consumer = if reset {
                 client.consumers().reset(&name, options).await?
             } else {
                 client.consumers().open(&name, options).await?
             };
-            Ok(NativeConsumer(InRuntime::new(consumer)))
+            Ok(NativeConsumer { consumer: InRuntime::new(consumer), closed })
         })
     }
 
-    fn ensure_index(&self, spec: IndexKeywords) -> PyResult<NativeCall> {
-        let spec = spec.into_spec()?;
-        self.0.spawn(|client| async move { client.indexes().ensure(spec).await.map(drop) })
+    fn ensure_index(&self, spec: IndexKeywords) -> PyResult<(NativeStream, NativeCall)> {
+        index_status::ensure(&self.0, spec.into_spec()?)
+    }
+
+    fn index_names(&self) -> PyResult<NativeCall> {
+        self.0.spawn(|client| client.indexes().list().map_ok(|index| index.name).try_collect::<Vec<_>>())
+    }
+
+    fn index_status(&self, name: String) -> PyResult<NativeCall> {
+        self.0.spawn(
+            |client| async move { Ok(client.indexes().status(&name).await?.map(index_status::status)) },
+        )
+    }
+
+    fn cancel_index_build(&self, name: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move { client.indexes().cancel_build(&name).await.map(drop) })
+    }
+
+    fn dead_letters(&self, name: &str) -> PyResult<NativeStream> {
+        self.0.with(|client| {
+            Ok(NativeStream::new(client.indexes().dead_letters(name).map_ok(index_status::dead_letter)))
+        })
     }
 
     fn delete_index(&self, name: String) -> PyResult<NativeCall> {
@@ -213,7 +206,11 @@ impl NativeClient {
     }
 
     fn hold_lease(&self, id: u64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Err::<(), _>(client.leases().hold(LeaseId(id)).await) })
+        let closed = self.0.closed().clone();
+        self.0.spawn(|client| async move {
+            let lost = closed.run_until_cancelled(client.leases().hold(LeaseId(id))).await;
+            Err::<(), _>(lost.unwrap_or_else(closed_error))
+        })
     }
 
     fn revoke_lease(&self, id: u64) -> PyResult<NativeCall> {
@@ -244,14 +241,13 @@ impl NativeClient {
         self.0.spawn(|client| async move { client.sagas().cancel(&id, &reason).await })
     }
 
-    fn saga_worker(&self, queue: String, concurrency: usize, grace_ms: u64) -> PyResult<NativeWorker> {
-        let client = self.0.with(|client| Ok(InRuntime::new(client.clone())))?;
-        Ok(NativeWorker {
-            client,
+    fn saga_worker(&self, queue: String, concurrency: usize, grace_ms: u64) -> NativeWorker {
+        NativeWorker {
+            client: self.0.clone(),
             queue,
             concurrency,
             grace: Duration::from_millis(grace_ms),
-            stop: CancellationToken::new(),
-        })
+            stop: self.0.closed().child_token(),
+        }
     }
 }

@@ -1,8 +1,11 @@
 //! The Tokio runtime of the process, and the values that belong to it.
 //!
 //! A child process inherits none of the runtime's threads. So it starts its own runtime, and rejects inherited values.
+//! Only clients survive a fork, because they connect again.
 
 use std::process;
+use std::sync::{Arc, Weak, mpsc};
+use std::time::Duration;
 
 use kvorum::Result;
 use parking_lot::Mutex;
@@ -16,10 +19,14 @@ use crate::convert::{ToPython, exception};
 /// An interpreter executes Python code on one core at a time, so it needs few threads.
 const THREADS: usize = 2;
 const STACK_BYTES: usize = 8 << 20;
+/// How long a fork waits for each thread of the runtime to pause.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The runtime, and the id of the process that has started it.
+static STARTED: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
 
 /// Returns the runtime of this process. Only Python's threads may call this, so that the lock is free during a fork.
 pub fn runtime() -> PyResult<&'static Runtime> {
-    static STARTED: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
     let mut started = STARTED.lock();
     if let Some((_, runtime)) = started.filter(|(pid, _)| *pid == process::id()) {
         return Ok(runtime);
@@ -29,6 +36,42 @@ pub fn runtime() -> PyResult<&'static Runtime> {
     let runtime: &'static Runtime = Box::leak(Box::new(builder.build()?));
     *started = Some((process::id(), runtime));
     Ok(runtime)
+}
+
+/// Dropping these senders resumes the threads of the runtime.
+type PausedThreads = InRuntime<Vec<mpsc::Sender<()>>>;
+
+/// Keeps the runtime paused until it is dropped.
+#[pyclass(frozen, name = "Pause", module = "kvorum._native")]
+pub struct PausedRuntime {
+    _threads: Arc<PausedThreads>,
+}
+
+/// Pauses the runtime's threads between two tasks, so that a child process inherits no lock that one of them holds.
+#[pyfunction]
+pub fn pause() -> Option<PausedRuntime> {
+    // Threads that fork at the same time share a pause.
+    static CURRENT: Mutex<Weak<PausedThreads>> = Mutex::new(Weak::new());
+    let (_, runtime) = STARTED.lock().filter(|(pid, _)| *pid == process::id())?;
+    let _context = runtime.enter();
+    let mut current = CURRENT.lock();
+    let threads = current.upgrade().filter(|threads| threads.inherited().is_none());
+    let threads = threads
+        .unwrap_or_else(|| Arc::new(InRuntime::new((0..THREADS).map_while(|_| pause_thread()).collect())));
+    *current = Arc::downgrade(&threads);
+    Some(PausedRuntime { _threads: threads })
+}
+
+/// Blocks one thread of the runtime until the result is dropped. Returns `None` if all remain busy.
+fn pause_thread() -> Option<mpsc::Sender<()>> {
+    let (paused, has_paused) = mpsc::channel();
+    tokio::spawn(async move {
+        let (resume, resumed) = mpsc::channel();
+        if paused.send(resume).is_ok() {
+            while resumed.recv().is_ok() {}
+        }
+    });
+    has_paused.recv_timeout(PAUSE_TIMEOUT).ok()
 }
 
 /// A value of the client library, which is used and dropped only in the context of its runtime.
@@ -44,11 +87,24 @@ impl<T> InRuntime<T> {
         Self { value: Some(value), handle: tokio::runtime::Handle::current(), pid: process::id() }
     }
 
+    /// Returns the value if it belongs to a parent process. Its tasks don't run, and its connections must not be used.
+    pub fn inherited(&self) -> Option<&T> {
+        self.value.as_ref().filter(|_| self.pid != process::id())
+    }
+
+    /// Returns the value, unless it belongs to a parent process.
+    pub fn get(&self) -> PyResult<&T> {
+        self.value.as_ref().filter(|_| self.pid == process::id()).ok_or_else(|| {
+            PyRuntimeError::new_err(
+                "a running call, transaction, stream, consumer or test store can't be used after a fork: create a \
+                 new one in the child process",
+            )
+        })
+    }
+
     /// Runs a function that doesn't wait.
     pub fn with<R>(&self, function: impl FnOnce(&T) -> Result<R>) -> PyResult<R> {
-        let value = self.value.as_ref().filter(|_| self.pid == process::id()).ok_or_else(|| {
-            PyRuntimeError::new_err("a client can't be used after a fork: connect again in the child process")
-        })?;
+        let value = self.get()?;
         let result = {
             let _context = self.handle.enter();
             function(value)

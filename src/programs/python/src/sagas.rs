@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum::Client;
 use kvorum::client::{CancellationToken, SagaView, Task, Txn};
 use kvorum::saga::Failure;
 use pyo3::prelude::*;
 
 use crate::call::NativeCall;
+use crate::connection::ClientHandle;
 use crate::convert::DeferredObject;
-use crate::runtime::InRuntime;
 use crate::stream::{NativeStream, PythonCallback};
 use crate::txn::NativeTxn;
 
@@ -48,7 +47,7 @@ async fn execute(python: PythonCallback, task: Task, txn: Option<Txn>) -> Result
 
 #[pyclass(frozen, name = "Worker", module = "kvorum._native")]
 pub struct NativeWorker {
-    pub client: InRuntime<Client>,
+    pub client: ClientHandle,
     pub queue: String,
     pub concurrency: usize,
     pub grace: Duration,

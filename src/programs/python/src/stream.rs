@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use pyo3::prelude::*;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::call::NativeCall;
 use crate::convert::{DeferredObject, ToPython};
@@ -21,6 +22,16 @@ use crate::runtime::InRuntime;
 struct StreamItems(Peekable<BoxStream<'static, Result<DeferredObject>>>);
 
 impl StreamItems {
+    fn shared<T: ToPython>(
+        items: impl Stream<Item = Result<T>> + Send + 'static,
+    ) -> Arc<tokio::sync::Mutex<Self>> {
+        Arc::new(Self(items.map_ok(DeferredObject::new).boxed().peekable()).into())
+    }
+
+    fn clear(&mut self) {
+        self.0 = stream::empty().boxed().peekable();
+    }
+
     /// Returns the next item if it has already arrived. An error stays in the stream.
     fn next_ready(&mut self) -> Option<DeferredObject> {
         Pin::new(&mut self.0).next_if(Result::is_ok).now_or_never()??.ok()
@@ -36,12 +47,31 @@ impl StreamItems {
 pub struct NativeStream {
     items: InRuntime<Arc<tokio::sync::Mutex<StreamItems>>>,
     closed: CancellationToken,
+    /// The task that closes the stream together with its client.
+    _closer: Option<InRuntime<AbortOnDropHandle<()>>>,
 }
 
 impl NativeStream {
     pub fn new<T: ToPython>(items: impl Stream<Item = Result<T>> + Send + 'static) -> Self {
-        let items = StreamItems(items.map_ok(DeferredObject::new).boxed().peekable());
-        Self { items: InRuntime::new(Arc::new(items.into())), closed: CancellationToken::new() }
+        Self {
+            items: InRuntime::new(StreamItems::shared(items)),
+            closed: CancellationToken::new(),
+            _closer: None,
+        }
+    }
+
+    /// Returns a stream that ends when `client_closed` is cancelled.
+    pub fn until<T: ToPython>(
+        items: impl Stream<Item = Result<T>> + Send + 'static,
+        client_closed: &CancellationToken,
+    ) -> Self {
+        let (items, closed) = (StreamItems::shared(items), client_closed.child_token());
+        let (remaining, closing) = (Arc::clone(&items), closed.clone());
+        let closer = AbortOnDropHandle::new(tokio::spawn(async move {
+            closing.cancelled().await;
+            remaining.lock().await.clear();
+        }));
+        Self { items: InRuntime::new(items), closed, _closer: Some(InRuntime::new(closer)) }
     }
 }
 
@@ -56,11 +86,15 @@ impl NativeStream {
         })
     }
 
+    /// Has no effect on a stream of the parent process.
     fn close(&self) -> PyResult<()> {
+        if self.items.inherited().is_some() {
+            return Ok(());
+        }
         self.items.with(|items| {
             self.closed.cancel();
-            let (items, empty) = (Arc::clone(items), StreamItems(stream::empty().boxed().peekable()));
-            tokio::spawn(async move { *items.lock().await = empty });
+            let items = Arc::clone(items);
+            tokio::spawn(async move { items.lock().await.clear() });
             Ok(())
         })
     }

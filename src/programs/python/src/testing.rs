@@ -9,13 +9,14 @@ use tokio::sync::Mutex;
 
 use crate::call::NativeCall;
 use crate::client::NativeClient;
+use crate::connection::ClientHandle;
 use crate::runtime::{InRuntime, runtime};
 
 #[pyfunction]
 pub fn open_test_store() -> PyResult<NativeCall> {
     Ok(NativeCall::spawn(runtime()?, async {
         let store = TestStore::open().await?;
-        let client = NativeClient(InRuntime::new(store.client()));
+        let client = NativeClient(ClientHandle::new(store.client(), None));
         Ok((NativeTestStore(InRuntime::new(Arc::new(Mutex::new(Some(store))))), client))
     }))
 }
@@ -33,7 +34,11 @@ impl NativeTestStore {
         })
     }
 
+    /// Has no effect on a store of the parent process.
     fn close(&self) -> PyResult<NativeCall> {
+        if self.0.inherited().is_some() {
+            return Ok(NativeCall::spawn(runtime()?, async { Ok(()) }));
+        }
         self.0.spawn(|store| async move {
             let Some(store) = store.lock().await.take() else { return Ok(()) };
             store.close().await

@@ -58,16 +58,15 @@ impl Indexes<'_> {
     /// Queries use the old definition until the rebuild is complete. If the definition doesn't specify
     /// `on_error`, it matches an existing index with any error policy.
     ///
-    /// The wait is limited by the client's deadline, which can exceed the five minutes allowed for other
-    /// calls. After a timeout, the build continues in the background.
+    /// The build may take longer than the client's deadline. To limit the whole wait, use
+    /// [`with_deadline_at`](Client::with_deadline_at). [`ensure_with`](Self::ensure_with) reports the progress.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
-    /// use std::time::Duration;
     /// use kvorum::client::{IndexKind, IndexSpec, field};
     ///
     /// let by_team = IndexSpec::new("by_team", IndexKind::Value).prefix("user/").on("$.team");
-    /// client.with_deadline(Duration::from_secs(600)).indexes().ensure(by_team).await?;
+    /// client.indexes().ensure(by_team).await?;
     /// let blue = client.query("by_team").filter(field("team").eq("blue")).page().await?;
     /// # Ok(())
     /// # }
@@ -75,12 +74,27 @@ impl Indexes<'_> {
     ///
     /// # Errors
     ///
-    /// - `Unavailable` if the index is not built by the deadline. The message describes the progress.
+    /// - `Unavailable` if the cluster is unreachable or the build keeps failing for as long as the deadline, or if there is
+    ///   no progress for five minutes or the deadline, whichever is longer. The build continues in the background.
     /// - `Invalid` if the definition is invalid, or if the build has halted at a row that can't be indexed.
     /// - `Invalid` if a new version is waiting for [`swap`](Self::swap).
     /// - `Invalid` if the rows have duplicates for a unique index. The build is cancelled, so that it rejects no writes.
     pub async fn ensure(self, spec: IndexSpec) -> Result<IndexRecord> {
         IndexRecord::decode(self.client.connection.ensure_index(spec.into()).await?)
+    }
+
+    /// Like [`ensure`](Self::ensure). Calls `progress` up to ten times per second while a version is being built.
+    ///
+    /// # Errors
+    ///
+    /// As for [`ensure`](Self::ensure).
+    pub async fn ensure_with(
+        self,
+        spec: IndexSpec,
+        mut progress: impl FnMut(IndexProgress),
+    ) -> Result<IndexRecord> {
+        let report = move |reported| IndexProgress::decode(reported).map(&mut progress);
+        IndexRecord::decode(self.client.connection.ensure_index_with(spec.into(), report).await?)
     }
 
     /// Creates an index. It is built in the background from the existing rows; [`status`](Self::status) returns

@@ -21,9 +21,8 @@ use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, Result};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a program checks whether a withdrawn version is gone. Its deletion continues after that.
 const WITHDRAWAL_POLLS: u32 = 50;
-/// The maximum deadline. Longer deadlines are shortened, because adding them to the current time could
-/// overflow.
-const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How long a build may show no progress without reporting an error, unless the client's deadline is longer.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The next action of [`Connection::ensure_index`].
 #[derive(Clone, PartialEq, Debug)]
@@ -53,7 +52,42 @@ pub enum EnsureStatus {
         is_building: bool,
         /// A description of the progress.
         status: String,
+        /// The progress of the version that is being built, if there is one.
+        progress: Option<Box<IndexProgress>>,
     },
+}
+
+/// Decides how long a program waits for a build.
+struct BuildWatch {
+    /// The last description of the progress, and since when it is unchanged.
+    status: String,
+    changed_at: Instant,
+    /// When the build was last seen running without an error.
+    healthy_at: Instant,
+}
+
+impl BuildWatch {
+    fn new(now: Instant) -> Self {
+        Self { status: "the cluster has not replied".to_owned(), changed_at: now, healthy_at: now }
+    }
+
+    fn observe(&mut self, now: Instant, status: String, is_failing: bool) {
+        if !is_failing {
+            self.healthy_at = now;
+        }
+        if status != self.status {
+            (self.status, self.changed_at) = (status, now);
+        }
+    }
+
+    fn has_expired(&self, now: Instant, deadline: Deadline) -> bool {
+        match deadline {
+            Deadline::At(moment) => now + POLL_INTERVAL >= moment,
+            Deadline::After(wait) => {
+                now - self.healthy_at >= wait || now - self.changed_at >= wait.max(STALL_TIMEOUT)
+            }
+        }
+    }
 }
 
 /// Returns the next action that is needed to give an index the definition `wanted`. `record` is `None` if the
@@ -97,29 +131,39 @@ impl Connection {
     /// Queries use the old definition until the rebuild is complete. If the definition doesn't specify
     /// `on_error`, it matches an existing index with any error policy.
     ///
-    /// The wait is limited by the client's deadline, which can exceed the five minutes allowed for other
-    /// calls. After a timeout, the build continues in the background.
+    /// The build may take longer than the client's deadline, unless that is a fixed moment. The deadline limits how
+    /// long the cluster may be unreachable, or the build may fail.
     pub async fn ensure_index(&self, spec: IndexSpec) -> Result<IndexRecord> {
-        let now = Instant::now();
-        let until = match self.deadline {
-            Deadline::After(wait) => now + wait.min(MAX_DEADLINE),
-            Deadline::At(moment) => moment,
-        };
-        let client = self.with_deadline_at(until.into_std());
-        let mut last_status = "the cluster has not replied".to_owned();
+        self.ensure_index_with(spec, |_| Ok(())).await
+    }
+
+    /// Like [`ensure_index`](Self::ensure_index). Calls `report` whenever it has read the progress of a build.
+    pub async fn ensure_index_with(
+        &self,
+        spec: IndexSpec,
+        mut report: impl FnMut(IndexProgress) -> Result<()>,
+    ) -> Result<IndexRecord> {
+        let mut watch = BuildWatch::new(Instant::now());
         loop {
-            match client.ensure_index_step(&spec).await {
+            let cause = match self.ensure_index_step(&spec).await {
                 Ok(EnsureStatus::Ready(record)) => return Ok(*record),
-                Ok(EnsureStatus::Pending { status, .. }) => last_status = status,
+                Ok(EnsureStatus::Pending { status, progress, .. }) => {
+                    let is_failing = progress.as_ref().is_some_and(|progress| !progress.failing.is_empty());
+                    if let Some(progress) = progress {
+                        report(*progress)?;
+                    }
+                    watch.observe(Instant::now(), status, is_failing);
+                    String::new()
+                }
                 // Retry, because the cluster may be electing a leader.
-                Err(error) if error.kind == ErrorKind::Unavailable => {}
+                Err(error) if error.kind == ErrorKind::Unavailable => format!(" ({})", error.message),
                 Err(error) => return Err(error),
-            }
-            if Instant::now() + POLL_INTERVAL >= until {
+            };
+            if watch.has_expired(Instant::now(), self.deadline) {
                 return Err(Error::unavailable(format!(
-                    "index {} is not ready by the deadline: {last_status}. The build continues in the \
-                     background: call `ensure` again, or use a longer deadline",
-                    spec.name
+                    "index {0} is not ready by the deadline: {1}{cause}. A started build continues in the \
+                     background: see `kvorum index status {0}`, and call `ensure` again",
+                    spec.name, watch.status
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -157,9 +201,9 @@ impl Connection {
                     return self.after_halt(record, &progress, is_building).await;
                 }
                 let other = if is_building { "" } else { ", which has another definition," };
-                let rows = progress.scanned_rows;
-                let status = format!("version {number}{other} is being built: {rows} rows read");
-                return Ok(pending(found, is_building, &status));
+                let status = format!("version {number}{other} is being built: {}", describe_build(&progress));
+                let (record, progress) = (found.map(Box::new), Some(Box::new(progress)));
+                return Ok(EnsureStatus::Pending { record, is_building, status, progress });
             }
             _ => {
                 let status = "an index of this name was dropped, and its rows are still being deleted";
@@ -232,7 +276,21 @@ impl Connection {
 }
 
 fn pending(record: Option<IndexRecord>, is_building: bool, status: &str) -> EnsureStatus {
-    EnsureStatus::Pending { record: record.map(Box::new), is_building, status: status.to_owned() }
+    EnsureStatus::Pending {
+        record: record.map(Box::new),
+        is_building,
+        status: status.to_owned(),
+        progress: None,
+    }
+}
+
+/// Describes the progress of a build, and the error that prevents it, if any.
+pub fn describe_build(progress: &IndexProgress) -> String {
+    let rows = progress.scanned_rows + progress.changed_rows;
+    match progress.failing.as_str() {
+        "" => format!("{rows} rows read"),
+        error => format!("{rows} rows read; retrying after an error: {error}"),
+    }
 }
 
 /// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.
@@ -340,6 +398,30 @@ mod tests {
             prop_assert_eq!(index.active.map(|active| active.number), Some(if exists { 2 } else { 1 }));
             prop_assert!(index.building.is_none());
         }
+    }
+
+    #[test]
+    fn the_wait_lasts_as_long_as_the_build_makes_progress() {
+        let start = Instant::now();
+        let at = |second: u64| start + Duration::from_secs(second);
+        // For each second, `reply` returns the number of rows and whether the build is failing.
+        let gives_up_at = |deadline: Deadline, reply: fn(u64) -> Option<(u64, bool)>| {
+            let mut watch = BuildWatch::new(start);
+            (0..3600).find(|&second| {
+                if let Some((rows, is_failing)) = reply(second) {
+                    watch.observe(at(second), rows.to_string(), is_failing);
+                }
+                watch.has_expired(at(second), deadline)
+            })
+        };
+        let default = Deadline::After(Duration::from_secs(10));
+        assert_eq!(gives_up_at(default, |second| Some((second / 60, false))), None);
+        assert_eq!(gives_up_at(default, |_| None), Some(10));
+        assert_eq!(gives_up_at(default, |second| (second <= 50).then_some((second, false))), Some(60));
+        assert_eq!(gives_up_at(default, |second| Some((second, second > 50))), Some(60));
+        assert_eq!(gives_up_at(default, |second| Some((second.min(50), false))), Some(350));
+        assert_eq!(gives_up_at(Deadline::After(Duration::MAX), |_| None), None);
+        assert_eq!(gives_up_at(Deadline::At(at(20)), |second| Some((second, false))), Some(20));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 use kvorum_client::Client;
 use kvorum_protocol::v1::{IndexProgress, IndexRecord, IndexSpec, IndexStatus};
-use kvorum_routing::calls::ensure::{EnsureStatus, build_halted_error};
+use kvorum_routing::calls::ensure::{EnsureStatus, build_halted_error, describe_build};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -353,7 +353,7 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
         if let Some(halted) = current.filter(|one| one.state == "halted") {
             return Err(build_halted_error(name, halted));
         }
-        bar.set_message(format!("{} rows read", current.map_or(0, |one| one.scanned_rows)));
+        bar.set_message(current.map(describe_build).unwrap_or_default());
         sleep(POLL_INTERVAL).await;
     }
 }

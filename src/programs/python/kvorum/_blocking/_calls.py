@@ -11,6 +11,7 @@ from ..errors import Error
 from ._driver import wait
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 BATCH_ITEMS = 256
 
@@ -36,6 +37,10 @@ class Stream(Generic[T]):
         self._fetch: _native.Call[list[Any]] | None = None
         self._fetching = threading.Lock()
         self._error: Error | None = None
+
+    def _map(self, function: Callable[[T], U]) -> "Stream[U]":
+        """Returns a stream that replaces this one, which must not have been read."""
+        return Stream(self._native, lambda *fields: function(self._convert(*fields)))
 
     def __iter__(self) -> "Stream[T]":
         return self

@@ -1,11 +1,13 @@
-"""Waits for native calls by blocking the thread."""
+"""Waits for native calls by blocking the thread, or the greenlet under gevent."""
 
 import contextvars
 import inspect
+import sys
 import threading
 from collections.abc import Callable
 from typing import TypeVar
 
+from .._log import log_warnings
 from .._native import Call
 
 T = TypeVar("T")
@@ -16,9 +18,19 @@ SIGNAL_INTERVAL_MS = 50
 
 def wait(call: Call[T]) -> T:
     """Returns the result of the call. After an interruption, the call continues."""
-    while (ready := call.wait(SIGNAL_INTERVAL_MS)) is None:
-        pass
-    return ready[0]
+    while True:
+        log_warnings()
+        if (ready := _wait_once(call)) is not None:
+            return ready[0]
+
+
+def _wait_once(call: Call[T]) -> tuple[T] | None:
+    if "gevent" in sys.modules:
+        from . import _gevent
+
+        if _gevent.is_active():
+            return _gevent.wait_once(call)
+    return call.wait(SIGNAL_INTERVAL_MS)
 
 
 def invoke(function: Callable[..., T], *arguments: object) -> T:

@@ -1,11 +1,11 @@
 # Generated from aio/_sagas.py by scripts/fix. Don't edit.
 """Sagas and their workers."""
 
-import logging
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from .. import _convert, _native
+from .._log import log
 from .._types import Saga, Task
 from ..errors import CorruptError, Error, InvalidError, StepFailure
 from ._calls import finish
@@ -16,8 +16,6 @@ ActivityHandler = TypeVar("ActivityHandler", bound=Callable[[Task], object])
 TxnHandler = TypeVar("TxnHandler", bound=Callable[[Task, Txn], object])
 
 MAX_CONCURRENCY = 1024
-
-log = logging.getLogger("kvorum")
 
 
 class Sagas:
@@ -171,10 +169,10 @@ class SagaWorker:
         return self._decorator(name, is_txn=True)
 
     def run(self) -> None:
-        """Executes tasks until `stop`, Ctrl-C or a cancellation. Register all handlers before this call.
+        """Executes tasks until `stop`, `Client.close`, Ctrl-C or a cancellation. Register all handlers before this call.
 
         The worker then waits up to `grace_s` seconds for running handlers, and reports the unfinished attempts as
-        failed. Failed polls are retried, even if they are denied.
+        failed. Failed polls are retried. If they are denied, the logger `kvorum` also receives a warning.
 
         Raises:
             InvalidError: The queue's name is invalid.

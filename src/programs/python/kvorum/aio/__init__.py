@@ -5,6 +5,21 @@ from ._client import Client, Consumer, connect
 from ._indexes import Indexes, Query
 from ._leases import Leases
 from ._sagas import Sagas, SagaWorker
+from ._tables import TableClient, TableQuery, TableTxn
 from ._txn import Txn
 
-__all__ = ["Client", "Consumer", "Indexes", "Leases", "Query", "SagaWorker", "Sagas", "Stream", "Txn", "connect"]
+__all__ = [
+    "Client",
+    "Consumer",
+    "Indexes",
+    "Leases",
+    "Query",
+    "SagaWorker",
+    "Sagas",
+    "Stream",
+    "TableClient",
+    "TableQuery",
+    "TableTxn",
+    "Txn",
+    "connect",
+]

@@ -1,16 +1,19 @@
 """The client."""
 
+import os
 from collections.abc import Awaitable, Callable, Iterable
 from os import PathLike
 from typing import Any, Literal, TypeVar
 
 from .. import _convert, _native
 from .._json import Scalar
+from .._table import K, Table, V
 from .._types import Committed, Event, Key, Record, Since, Value
 from ._calls import Stream, finish
 from ._indexes import Indexes, Query
 from ._leases import Leases
 from ._sagas import Sagas
+from ._tables import TableClient
 from ._txn import Txn, run_attempts
 
 T = TypeVar("T")
@@ -33,10 +36,10 @@ async def connect(
     Args:
         endpoints: gRPC addresses as `host:port`, in a list or separated by commas. With `None`, the defaults come from
             the environment variables of the `kvorum` command, such as `KVORUM_ENDPOINTS` (`127.0.0.1:7400` if unset).
-            Otherwise, these variables are ignored.
+            Each other argument then replaces only its own variable. With addresses, the variables are ignored.
         deadline_s: The time limit in seconds for connecting, and for each later call; see `Client.with_deadline`. The
             default is 10.
-        zone: The client's zone, as in the `--zone` option of the nodes.
+        zone: The client's zone, as in the `--zone` option of the nodes. Reads prefer the replicas in this zone.
         tls_ca: The path of the CA's certificate. Enables TLS.
         tls_cert: The path of the client's certificate. Requires `tls_ca` and `tls_key`.
         tls_key: The path of the client's private key.
@@ -51,26 +54,47 @@ async def connect(
         TypeError: Only one of `user` and `password` is given, or they are combined with `token`.
         ValueError: `deadline_s` is not from 0 to 1e9.
     """
+    variables = {
+        name: value
+        for name, value in os.environ.items()
+        if endpoints is None and name.startswith("KVORUM_") and value.strip()
+    }
+
+    def option(variable: str, argument: T | None) -> T | str | None:
+        default = variables.pop(variable, None)
+        return default if argument is None else argument
+
+    def path(variable: str, argument: str | PathLike[str] | None) -> str | None:
+        # Each new connection reads the files, possibly after the process has changed its directory.
+        found = option(variable, argument)
+        return None if found is None else os.path.abspath(found)
+
+    if token is not None:
+        variables.pop("KVORUM_USER", None)
+    elif user is not None or password is not None:
+        user, password = option("KVORUM_USER", user), option("KVORUM_PASSWORD", password)
     if (user is None) != (password is None) or (user is not None and token is not None):
         raise TypeError("pass either both user and password, or a token")
     options = {
         "endpoints": None if endpoints is None else _convert.strings(endpoints),
         "deadline_ms": None if deadline_s is None else _convert.milliseconds("deadline_s", deadline_s),
-        "zone": zone,
-        "tls_ca": tls_ca,
-        "tls_cert": tls_cert,
-        "tls_key": tls_key,
+        "zone": option("KVORUM_ZONE", zone),
+        "tls_ca": path("KVORUM_TLS_CA", tls_ca),
+        "tls_cert": path("KVORUM_TLS_CERT", tls_cert),
+        "tls_key": path("KVORUM_TLS_KEY", tls_key),
         "user": user,
         "password": password,
         "token": token,
+        "variables": variables,
     }
     return Client(await finish(_native.connect(options)))
 
 
 class Client:
-    """A client of a cluster, from `connect`. Its connections are closed when it is no longer referenced.
+    """A client of a cluster, from `connect`. It is a context manager that calls `close`.
 
-    Share it between threads and tasks. After a fork, its calls raise `RuntimeError` in the child: connect again.
+    Share it between threads, tasks and gevent's greenlets. After a fork, it opens new connections in the child. Running
+    calls, transactions, streams and consumers stay with the parent, and raise `RuntimeError` in the child.
 
     A key has 1 to 4,096 bytes, and a value at most 2 MiB. Strings are encoded as UTF-8, and tuples are packed with
     `kvorum.tuples.pack`. Timestamps are integers that increase in commit order.
@@ -83,7 +107,7 @@ class Client:
     integer that doesn't fit its native type, such as a negative timestamp, raises `OverflowError`.
 
     Attributes:
-        indexes: The calls that create and delete indexes.
+        indexes: The calls that create, inspect and delete indexes.
         leases: The calls for keys with a time to live.
         sagas: The calls for sagas and their workers.
     """
@@ -93,6 +117,25 @@ class Client:
             raise TypeError("call kvorum.connect() or kvorum.aio.connect() to create a client")
         self._native = native
         self.indexes, self.leases, self.sagas = Indexes(native), Leases(native), Sagas(native)
+
+    async def close(self) -> None:
+        """Closes this client, and those that share its connections through `with_deadline`. It may be called twice.
+
+        Later calls raise `InvalidError`, and so do a waiting `Leases.hold` and `Indexes.ensure`. Subscriptions end, and
+        workers stop. Other running calls, scans and transactions may finish, and a consumer may still acknowledge. The
+        connections are closed as soon as none of these remains; this call doesn't wait for that.
+        """
+        self._native.close()
+
+    async def __aenter__(self) -> "Client":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def table(self, table: Table[K, V]) -> TableClient[K, V]:
+        """Returns the calls for a typed table."""
+        return TableClient(self, table)
 
     def with_deadline(self, deadline_s: float) -> "Client":
         """Returns a client with the same connections and another time limit.
@@ -248,6 +291,17 @@ class Client:
         """
         return await finish(self._native.delete(_convert.key(key)))
 
+    async def delete_prefix(self, prefix: Key) -> int:
+        """Deletes the keys that `scan` would return for a prefix, and returns their number. `b""` selects all keys.
+
+        This is not a transaction: it deletes up to 1,000 keys at a time, and the deadline applies to each step. Keys
+        that are created after the call began are kept.
+
+        Raises:
+            Error: As for `scan` and `delete`. Some keys may have been deleted: repeat the call to delete the rest.
+        """
+        return await finish(self._native.delete_prefix(_convert.key_range(prefix)))
+
     async def add(self, key: Key, delta: int) -> int:
         """Atomically adds to a counter, and returns the sum.
 
@@ -357,7 +411,7 @@ class Client:
             "at_least": at_least,
             "page_size": page_size,
         }
-        return Query(self._native.query(index, options))
+        return Query(lambda: self._native.query(index, options))
 
     async def subscribe(self, *prefixes: Key, since: Since = "now") -> Stream[Event]:
         """Returns an endless stream of changes: each transaction once, as a whole and in commit order.

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
+from .._log import WARNING_INTERVAL_S, log_warnings
 from .._native import Call, Notifier
 
 T = TypeVar("T")
@@ -21,8 +22,17 @@ class Waiters:
         self.notifier = Notifier()
         self.futures: dict[int, asyncio.Future[None]] = {}
         loop.add_reader(self.notifier.fileno(), self.wake)
+        self.has_timer = False
+
+    def watch_warnings(self) -> None:
+        """Logs warnings periodically, for as long as any call is waiting."""
+        log_warnings()
+        self.has_timer = bool(self.futures)
+        if self.has_timer:
+            asyncio.get_running_loop().call_later(WARNING_INTERVAL_S, self.watch_warnings)
 
     def wake(self) -> None:
+        log_warnings()
         for token in self.notifier.take_ready():
             future = self.futures.get(token)
             if future is not None and not future.done():
@@ -42,6 +52,8 @@ async def wait(call: Call[T]) -> T:
     while (ready := call.poll(waiters.notifier, token)) is None:
         waiters.futures[token] = loop.create_future()
         try:
+            if not waiters.has_timer:
+                waiters.watch_warnings()
             await waiters.futures[token]
         finally:
             del waiters.futures[token]

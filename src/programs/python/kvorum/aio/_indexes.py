@@ -1,15 +1,19 @@
 """Query indexes."""
 
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from typing import Literal
 
 from .. import _convert, _native
-from .._types import Key, QueryItem, QueryPage
+from .._log import log
+from .._types import DeadLetter, IndexProgress, IndexStatus, Key, QueryItem, QueryPage
 from ._calls import Stream, finish
+
+PROGRESS_LOG_INTERVAL_S = 10
 
 
 class Indexes:
-    """The calls that create and delete indexes, from `Client.indexes`. `Client.query` reads an index."""
+    """The calls that create, inspect and delete indexes, from `Client.indexes`. `Client.query` reads an index."""
 
     def __init__(self, native: _native.Client) -> None:
         self._native = native
@@ -25,10 +29,12 @@ class Indexes:
         covering: str | Iterable[str] = (),
         missing: Literal["skip", "null"] = "skip",
         on_error: Literal["dead-letter", "halt", "skip"] | None = None,
+        progress: Callable[[IndexProgress], object] | None = None,
     ) -> None:
         """Creates an index, or rebuilds it if its definition differs, and waits until it is ready.
 
         Programs can call this whenever they start, even concurrently. During a rebuild, queries use the old definition.
+        The build may take longer than the client's deadline, and continues if this call is interrupted.
 
         Args:
             name: 1 to 64 characters from a-z, 0-9, `_` and `-`.
@@ -41,10 +47,13 @@ class Indexes:
             missing: Whether a row that lacks a field of `on` is skipped, or indexed with null.
             on_error: Whether a row that can't be indexed is recorded as a dead letter, halts the index, or is skipped.
                 `None` matches any policy of an existing index, and means `dead-letter` for a new one.
+            progress: A plain function that is called up to ten times per second during the build. Its exception ends
+                the wait. By default, the logger `kvorum` receives a warning with the progress every 10 seconds.
 
         Raises:
             UndeterminedError: The build may have started. Repeating the call is safe.
-            UnavailableError: The index was not ready by the deadline. A started build continues: repeat the call.
+            UnavailableError: The cluster was unreachable or the build kept failing for as long as the deadline, or
+                there was no progress for at least five minutes. A started build continues: repeat the call.
             DuplicateError: Existing rows violate the unique index. Correct them, and repeat the call.
             InvalidError: The definition is invalid, the build has halted at a row, or another version is waiting for
                 `kvorum index swap`.
@@ -60,7 +69,43 @@ class Indexes:
             "missing": missing,
             "on_error": on_error,
         }
-        await finish(self._native.ensure_index(spec))
+        progress = progress or _progress_logger(name)
+        reports, built = self._native.ensure_index(spec)
+        try:
+            while reported := await finish(reports.next(1)):
+                progress(_convert.index_progress(*reported))
+            await finish(built)
+        finally:
+            built.cancel()
+
+    async def names(self) -> list[str]:
+        """Returns the sorted names of all indexes, including deleted ones whose rows are still being removed."""
+        return await finish(self._native.index_names())
+
+    async def status(self, name: str) -> IndexStatus | None:
+        """Returns the progress of each version of an index, or `None` if the index doesn't exist."""
+        found = await finish(self._native.index_status(name))
+        if found is None:
+            return None
+        active, building = (fields and _convert.index_progress(fields) for fields in found[:2])
+        return IndexStatus(name, active, building, found[2])
+
+    async def cancel_build(self, name: str) -> None:
+        """Cancels a rebuild, and keeps the active version. A call of `ensure` that is still waiting starts it again.
+
+        Raises:
+            UndeterminedError: The build may have been cancelled. Check `status`.
+            InvalidError: No version is being built, or it is the first one. `delete` ends a first build.
+        """
+        await finish(self._native.cancel_index_build(name))
+
+    def dead_letters(self, name: str) -> Stream[DeadLetter]:
+        """Returns a stream of the rows that could not be indexed, sorted by key.
+
+        Raises:
+            InvalidError: From the stream, if the index doesn't exist.
+        """
+        return Stream(self._native.dead_letters(name), DeadLetter)
 
     async def delete(self, name: str) -> bool:
         """Deletes an index, and returns whether it existed. The indexed keys remain.
@@ -71,6 +116,18 @@ class Indexes:
         return await finish(self._native.delete_index(name))
 
 
+def _progress_logger(name: str) -> Callable[[IndexProgress], None]:
+    logged_at = time.monotonic()
+
+    def report(progress: IndexProgress) -> None:
+        nonlocal logged_at
+        if time.monotonic() - logged_at >= PROGRESS_LOG_INTERVAL_S:
+            logged_at = time.monotonic()
+            log.warning("waiting for index %s: %d rows read", name, progress.scanned_rows + progress.changed_rows)
+
+    return report
+
+
 class Query:
     """A query of an index, from `Client.query`.
 
@@ -78,11 +135,13 @@ class Query:
     `all`.
     """
 
-    def __init__(self, native: _native.Query) -> None:
-        self._native = native
+    def __init__(self, prepare: Callable[[], _native.Query]) -> None:
+        # Each execution prepares the query again, because the client may have been closed, or the process forked.
+        self._prepare = prepare
+        prepare()
 
     def __aiter__(self) -> Stream[QueryItem]:
-        return Stream(self._native.stream(), _convert.query_item)
+        return Stream(self._prepare().stream(), _convert.query_item)
 
     async def all(self) -> list[QueryItem]:
         """Returns the items of all pages, read at one timestamp. The deadline applies to each page.
@@ -104,5 +163,5 @@ class Query:
             UnavailableError: The index is still being built, or didn't reach `at_least` before the deadline.
             TooOldError: The versions at the token's timestamp have been garbage-collected. Start at the first page.
         """
-        items, *rest = await finish(self._native.page(token))
+        items, *rest = await finish(self._prepare().page(token))
         return QueryPage([_convert.query_item(*item) for item in items], *rest)

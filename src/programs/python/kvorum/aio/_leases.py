@@ -50,7 +50,7 @@ class Leases:
         """Renews a lease three times per time to live. Never returns, so run it in its own thread or task.
 
         Raises:
-            InvalidError: The lease has ended or never existed.
+            InvalidError: The lease has ended or never existed, or the client was closed.
             UnavailableError: The lease could not be renewed in time, and may have expired.
             DeniedError: The lease belongs to another user.
         """

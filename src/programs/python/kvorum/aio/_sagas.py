@@ -1,10 +1,10 @@
 """Sagas and their workers."""
 
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from .. import _convert, _native
+from .._log import log
 from .._types import Saga, Task
 from ..errors import CorruptError, Error, InvalidError, StepFailure
 from ._calls import finish
@@ -15,8 +15,6 @@ ActivityHandler = TypeVar("ActivityHandler", bound=Callable[[Task], Awaitable[ob
 TxnHandler = TypeVar("TxnHandler", bound=Callable[[Task, Txn], Awaitable[object]])
 
 MAX_CONCURRENCY = 1024
-
-log = logging.getLogger("kvorum")
 
 
 class Sagas:
@@ -170,10 +168,10 @@ class SagaWorker:
         return self._decorator(name, is_txn=True)
 
     async def run(self) -> None:
-        """Executes tasks until `stop`, Ctrl-C or a cancellation. Register all handlers before this call.
+        """Executes tasks until `stop`, `Client.close`, Ctrl-C or a cancellation. Register all handlers before this call.
 
         The worker then waits up to `grace_s` seconds for running handlers, and reports the unfinished attempts as
-        failed. Failed polls are retried, even if they are denied.
+        failed. Failed polls are retried. If they are denied, the logger `kvorum` also receives a warning.
 
         Raises:
             InvalidError: The queue's name is invalid.

@@ -4,9 +4,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from .. import _convert, _native
+from .._table import K, Table, V
 from .._types import Committed, Key, Record, Value
 from ._calls import Stream, finish
 from ._driver import invoke
+from ._tables import TableTxn
 
 T = TypeVar("T")
 
@@ -24,6 +26,10 @@ class Txn:
 
     def __init__(self, native: _native.Txn) -> None:
         self._native = native
+
+    def table(self, table: Table[K, V]) -> TableTxn[K, V]:
+        """Returns this transaction's view of a typed table."""
+        return TableTxn(self, table)
 
     async def get(self, key: Key) -> Record | None:
         """Reads a key. If another transaction changes it before this one commits its writes, this one is retried.

@@ -1,0 +1,179 @@
+"""Reads, writes and queries of typed tables."""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Generic
+
+from .. import _convert
+from .._table import K, Table, TableItem, TablePage, TableRecord, V
+from ._calls import Stream
+from ._indexes import Query
+
+if TYPE_CHECKING:
+    from ._client import Client
+    from ._txn import Txn
+
+
+class _TableReader(Generic[K, V]):
+    """The reads that are the same inside and outside a transaction."""
+
+    def __init__(self, source: "Client | Txn", table: Table[K, V]) -> None:
+        if not isinstance(table, Table):
+            raise _convert.wrong_type("a table", "a kvorum.Table", table)
+        self._source, self._table = source, table
+
+    async def get(self, key: K) -> V | None:
+        """Reads a value. Returns `None` if the row doesn't exist."""
+        return self._table._value(await self._source.get(self._table.key(key)))
+
+    async def get_record(self, key: K) -> TableRecord[V] | None:
+        """Like `get`, but also returns the version and the timestamps."""
+        record = await self._source.get(self._table.key(key))
+        return None if record is None else TableRecord(self._table.decode_value(record.key, record.value), record)
+
+    async def get_many(self, keys: Iterable[K]) -> list[V | None]:
+        """Reads up to 10,000 values at one timestamp, and returns them in the order of the keys."""
+        if isinstance(keys, (str, bytes)):
+            raise _convert.wrong_type("keys", "a list of keys", keys)
+        stored = [self._table.key(key) for key in keys]
+        return [self._table._value(record) for record in await self._source.get_many(stored)] if stored else []
+
+    def scan(
+        self,
+        prefix: tuple[object, ...] = (),
+        *,
+        start: K | tuple[object, ...] | None = None,
+        end: K | tuple[object, ...] | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Stream[tuple[K, V]]:
+        """Returns a stream of keys and values, sorted by key and read at one timestamp.
+
+        Args:
+            prefix: The first elements of the keys, such as `("ada",)`. By default, all rows are selected.
+            start: The inclusive lower bound: a key, or its first elements.
+            end: The exclusive upper bound: a key, or its first elements.
+            reverse: Whether to return the largest key first. The bounds keep their meaning.
+            limit: The maximum number of rows, at least 1.
+        """
+        records = self._source.scan(**self._table._range(prefix, start, end), reverse=reverse, limit=limit)
+        return records._map(self._table._row)
+
+
+class TableClient(_TableReader[K, V]):
+    """The calls for one table, from `Client.table`. They have the limits and errors of the calls of `Client`.
+
+    In addition, a key of another type raises `TypeError`, and a value of another type `ValueError`. Reading a row that
+    doesn't match the table's types raises `CorruptError`.
+    """
+
+    _source: "Client"
+
+    async def count(
+        self,
+        prefix: tuple[object, ...] = (),
+        *,
+        start: K | tuple[object, ...] | None = None,
+        end: K | tuple[object, ...] | None = None,
+    ) -> int:
+        """Returns the number of rows that `scan` would return, without fetching them."""
+        return await self._source.count(**self._table._range(prefix, start, end))
+
+    def query(self, index: str, filter: str = "", *parameters: Any, **options: Any) -> "TableQuery[K, V]":
+        """Like `Client.query` with `with_rows=True`, for an index of this table. Its items have typed rows."""
+        return TableQuery(self._source.query(index, filter, *parameters, **options, with_rows=True), self._table)
+
+    async def put(self, key: K, value: V, *, lease: int | None = None) -> int:
+        """Writes a row like `Client.put`, and returns the commit timestamp."""
+        return await self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease)
+
+    async def insert(self, key: K, value: V) -> bool:
+        """Writes a row unless it exists, like `Client.compare_and_swap`. The result is true if it was written."""
+        return await self._source.compare_and_swap(self._table.key(key), None, self._table.encode_value(value))
+
+    async def update(self, key: K, change: Callable[[V | None], V]) -> V:
+        """Runs `TableTxn.update` in its own transaction. `change` may be called several times."""
+        return (await self._source.transact(lambda txn: txn.table(self._table).update(key, change))).value
+
+    async def add(self: "TableClient[K, int]", key: K, delta: int) -> int:
+        """Adds to a value in a table of integers, like `Client.add`."""
+        return await self._source.add(self._table.key(key), delta)
+
+    async def delete(self, key: K) -> bool:
+        """Deletes a row, like `Client.delete`. The result is true if it existed."""
+        return await self._source.delete(self._table.key(key))
+
+    async def delete_prefix(self, prefix: tuple[object, ...]) -> int:
+        """Deletes the rows whose keys begin with these elements, like `Client.delete_prefix`. `()` selects all rows."""
+        return await self._source.delete_prefix(self._table._select(prefix))
+
+
+class TableTxn(_TableReader[K, V]):
+    """A transaction's view of one table, from `Txn.table`. Its calls fail like those of `Txn` and `TableClient`."""
+
+    _source: "Txn"
+
+    async def get_for_update(self, key: K) -> V | None:
+        """Locks a row and reads its value, like `Txn.get_for_update`."""
+        return self._table._value(await self._source.get_for_update(self._table.key(key)))
+
+    def put(self, key: K, value: V, *, lease: int | None = None) -> None:
+        """Writes a row when the transaction commits, like `Txn.put`."""
+        self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease)
+
+    async def insert(self, key: K, value: V) -> bool:
+        """Writes a row unless it exists, and returns whether it was written."""
+        is_new = await self._source.get(self._table.key(key)) is None
+        if is_new:
+            self.put(key, value)
+        return is_new
+
+    async def update(self, key: K, change: Callable[[V | None], V]) -> V:
+        """Locks a row, replaces its value, and returns the new value. The row keeps its lease.
+
+        Args:
+            key: The row's key.
+            change: A plain function that takes the old value, or `None` for a missing row, and returns the new one.
+        """
+        record = await self._source.get_for_update(self._table.key(key))
+        value = change(self._table._value(record))
+        self.put(key, value, lease=record.lease if record else None)
+        return value
+
+    def add(self: "TableTxn[K, int]", key: K, delta: int) -> None:
+        """Adds to a value in a table of integers without reading it, like `Txn.add`."""
+        self._source.add(self._table.key(key), delta)
+
+    def delete(self, key: K) -> None:
+        """Deletes a row when the transaction commits. The row need not exist."""
+        self._source.delete(self._table.key(key))
+
+    async def delete_prefix(self, prefix: tuple[object, ...]) -> int:
+        """Deletes the rows whose keys begin with these elements when the transaction commits. Returns their number.
+
+        Each row counts towards the size of the transaction.
+        """
+        count = 0
+        async for record in self._source.scan(self._table._select(prefix)):
+            self._source.delete(record.key)
+            count += 1
+        return count
+
+
+class TableQuery(Generic[K, V]):
+    """A `Query` with typed rows, from `TableClient.query`. It also raises `CorruptError` for a row of another type."""
+
+    def __init__(self, query: Query, table: Table[K, V]) -> None:
+        self._query, self._table = query, table
+
+    def __aiter__(self) -> Stream[TableItem[K, V]]:
+        return self._query.__aiter__()._map(self._table._item)
+
+    async def all(self) -> list[TableItem[K, V]]:
+        """Returns the items of all pages, like `Query.all`."""
+        return [item async for item in self]
+
+    async def page(self, token: bytes | None = None) -> TablePage[K, V]:
+        """Returns one page, like `Query.page`."""
+        page = await self._query.page(token)
+        items = [self._table._item(item) for item in page.items]
+        return TablePage(items, page.watermark, page.next_token, page.halted, page.dead_letters)
