@@ -144,6 +144,7 @@ impl<'s> CommittedVersions<'s> {
             let expected = match write {
                 TxnWrite::Put { value, .. }
                 | TxnWrite::LeasedPut { value, .. }
+                | TxnWrite::ExpiringPut { value, .. }
                 | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
                 TxnWrite::Delete { .. } => None,
                 TxnWrite::Add { delta, .. } => Some((number(before.as_ref()) + delta).to_string().into()),

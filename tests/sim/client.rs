@@ -7,7 +7,8 @@ use kvorum_two_phase_commit::{
     CallId, LockResolution, LockResolver, TxnAction, TxnCommit, TxnEvent, TxnResult,
 };
 use kvorum_types::{
-    Expect, KeyRange, Lock, Operation, Outcome, Record, Refusal, RequestId, Timestamp, TxnPart, TxnWrite,
+    Expect, Expiry, KeyRange, Lock, Operation, Outcome, Record, Refusal, RequestId, Timestamp, TxnPart,
+    TxnWrite,
 };
 
 use crate::history::{Observation, OperationKind, OperationRecord};
@@ -140,7 +141,7 @@ impl Simulation {
             1 => Operation::Add { key, delta: number },
             2 => Operation::CompareAndSwap { key, expect: Expect::Absent, value: Some(value) },
             3 => Operation::CompareAndSwap { key, expect: Expect::Present, value: Some(value) },
-            _ => Operation::Put { key, value },
+            _ => Operation::Put { key, value, expiry: Expiry::Never },
         };
         let seen_ts = self.oracle.before(self.rng.pick(&[0, 0, 1, 20]));
         let entry = &mut self.history[client.operation];

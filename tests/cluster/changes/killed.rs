@@ -55,6 +55,7 @@ fn changes(event: &Value) -> Changes {
         lease: 0,
         replaced: None,
         original_ts: None,
+        expiry: Default::default(),
     };
     Changes {
         commit_ts: Timestamp(event["commit_ts"].as_u64().expect("a timestamp")),

@@ -293,7 +293,12 @@ pub struct Flood {
 
 fn bystander_put(number: usize) -> PutRequest {
     let header = Some(Header { deadline_ms: 60_000, ..Header::default() });
-    PutRequest { header, key: format!("bystander/{}", number % 100).into(), value: "value".into() }
+    PutRequest {
+        header,
+        key: format!("bystander/{}", number % 100).into(),
+        value: "value".into(),
+        expiry: None,
+    }
 }
 
 /// Sends puts to the nodes in turn. It doesn't use the client library, which would hide a refusal by retrying.

@@ -188,7 +188,9 @@ fn a_template_is_encoded_as_protobuf() {
     let variables = Variables::from([("name".to_owned(), b"n".to_vec())]);
     let template = "then*2{put{key:big/# value:'<3*ab> @'}} then{add{key:$name delta:-2}}";
     let encoded = Scope::new(&variables, 7).message(&descriptor, template);
-    let put = |key: &'static str| step::Step::Put(PutStep { key: key.into(), value: "ababab 00007".into() });
+    let put = |key: &'static str| {
+        step::Step::Put(PutStep { key: key.into(), value: "ababab 00007".into(), expiry: None })
+    };
     let steps = [put("big/00001"), put("big/00002"), step::Step::Add(AddStep { key: "n".into(), delta: -2 })];
     let then = steps.map(|step| Step { step: Some(step) }).into();
     assert_eq!(prost::Message::decode(&encoded[..]), Ok(BatchRequest { then, ..Default::default() }));

@@ -84,7 +84,11 @@ async fn each_way_of_deleting_frees_a_value_at_once() -> Result<()> {
     let commit = v1::CommitRequest {
         start_ts: client.timestamp().await?.0,
         writes: vec![v1::Write {
-            write: Some(v1::write::Write::Put(v1::PutStep { key: "y".into(), value: "1".into() })),
+            write: Some(v1::write::Write::Put(v1::PutStep {
+                key: "y".into(),
+                value: "1".into(),
+                expiry: None,
+            })),
         }],
         delete_ranges: vec![v1::KeyRange { start: "a".into(), end: Some("c".into()) }],
         ..Default::default()

@@ -115,8 +115,11 @@ async fn slow_scans(node: &Process, client: &Client) {
 /// Opens sessions that request much more data than they read: pages of a scan, large values, and batches with
 /// several values.
 async fn slow_sessions(node: &Process, client: &Client) {
-    let page =
-        Request::ScanPage(v1::ScanPageRequest { count_only: false, scan: Some(v1::ScanRequest::default()) });
+    let page = Request::ScanPage(v1::ScanPageRequest {
+        count_only: false,
+        scan: Some(v1::ScanRequest::default()),
+        lock_owner: Default::default(),
+    });
     let value = Request::Get(v1::GetRequest { key: key(7).into(), ..Default::default() });
     let step = v1::Step { step: Some(v1::step::Step::Get(key(7).into())) };
     let batch = Request::Batch(v1::BatchRequest { then: vec![step; 15], ..Default::default() });
@@ -193,6 +196,7 @@ async fn large_writes_wait_at_the_client() {
         step: Some(v1::step::Step::Put(v1::PutStep {
             key: key(n).into(),
             value: vec![n as u8; VALUE_BYTES - 64].into(),
+            expiry: None,
         })),
     };
     // Each batch has 15 MiB, and a condition that isn't met. The node writes the batch to its log, but

@@ -12,7 +12,7 @@ use crate::raw::{self, RawSession, assert_rejected};
 use crate::support::Cluster;
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::Write {
-    v1::Write { write: Some(Write::Put(v1::PutStep { key: key.into(), value: value.into() })) }
+    v1::Write { write: Some(Write::Put(v1::PutStep { key: key.into(), value: value.into(), expiry: None })) }
 }
 
 fn delete(key: impl Into<Bytes>) -> v1::Write {

@@ -31,7 +31,7 @@ fn zeros(length: usize) -> Bytes {
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::PutRequest {
-    v1::PutRequest { header: None, key: key.into(), value: value.into() }
+    v1::PutRequest { header: None, key: key.into(), value: value.into(), expiry: None }
 }
 
 fn get(key: impl Into<Bytes>) -> v1::GetRequest {
@@ -39,7 +39,7 @@ fn get(key: impl Into<Bytes>) -> v1::GetRequest {
 }
 
 fn put_step(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::Step {
-    v1::Step { step: Some(StepKind::Put(v1::PutStep { key: key.into(), value: value.into() })) }
+    v1::Step { step: Some(StepKind::Put(v1::PutStep { key: key.into(), value: value.into(), expiry: None })) }
 }
 
 fn batch(then: Vec<v1::Step>) -> v1::BatchRequest {
@@ -185,7 +185,8 @@ async fn invalid_reads_are_rejected() {
             Err(status) => Err(status),
         };
         assert_rejected(what, reply, Invalid, &words);
-        let page = v1::ScanPageRequest { count_only: false, scan: Some(request) };
+        let page =
+            v1::ScanPageRequest { count_only: false, scan: Some(request), lock_owner: Default::default() };
         session.assert_rejected(what, Request::ScanPage(page), Invalid, &words).await;
     }
     let future = v1::GetRequest { at_ts: FUTURE, ..get("b") };

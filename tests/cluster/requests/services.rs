@@ -47,8 +47,12 @@ async fn any_node_serves_any_key() {
         for key in key_per_shard() {
             let value = format!("from node {at}");
             let header = None;
-            let put =
-                v1::PutRequest { header: header.clone(), key: key.clone(), value: value.clone().into() };
+            let put = v1::PutRequest {
+                header: header.clone(),
+                key: key.clone(),
+                value: value.clone().into(),
+                expiry: None,
+            };
             let written = kv.put(put).await.expect("put").into_inner();
             let got = kv.get(v1::GetRequest { key: key.clone(), ..Default::default() }).await.expect("read");
             let got = got.into_inner();

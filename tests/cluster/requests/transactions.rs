@@ -465,7 +465,11 @@ async fn an_invalid_commit_locks_nothing() {
     client.put("1", "kept").await.expect("written");
     let now = client.timestamp().await.expect("a timestamp").0;
     let put = |key: &'static str| v1::Write {
-        write: Some(v1::write::Write::Put(v1::PutStep { key: key.into(), value: "lost".into() })),
+        write: Some(v1::write::Write::Put(v1::PutStep {
+            key: key.into(),
+            value: "lost".into(),
+            expiry: None,
+        })),
     };
     let good = v1::CommitRequest { start_ts: now, writes: vec![put("1"), put("x")], ..Default::default() };
     let cases = [

@@ -16,6 +16,7 @@ async fn flood(cluster: &SecureCluster, user: &str, count: u64, value_bytes: usi
             header: None,
             key: format!("key/{call}").into(),
             value: vec![0; value_bytes].into(),
+            expiry: None,
         };
         v1::SessionRequest { call, request: Some(v1::session_request::Request::Put(put)) }
     };

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::counter;
 use crate::{
-    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Record, Refusal, Timestamp, limits,
+    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Expiry, Record, Refusal, Timestamp,
+    TxnWrite, limits,
 };
 
 /// Executes a batch. Contains the records of its keys, as changed by the steps that were already executed.
@@ -53,8 +54,8 @@ impl BatchExecutor {
     /// The reason why the step is impossible. The whole batch must then be refused.
     pub fn execute(&mut self, step: &BatchStep) -> Result<BatchResult, Refusal> {
         match step {
-            BatchStep::Put { key, value } => {
-                let (version, create_ts) = self.put(key, value.clone());
+            BatchStep::Put { key, value, expiry } => {
+                let (version, create_ts) = self.put(key, value.clone(), *expiry);
                 Ok(BatchResult::Put { version, create_ts })
             }
             BatchStep::Delete { key } => {
@@ -64,11 +65,12 @@ impl BatchExecutor {
             }
             BatchStep::Add { key, delta } => {
                 let value = counter::sum(key, self.record(key).map(|record| &*record.value), *delta)?;
-                self.put(key, counter::text(value));
+                let expiry = self.record(key).map_or(Expiry::Never, |record| record.expiry);
+                self.put(key, counter::text(value), expiry);
                 Ok(BatchResult::Add { value })
             }
             BatchStep::Get { key } => {
-                let record = self.record(key).map(|record| Record { lease: 0, ..record.clone() });
+                let record = self.record(key).cloned();
                 self.read_bytes += record.as_ref().map_or(0, |record| key.len() + record.value.len());
                 if self.read_bytes > limits::MAX_BATCH_RESULT_BYTES {
                     let (kind, amount) = (BudgetKind::ReturnedBytes, self.read_bytes as u64);
@@ -81,15 +83,16 @@ impl BatchExecutor {
 
     /// Stores a value for a key and returns its version number and creation timestamp. Several values for the
     /// same key result in one version.
-    fn put(&mut self, key: &Bytes, value: Bytes) -> (u64, Timestamp) {
+    fn put(&mut self, key: &Bytes, value: Bytes, expiry: Expiry) -> (u64, Timestamp) {
         let commit_ts = self.commit_ts;
+        let expiry = if commit_ts == PLACEHOLDER_TS { expiry } else { expiry.fixed(commit_ts) };
         let buffered = self.keys.entry(key.clone()).or_default();
         let (version, create_ts) = match &buffered.record {
             Some(record) if record.commit_ts == commit_ts => (record.version, record.create_ts),
             Some(record) => (record.version + 1, record.create_ts),
             None => (1, commit_ts),
         };
-        buffered.record = Some(Record { value, commit_ts, create_ts, version, lease: 0 });
+        buffered.record = Some(Record { value, commit_ts, create_ts, version, lease: 0, expiry });
         buffered.is_written = true;
         (version, create_ts)
     }
@@ -117,8 +120,8 @@ const PLACEHOLDER_TS: Timestamp = Timestamp::MAX;
 pub struct BatchAsTxn {
     /// The result of each step. Call [`set_commit_ts`] after the commit.
     pub results: Vec<BatchResult>,
-    /// The new values, sorted by key. `None` deletes the key.
-    pub writes: Vec<(Bytes, Option<Bytes>)>,
+    /// The puts and deletions, sorted by key.
+    pub writes: Vec<TxnWrite>,
 }
 
 impl BatchAsTxn {
@@ -141,10 +144,11 @@ impl BatchAsTxn {
             results.push(result);
         }
         let changed = executor.written().filter(|(key, record)| record.is_some() || stored(key).is_some());
-        Ok(Self {
-            results,
-            writes: changed.map(|(key, record)| (key, record.map(|record| record.value))).collect(),
-        })
+        let writes = changed.map(|(key, record)| match record {
+            Some(record) => TxnWrite::put(key, record.value, record.expiry),
+            None => TxnWrite::Delete { key },
+        });
+        Ok(Self { results, writes: writes.collect() })
     }
 }
 
@@ -165,7 +169,10 @@ fn continue_from(result: &mut BatchResult, stored: &Record) {
 pub fn set_commit_ts(results: &mut [BatchResult], commit_ts: Timestamp) {
     let timestamps = results.iter_mut().flat_map(|result| match result {
         BatchResult::Put { create_ts, .. } => vec![create_ts],
-        BatchResult::Get { record: Some(record) } => vec![&mut record.create_ts, &mut record.commit_ts],
+        BatchResult::Get { record: Some(record) } => {
+            record.expiry = record.expiry.fixed(commit_ts);
+            vec![&mut record.create_ts, &mut record.commit_ts]
+        }
         BatchResult::Get { record: None } | BatchResult::Delete { .. } | BatchResult::Add { .. } => {
             Vec::new()
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Timestamp, limits};
+use super::{Expiry, Timestamp, limits};
 
 /// The value that a key had before a change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -30,6 +30,8 @@ pub struct ReplacedVersion {
     pub version: u64,
     /// The id of the lease, or 0.
     pub lease: u64,
+    /// When the version expires.
+    pub expiry: Expiry,
 }
 
 /// The change of one key by a transaction.
@@ -47,6 +49,8 @@ pub struct Change {
     pub before: BeforeImage,
     /// The id of the lease with which the key expires, or 0 if there is none.
     pub lease: u64,
+    /// When the version expires.
+    pub expiry: Expiry,
     /// The metadata of the previous version, if previous values were requested and the key existed.
     pub replaced: Option<ReplacedVersion>,
     /// Set if the value was restored or imported: the commit timestamp that reads report, and conditions compare.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Condition, Expect, KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
+    Condition, Expect, Expiry, KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
     TxnPart, TxnWrite,
 };
 use crate::constraint::WriteConstraint;
@@ -14,7 +14,7 @@ use crate::refusal::Refusal;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BatchStep {
     /// Writes a value.
-    Put { key: Bytes, value: Bytes },
+    Put { key: Bytes, value: Bytes, expiry: Expiry },
     /// Deletes a key.
     Delete { key: Bytes },
     /// Adds to a counter.
@@ -46,7 +46,7 @@ impl BatchStep {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Writes a value.
-    Put { key: Bytes, value: Bytes },
+    Put { key: Bytes, value: Bytes, expiry: Expiry },
     /// Deletes a key. It is not an error if the key does not exist.
     Delete { key: Bytes },
     /// Writes or deletes a key if it is in the expected state.
@@ -118,6 +118,9 @@ pub enum Operation {
     DiscardHistory,
     /// Adds a write constraint, or advances its stage.
     SetConstraint(Box<WriteConstraint>),
+    /// Deletes those of the keys that have expired at the command's timestamp, unless a commit has locked them. Only the
+    /// shard's leader sends it.
+    Expire { keys: Vec<Bytes> },
 }
 
 impl Operation {
@@ -135,6 +138,7 @@ impl Operation {
                 .collect(),
             Self::Txn(command) => command.keys(),
             Self::Split { at, .. } => vec![at],
+            Self::Expire { keys } => keys.iter().collect(),
             Self::AdvanceSafePoint { .. }
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
@@ -162,8 +166,8 @@ impl Operation {
         }
     }
 
-    /// Returns the keys that the operation writes if it succeeds. Returns no keys for a batch, because its
-    /// writes depend on its conditions.
+    /// Returns the keys that the operation writes if it succeeds. Returns no keys for a batch or an expiry,
+    /// because their writes depend on the stored rows.
     pub fn written_keys(&self) -> Vec<&Bytes> {
         match self {
             Self::Put { key, .. }
@@ -174,6 +178,7 @@ impl Operation {
                 self.txn_part().map_or_else(Vec::new, |part| part.writes.iter().map(TxnWrite::key).collect())
             }
             Self::Batch { .. }
+            | Self::Expire { .. }
             | Self::AdvanceSafePoint { .. }
             | Self::Split { .. }
             | Self::Freeze { .. }
@@ -219,12 +224,12 @@ impl Operation {
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         let step_bytes = |step: &BatchStep| match step {
-            BatchStep::Put { key, value } => key.len() + value.len(),
+            BatchStep::Put { key, value, .. } => key.len() + value.len(),
             BatchStep::Delete { key } | BatchStep::Get { key } => key.len(),
             BatchStep::Add { key, .. } => key.len() + 8,
         };
         match self {
-            Self::Put { key, value } => key.len() + value.len(),
+            Self::Put { key, value, .. } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
             Self::CompareAndSwap { key, expect, value } => {
                 key.len() + expect.size_bytes() + value.as_ref().map_or(0, Bytes::len)
@@ -240,6 +245,7 @@ impl Operation {
             Self::Freeze { .. } | Self::Unfreeze { .. } => 8,
             Self::Absorb { state } => state.len(),
             Self::DiscardHistory => 0,
+            Self::Expire { keys } => keys.iter().map(Bytes::len).sum(),
             Self::SetConstraint(constraint) => constraint.rule.len() + constraint.range.size_bytes(),
         }
     }
@@ -349,4 +355,6 @@ pub enum Outcome {
         /// Whether the shard has write locks from before the constraint's stage.
         has_earlier_locks: bool,
     },
+    /// The outcome of [`Expire`](Operation::Expire).
+    Expired { deleted_keys: u64 },
 }

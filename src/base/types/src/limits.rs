@@ -38,7 +38,7 @@ pub const MAX_CHANGES_WAIT_MS: u64 = 10_000;
 /// The maximum total size of the before-images that a page of changes contains for one transaction, in bytes.
 pub const MAX_BEFORE_IMAGE_BYTES: usize = MAX_VALUE_BYTES;
 /// An upper bound for the size of an encoded change without its key and values, in bytes.
-pub const CHANGE_OVERHEAD_BYTES: usize = 128;
+pub const CHANGE_OVERHEAD_BYTES: usize = 144;
 /// The maximum size of a page of changes, in bytes: the largest transaction with its before-images.
 pub const MAX_CHANGES_PAGE_BYTES: usize =
     MAX_TXN_BYTES + MAX_BEFORE_IMAGE_BYTES + MAX_TXN_KEYS * CHANGE_OVERHEAD_BYTES + 256 * 1024;
@@ -158,6 +158,10 @@ pub const MAX_SAGA_ATTRIBUTE_BYTES: usize = 256;
 pub const MAX_SAGA_TASKS: usize = 256;
 /// The highest priority of a saga.
 pub const MAX_SAGA_PRIORITY: u32 = 9;
+/// The maximum time to live of a key, in milliseconds: 100 years.
+pub const MAX_TTL_MS: u64 = 3_155_760_000_000;
+/// The latest time at which a key can expire, in milliseconds since 1970 UTC: the end of the year 9999.
+pub const MAX_EXPIRY_UNIX_MS: u64 = 253_402_300_799_999;
 /// The minimum time to live of a lease, in milliseconds.
 pub const MIN_LEASE_TTL_MS: u64 = 1_000;
 /// The maximum time to live of a lease, in milliseconds. This is the same limit as in etcd.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Timestamp;
+use super::{Expiry, Timestamp};
 
 /// A value and the version metadata of its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -17,11 +17,10 @@ pub struct Record {
     pub create_ts: Timestamp,
     /// The version number, counted from 1 since the key was created.
     pub version: u64,
-    /// The id of the lease with which the key expires, or 0 if there is none. Only reads report the lease: in
-    /// the results of batches and of compare-and-swaps, this is always 0.
-    // Records are stored in the outcomes of commands, whose format has no lease.
-    #[serde(skip)]
+    /// The id of the lease with which the key expires, or 0 if there is none.
     pub lease: u64,
+    /// When the key expires. To keep this time, pass it to the next write of the key.
+    pub expiry: Expiry,
 }
 
 /// The metadata that a restored or imported version had originally. Reads keep reporting it, because locks, elections
@@ -49,12 +48,14 @@ pub enum Expect {
     CommitTs(Timestamp),
     /// The key has exactly this value.
     Value(Bytes),
+    /// The key has exactly this value, and has neither a lease nor an expiry.
+    PermanentValue(Bytes),
 }
 
 impl Expect {
     /// Returns the size that counts towards the limits.
     pub(crate) fn size_bytes(&self) -> usize {
-        if let Self::Value(value) = self { value.len() } else { 8 }
+        if let Self::Value(value) | Self::PermanentValue(value) = self { value.len() } else { 8 }
     }
 
     /// Returns whether a key with this record is in the expected state. `None` means that the key does not
@@ -67,6 +68,7 @@ impl Expect {
             (Self::Version(version), Some(record)) => record.version == *version,
             (Self::CommitTs(commit_ts), Some(record)) => record.commit_ts == *commit_ts,
             (Self::Value(value), Some(record)) => record.value == *value,
+            (Self::PermanentValue(value), Some(record)) => record.value == *value && record.is_permanent(),
         }
     }
 }

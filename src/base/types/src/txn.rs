@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExceeded, Condition, KeyRange, Refusal, Timestamp};
+use super::{BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -39,12 +39,34 @@ pub enum TxnWrite {
         value: Bytes,
         /// The id of the lease, or 0.
         lease: u64,
+        expiry: Expiry,
         /// The metadata that reads report.
         origin: Box<super::VersionOrigin>,
     },
+    /// Writes a value that expires.
+    ExpiringPut { key: Bytes, value: Bytes, expiry: Expiry },
 }
 
 impl TxnWrite {
+    /// Returns a `Put` or an `ExpiringPut`.
+    pub fn put(key: Bytes, value: Bytes, expiry: Expiry) -> Self {
+        if expiry == Expiry::Never {
+            Self::Put { key, value }
+        } else {
+            Self::ExpiringPut { key, value, expiry }
+        }
+    }
+
+    /// Returns the expiry that the write specifies. An addition keeps the stored one instead.
+    pub fn expiry(&self) -> Expiry {
+        match self {
+            Self::ExpiringPut { expiry, .. } | Self::RestoredPut { expiry, .. } => *expiry,
+            Self::Put { .. } | Self::Delete { .. } | Self::Add { .. } | Self::LeasedPut { .. } => {
+                Expiry::Never
+            }
+        }
+    }
+
     /// Returns the key that is written.
     pub fn key(&self) -> &Bytes {
         match self {
@@ -52,6 +74,7 @@ impl TxnWrite {
             | Self::Delete { key }
             | Self::Add { key, .. }
             | Self::LeasedPut { key, .. }
+            | Self::ExpiringPut { key, .. }
             | Self::RestoredPut { key, .. } => key,
         }
     }
@@ -59,9 +82,10 @@ impl TxnWrite {
     /// Returns the value that is written, or `None` for a deletion or an addition.
     pub fn value(&self) -> Option<&Bytes> {
         match self {
-            Self::Put { value, .. } | Self::LeasedPut { value, .. } | Self::RestoredPut { value, .. } => {
-                Some(value)
-            }
+            Self::Put { value, .. }
+            | Self::LeasedPut { value, .. }
+            | Self::ExpiringPut { value, .. }
+            | Self::RestoredPut { value, .. } => Some(value),
             Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
@@ -76,7 +100,7 @@ impl TxnWrite {
         match self {
             Self::LeasedPut { lease, .. } => Some(*lease),
             Self::RestoredPut { lease, .. } => (*lease != 0).then_some(*lease),
-            Self::Put { .. } | Self::Delete { .. } | Self::Add { .. } => None,
+            Self::Put { .. } | Self::ExpiringPut { .. } | Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
 

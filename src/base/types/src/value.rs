@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::json::parse_json;
-use super::{Change, Error, LeaseId, Record, Result};
+use super::{Change, Error, Expiry, LeaseId, Record, Result};
 
 const SHOWN_BYTES: usize = 64;
 
@@ -42,6 +42,11 @@ fn invalid_value(value: &[u8], expected: &str, reason: &str) -> Error {
 }
 
 impl Record {
+    /// Returns whether the key has neither a lease nor an expiry.
+    pub fn is_permanent(&self) -> bool {
+        self.lease == 0 && self.expiry == Expiry::Never
+    }
+
     /// Returns the lease with which the key expires.
     pub fn lease_id(&self) -> Option<LeaseId> {
         (self.lease != 0).then_some(LeaseId(self.lease))

@@ -19,7 +19,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::{self, session_request};
 use kvorum_types::codec::keyspace::{strip_user, user_key};
 use kvorum_types::{
-    BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, KeyRange, LeaderHint, Moved, NodeId,
+    BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, Expiry, KeyRange, LeaderHint, Moved, NodeId,
     Operation, Outcome, ReadAt, ReadLevel, Record, ReplicaRole, RequestId, Result, ShardDescriptor,
     Timestamp, limits,
 };
@@ -259,14 +259,21 @@ impl FakeState {
     fn set(&mut self, ts: Timestamp, key: &Bytes, value: Option<Bytes>) -> (u64, Timestamp) {
         let old = self.read(key, Timestamp::MAX);
         let (version, create_ts) = old.map_or((1, ts), |old| (old.version + 1, old.create_ts));
-        let record = value.map(|value| Record { value, commit_ts: ts, create_ts, version, lease: 0 });
+        let record = value.map(|value| Record {
+            value,
+            commit_ts: ts,
+            create_ts,
+            version,
+            lease: 0,
+            expiry: Expiry::Never,
+        });
         self.rows.entry(key.clone()).or_default().push((ts, record));
         (version, create_ts)
     }
 
     fn apply(&mut self, ts: Timestamp, operation: &Operation) -> Outcome {
         match operation {
-            Operation::Put { key, value } => {
+            Operation::Put { key, value, .. } => {
                 let (version, create_ts) = self.set(ts, key, Some(value.clone()));
                 Outcome::Put { commit_ts: ts, version, create_ts }
             }
@@ -299,6 +306,7 @@ impl FakeState {
             Operation::Txn(_)
             | Operation::AdvanceSafePoint { .. }
             | Operation::DiscardHistory
+            | Operation::Expire { .. }
             | Operation::SetConstraint(_)
             | Operation::Split { .. }
             | Operation::Freeze { .. }
@@ -320,7 +328,7 @@ impl FakeState {
 
     fn step(&mut self, ts: Timestamp, step: &BatchStep) -> BatchResult {
         match step {
-            BatchStep::Put { key, value } => {
+            BatchStep::Put { key, value, .. } => {
                 let (version, create_ts) = self.set(ts, key, Some(value.clone()));
                 BatchResult::Put { version, create_ts }
             }
@@ -412,7 +420,9 @@ fn is_met(expect: &Expect, record: Option<&Record>) -> bool {
         Expect::Present => record.is_some(),
         Expect::Version(version) => record.is_some_and(|record| record.version == *version),
         Expect::CommitTs(ts) => record.is_some_and(|record| record.commit_ts == *ts),
-        Expect::Value(value) => record.is_some_and(|record| record.value == *value),
+        Expect::Value(value) | Expect::PermanentValue(value) => {
+            record.is_some_and(|record| record.value == *value)
+        }
     }
 }
 

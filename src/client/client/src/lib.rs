@@ -106,8 +106,8 @@ pub use kvorum_changelog::{Cursor, CursorState};
 pub use kvorum_load_balancer::{HedgeAfter, ReadPolicy};
 pub use kvorum_types::json::{JsonNumber, JsonObject, JsonValue};
 pub use kvorum_types::{
-    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
-    Record, ReplacedVersion, ReplicaRole, Timestamp,
+    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, Expiry, ReadAt, ReadInfo,
+    ReadLevel, Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
 pub use lease::{Lease, Leases};
 pub use listing::Listing;

@@ -1016,14 +1016,36 @@ pub struct Record {
     /// The number of versions since the key was created, starting at 1.
     #[prost(uint64, tag = "4")]
     pub version: u64,
-    /// The id of the lease with which the key expires, or 0. Always 0 in the replies to `Batch` and `CompareAndSwap`.
+    /// The id of the lease with which the key expires, or 0.
     #[prost(uint64, tag = "5")]
     pub lease: u64,
+    /// The time at which the key expires, in milliseconds since 1970 UTC, or 0.
+    #[prost(uint64, tag = "6")]
+    pub expires_unix_ms: u64,
+}
+/// When a key expires, by the cluster's clock. The cluster then deletes the key, usually within two seconds. Until then,
+/// reads still return it. An addition keeps a key's expiry, and any other write replaces it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Expiry {
+    #[prost(oneof = "expiry::Expiry", tags = "1, 2")]
+    pub expiry: ::core::option::Option<expiry::Expiry>,
+}
+/// Nested message and enum types in `Expiry`.
+pub mod expiry {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Expiry {
+        /// The time to live after the commit, from 1 ms to 100 years.
+        #[prost(uint64, tag = "1")]
+        TtlMs(u64),
+        /// A time in milliseconds since 1970 UTC, from 2025 to the year 9999. It may be in the past.
+        #[prost(uint64, tag = "2")]
+        UnixMs(u64),
+    }
 }
 /// An expectation about the current value of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Expect {
-    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5, 6")]
     pub expect: ::core::option::Option<expect::Expect>,
 }
 /// Nested message and enum types in `Expect`.
@@ -1045,6 +1067,9 @@ pub mod expect {
         /// The value equals these bytes.
         #[prost(bytes, tag = "5")]
         Value(::prost::bytes::Bytes),
+        /// The value equals these bytes, and the key has neither a lease nor an expiry.
+        #[prost(bytes, tag = "6")]
+        PermanentValue(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1057,6 +1082,9 @@ pub struct PutRequest {
     /// At most 2 MiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
+    /// If unset, the key does not expire.
+    #[prost(message, optional, tag = "4")]
+    pub expiry: ::core::option::Option<Expiry>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutReply {
@@ -1364,6 +1392,9 @@ pub struct PutStep {
     /// At most 2 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
+    /// If unset, the key does not expire.
+    #[prost(message, optional, tag = "3")]
+    pub expiry: ::core::option::Option<Expiry>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddStep {
@@ -1499,6 +1530,11 @@ pub struct ScanPageRequest {
     /// Whether to return the number of keys instead of the rows. The scan must not have `reverse` or a limit.
     #[prost(bool, tag = "2")]
     pub count_only: bool,
+    /// If not empty, skips the keys that others have locked, and locks the returned keys for this owner, as in a
+    /// `LockRequest`. Only the shard's leader serves such a request. The scan must have `keys_only`, and `limit_rows` of at
+    /// most 256. Read the keys afterwards at a new timestamp, because their previous owners may have just changed them.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub lock_owner: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanPageReply {
@@ -1733,7 +1769,7 @@ pub mod lock_reply {
         /// `record` is the state of the key at `at_ts`.
         Granted = 1,
         /// `record` has only the value that the previous owner is committing. That commit can fail: put the value
-        /// into `conditions`, or ask again without `allow_provisional`.
+        /// into `conditions` as `permanent_value`, or ask again without `allow_provisional`.
         Provisional = 2,
         /// Send the request again. The owner keeps its place in the queue.
         Waiting = 3,
@@ -1821,6 +1857,9 @@ pub struct Change {
     /// Otherwise 0.
     #[prost(uint64, tag = "8")]
     pub original_ts: u64,
+    /// The time at which the key expires, in milliseconds since 1970 UTC, or 0.
+    #[prost(uint64, tag = "9")]
+    pub expires_unix_ms: u64,
 }
 /// The changes of one transaction to the subscribed keys, in key order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2598,6 +2637,9 @@ pub struct BackupRow {
     pub create_ts: u64,
     #[prost(uint64, tag = "7")]
     pub version: u64,
+    /// The time at which the key expires, in milliseconds since 1970 UTC, or 0.
+    #[prost(uint64, tag = "8")]
+    pub expires_unix_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RestoreWrite {

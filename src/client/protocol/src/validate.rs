@@ -292,7 +292,9 @@ pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
 pub fn expect_bytes(of: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
     use v1::expect::Expect;
     match expect.and_then(|expect| expect.expect.as_ref()) {
-        Some(Expect::Value(expected)) => value(of, expected).map(|()| expected.len()),
+        Some(Expect::Value(expected) | Expect::PermanentValue(expected)) => {
+            value(of, expected).map(|()| expected.len())
+        }
         Some(Expect::CommitTs(ts)) => timestamp("expect.commit_ts", *ts).map(|_| 8),
         Some(Expect::Absent(true) | Expect::Present(true) | Expect::Version(_)) => Ok(8),
         Some(Expect::Absent(false) | Expect::Present(false)) => Err(Error::invalid(format!(

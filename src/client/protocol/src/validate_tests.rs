@@ -16,7 +16,11 @@ fn expect(expect: v1::expect::Expect) -> Option<v1::Expect> {
 }
 
 fn put(key: &str, bytes: usize) -> v1::Step {
-    let put = v1::PutStep { key: Bytes::copy_from_slice(key.as_bytes()), value: vec![0; bytes].into() };
+    let put = v1::PutStep {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: vec![0; bytes].into(),
+        expiry: None,
+    };
     v1::Step { step: Some(v1::step::Step::Put(put)) }
 }
 
@@ -143,7 +147,8 @@ fn transactions_have_a_start_and_writes() {
     assert_invalid(commit(&beyond), &["start_ts", "9007199254740992"]);
     assert_invalid(commit(&txn(vec![v1::Write { write: None }])), &["empty", "put, delete, add"]);
     assert_invalid(commit(&txn(vec![delete("")])), &["empty"]);
-    let large = v1::PutStep { key: "k".into(), value: vec![0; limits::MAX_VALUE_BYTES + 1].into() };
+    let large =
+        v1::PutStep { key: "k".into(), value: vec![0; limits::MAX_VALUE_BYTES + 1].into(), expiry: None };
     assert_invalid(commit(&txn(vec![write(v1::write::Write::Put(large))])), &["2097153"]);
 }
 
@@ -176,7 +181,7 @@ fn transactions_have_limits() {
     let puts = |count: usize| {
         let put = |key| {
             let value = vec![0; limits::MAX_VALUE_BYTES - 5].into();
-            write(v1::write::Write::Put(v1::PutStep { key, value }))
+            write(v1::write::Write::Put(v1::PutStep { key, value, expiry: None }))
         };
         txn(many(count).into_iter().map(put).collect())
     };

@@ -15,7 +15,8 @@ use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Error, ErrorKind, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp, limits,
+    Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp,
+    limits,
 };
 
 /// The time during which this node keeps the leases. It ends with the leader term.
@@ -65,7 +66,11 @@ impl LeaseFeature {
             return Ok(term);
         }
         let (leadership, epoch) = (self.system()?.leader_token()?, rand::random::<u128>());
-        let put = Operation::Put { key: keyspace::LESSOR_EPOCH.into(), value: codec::encode(&epoch).into() };
+        let put = Operation::Put {
+            key: keyspace::LESSOR_EPOCH.into(),
+            value: codec::encode(&epoch).into(),
+            expiry: Expiry::Never,
+        };
         let id = RequestId { seen_ts: self.node.rows.now().await?, unique: epoch };
         match self.system()?.execute(id, &put, deadline).await {
             Ok(Outcome::Put { .. }) => {}

@@ -118,9 +118,11 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
     for (key, record) in executor.written() {
         let previous = stored.remove(&key).flatten();
         let version = match record {
-            Some(Record { value, commit_ts, create_ts, version: number, .. }) => {
-                Version { create_ts, number, ..Version::put(None, commit_ts, context.id, value) }
-            }
+            Some(Record { value, commit_ts, create_ts, version: number, expiry, .. }) => Version {
+                create_ts,
+                number,
+                ..Version::put(None, commit_ts, context.id, value).with_expiry(expiry)
+            },
             None if previous.as_ref().is_some_and(|row| row.version.value.is_some()) => {
                 Version::tombstone(context.timestamp, context.id)
             }

@@ -24,8 +24,8 @@ use kvorum_storage::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, KeyRange, Lock, Record, ReplacedVersion, Result, ShardId,
-    Timestamp, limits,
+    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, Record, ReplacedVersion, Result,
+    ShardId, Timestamp, limits,
 };
 
 /// The maximum size of a changelog row without the changed key.
@@ -312,6 +312,7 @@ fn change_without_values((key, _): &LoggedKey) -> Change {
         lease: 0,
         replaced: None,
         original_ts: None,
+        expiry: Expiry::Never,
     }
 }
 
@@ -330,6 +331,7 @@ fn set_value(
     };
     let version = row.load(view, &change.key)?;
     change.original_ts = version.original_ts;
+    change.expiry = version.expiry();
     change.lease = version.lease.unwrap_or_default();
     (change.value, change.create_ts, change.version) = (version.value, version.create_ts, version.number);
     Ok(())
@@ -347,9 +349,10 @@ fn add_before_images(
     for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
         let superseded = mvcc::superseded_at(view, *shard, key, transaction.commit_ts)?;
         let record = superseded.as_ref().and_then(VersionRow::record_without_value);
-        change.replaced = record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, .. }| {
-            ReplacedVersion { commit_ts, create_ts, version, lease }
-        });
+        change.replaced =
+            record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, expiry, .. }| {
+                ReplacedVersion { commit_ts, create_ts, version, lease, expiry }
+            });
         change.before = match superseded {
             None => BeforeImage::Absent,
             Some(row) if size_bytes + row.value_bytes() > max_bytes => BeforeImage::TooLarge,

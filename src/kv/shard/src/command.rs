@@ -7,7 +7,7 @@ use super::context::CommandContext;
 use super::participant::{commit, decide, lock, prepare, resolve, rollback_marker};
 use super::range_validation::RangeValidation;
 use super::ranges::{merge, split};
-use super::{batch, counter, gc, single};
+use super::{batch, counter, expiry, gc, single};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Decision, KeyRange, Operation, Outcome, Refusal, RequestId, Result, Timestamp, TxnCommand,
@@ -42,7 +42,7 @@ pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operatio
         return Ok(Outcome::Refused(refusal));
     }
     match operation {
-        Operation::Put { key, value } => single::put(context, key, value),
+        Operation::Put { key, value, expiry } => single::put(context, key, value, *expiry),
         Operation::Delete { key } => single::delete(context, key),
         Operation::CompareAndSwap { key, expect, value } => {
             single::compare_and_swap(context, key, expect, value.as_ref())
@@ -51,6 +51,7 @@ pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operatio
         Operation::Batch { conditions, then, otherwise } => {
             batch::run(context, batch::BatchBody { conditions, then, otherwise })
         }
+        Operation::Expire { keys } => expiry::delete_expired(context, keys),
         Operation::Txn(command) => run_txn(context, command),
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
         Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } => {

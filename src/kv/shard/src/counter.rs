@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::context::CommandContext;
-use super::outcome;
 use super::single::{self, KeyCheck};
+use super::{expiry, outcome};
 use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::counter::{parse, sum, text};
 use kvorum_types::{Outcome, Refusal, Result};
@@ -34,8 +34,9 @@ pub(super) fn add(context: &mut CommandContext<'_, '_>, key: &Bytes, delta: i64)
         KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
+    let expiry = expiry::of_row(current.as_ref());
     match stored_sum(key, current.as_ref(), delta) {
-        Ok(value) => Ok(match single::write(context, key, current, Some(&text(value)))? {
+        Ok(value) => Ok(match single::write(context, key, current, Some(&text(value)), expiry)? {
             Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
             refused => refused,
         }),

@@ -16,7 +16,7 @@
 //! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
 //! | `budget`, `range_validation` | limits for the work of a command, and how commands stay within them |
 //! | `command`, `context` | the checks and the dispatch of a command, and the state that it sees |
-//! | `single`, `counter`, `batch` | commands without a transaction |
+//! | `single`, `counter`, `batch`, `expiry` | commands without a transaction |
 //! | `participant/` | the commands of the commit protocol, locks, transaction records and validation |
 //! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |
 //! | `constraints` | ranges whose new values a feature must check |
@@ -38,6 +38,7 @@ mod context;
 mod count;
 mod counter;
 mod evaluate;
+mod expiry;
 mod garbage;
 mod gc;
 mod outcome;

@@ -8,7 +8,7 @@ use super::participant::lock::{self, Access};
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{BudgetKind, Expect, Outcome, Record, Refusal, Result, Timestamp};
+use kvorum_types::{BudgetKind, Expect, Expiry, Outcome, Refusal, Result, Timestamp};
 
 /// The result of checking a key before a single-key command writes it.
 pub(super) enum KeyCheck {
@@ -36,7 +36,12 @@ pub(super) fn check_key(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<
     })
 }
 
-pub(super) fn put(context: &mut CommandContext<'_, '_>, key: &Bytes, value: &Bytes) -> Result<Outcome> {
+pub(super) fn put(
+    context: &mut CommandContext<'_, '_>,
+    key: &Bytes,
+    value: &Bytes,
+    expiry: Expiry,
+) -> Result<Outcome> {
     let current = context.current(key)?;
     // A put records its outcome only at a constrained key. Otherwise, an earlier attempt is found by its version.
     if context.state.constraints.has_covered(key)
@@ -49,7 +54,7 @@ pub(super) fn put(context: &mut CommandContext<'_, '_>, key: &Bytes, value: &Byt
     }
     match lock::find_conflict(context, Access::Write(key))? {
         Some(lock) => Ok(Outcome::Refused(Refusal::Locked(lock))),
-        None => write(context, key, current, Some(value)),
+        None => write(context, key, current, Some(value), expiry),
     }
 }
 
@@ -59,7 +64,7 @@ pub(super) fn delete(context: &mut CommandContext<'_, '_>, key: &Bytes) -> Resul
     match check_key(context, key)? {
         KeyCheck::Duplicate(first) => Ok(outcome::of_version(&first.version)),
         KeyCheck::Answered(outcome) => Ok(outcome),
-        KeyCheck::Ready(current) => write(context, key, current, None),
+        KeyCheck::Ready(current) => write(context, key, current, None, Expiry::Never),
     }
 }
 
@@ -93,7 +98,7 @@ pub(super) fn compare_and_swap(
         }
         return Ok(outcome::record(context, key, not_matched));
     }
-    write(context, key, current, value)
+    write(context, key, current, value, Expiry::Never)
 }
 
 /// Returns whether the version `row` of a key is in the expected state. Reads a large value only if it has the
@@ -105,8 +110,8 @@ pub(super) fn matches(
     expect: &Expect,
 ) -> Result<bool> {
     Ok(match (expect, row) {
-        (Expect::Value(value), Some(row)) => {
-            row.value_bytes() == value.len() && row.load(view, key)?.value.as_ref() == Some(value)
+        (Expect::Value(value) | Expect::PermanentValue(value), Some(row)) => {
+            row.value_bytes() == value.len() && expect.matches(row.load(view, key)?.into_record().as_ref())
         }
         _ => expect.matches(row.and_then(VersionRow::record_without_value).as_ref()),
     })
@@ -121,7 +126,7 @@ fn not_matched(
 ) -> Result<Outcome> {
     let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
     context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
-    let current = row.load(context.view(), key)?.into_record().map(|record| Record { lease: 0, ..record });
+    let current = row.load(context.view(), key)?.into_record();
     Ok(Outcome::NotMatched { commit_ts, current })
 }
 
@@ -130,13 +135,16 @@ pub(super) fn write(
     key: &Bytes,
     current: Option<VersionRow>,
     value: Option<&Bytes>,
+    expiry: Expiry,
 ) -> Result<Outcome> {
     let version = match value {
         Some(_) if context.state.constraints.covers(key) => {
             let constrained = Refusal::Constrained { at: context.timestamp, succeeded: true };
             return Ok(outcome::record(context, key, Outcome::Refused(constrained)));
         }
-        Some(value) => Version::put(current.as_ref(), context.timestamp, context.id, value.clone()),
+        Some(value) => {
+            Version::put(current.as_ref(), context.timestamp, context.id, value.clone()).with_expiry(expiry)
+        }
         None if current.as_ref().is_some_and(|row| row.version.value.is_some()) => {
             Version::tombstone(context.timestamp, context.id)
         }

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::leadership_transfer;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim;
-use crate::maintenance::gc;
+use crate::maintenance::{expiry, gc};
 use crate::membership::{own_record, rebuild};
 use crate::placement::{Placement, redundancy};
 use crate::replica_manager::ReplicaManager;
@@ -153,6 +153,7 @@ impl RunningMember {
         if !config.in_memory {
             self.spawn(self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog)));
         }
+        self.spawn(expiry::run(member.clone()));
         self.spawn(disk_reclaim::run(member.clone(), self.compactor.clone()));
         task::spawn(gc::run(member.clone(), self.compactor.clone(), config.changelog, stopping.clone()));
         self.spawn(stall_detector::run(self.member.health.clone()));

@@ -301,7 +301,7 @@ mod tests {
     }
 
     fn put(key: &'static str) -> Operation {
-        Operation::Put { key: key.into(), value: "v".into() }
+        Operation::Put { key: key.into(), value: "v".into(), expiry: Default::default() }
     }
 
     fn prepare(key: &'static str) -> Operation {

@@ -18,8 +18,8 @@ use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    ClusterId, ClusterVersion, Epoch, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,
-    ShardDescriptor, ShardId, StoreId, Timestamp,
+    ClusterId, ClusterVersion, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId,
+    Result, ShardDescriptor, ShardId, StoreId, Timestamp,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -66,7 +66,11 @@ impl SingleReplica {
     /// Writes a user key, and returns the commit timestamp.
     pub async fn put(&self, key: &str) -> Timestamp {
         let id = RequestId { seen_ts: self.timestamp().await, unique: rand::random() };
-        let put = Operation::Put { key: keyspace::user_key(key.as_bytes()), value: Bytes::from_static(b"1") };
+        let put = Operation::Put {
+            key: keyspace::user_key(key.as_bytes()),
+            value: Bytes::from_static(b"1"),
+            expiry: Expiry::Never,
+        };
         let outcome = self.replica.execute(id, &put, Instant::now() + Duration::from_secs(60)).await;
         match outcome.expect("an outcome") {
             Outcome::Put { commit_ts, .. } => commit_ts,

@@ -7,6 +7,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod engine;
+pub mod expiry_queue;
 mod varint;
 
 pub mod changelog_row;

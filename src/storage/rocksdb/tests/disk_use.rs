@@ -5,7 +5,9 @@ use kvorum_shard::{self as shard, CommandResult, Evaluator, ShardCommand, ShardS
 use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
-use kvorum_types::{Direction, Epoch, KeyRange, Operation, RequestId, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{
+    Direction, Epoch, Expiry, KeyRange, Operation, RequestId, ShardDescriptor, ShardId, Timestamp,
+};
 
 const KEYS: u64 = 20;
 const OVERWRITES: u64 = 400;
@@ -39,7 +41,11 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
         let mut operations: Vec<Operation> = Vec::new();
         for number in 0..OVERWRITES {
             let key = Bytes::from(format!("key {}", number % KEYS));
-            operations.push(Operation::Put { key, value: noise(round * OVERWRITES + number) });
+            operations.push(Operation::Put {
+                key,
+                value: noise(round * OVERWRITES + number),
+                expiry: Expiry::Never,
+            });
             operations.push(Operation::Delete { key: Bytes::from(format!("absent {}", number % KEYS)) });
         }
         if collect {

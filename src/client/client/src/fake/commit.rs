@@ -71,6 +71,7 @@ impl FakeState {
         match write {
             TxnWrite::Put { key, value }
             | TxnWrite::LeasedPut { key, value, .. }
+            | TxnWrite::ExpiringPut { key, value, .. }
             | TxnWrite::RestoredPut { key, value, .. } => {
                 self.set(ts, key, Some(value.clone()));
             }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{BatchResult, Error, Expect, Record, Result, Timestamp};
+use kvorum_types::{BatchResult, Error, Expect, Expiry, Record, Result, Timestamp};
 
 /// A conditional batch of operations, executed atomically at one commit timestamp by
 /// [`Client::batch`](crate::Client::batch).
@@ -51,8 +51,18 @@ impl Batch {
     }
 
     /// Adds a step that writes a value if all conditions are met.
-    pub fn then_put(mut self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.request.then.push(put(key, value));
+    pub fn then_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.then_put_with_expiry(key, value, Expiry::Never)
+    }
+
+    /// Like [`then_put`](Self::then_put), for a value with a time to live or another [`Expiry`].
+    pub fn then_put_with_expiry(
+        mut self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) -> Self {
+        self.request.then.push(put(key, value, expiry.into()));
         self
     }
 
@@ -75,8 +85,18 @@ impl Batch {
     }
 
     /// Adds a step that writes a value if any condition is not met.
-    pub fn otherwise_put(mut self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.request.otherwise.push(put(key, value));
+    pub fn otherwise_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.otherwise_put_with_expiry(key, value, Expiry::Never)
+    }
+
+    /// Like [`otherwise_put`](Self::otherwise_put), for a value with a time to live or another [`Expiry`].
+    pub fn otherwise_put_with_expiry(
+        mut self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) -> Self {
+        self.request.otherwise.push(put(key, value, expiry.into()));
         self
     }
 
@@ -107,8 +127,9 @@ fn step(step: v1::step::Step) -> v1::Step {
     v1::Step { step: Some(step) }
 }
 
-fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> v1::Step {
-    step(v1::step::Step::Put(v1::PutStep { key: bytes(key), value: value.into() }))
+fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>, expiry: Expiry) -> v1::Step {
+    let expiry = convert::expiry_to_proto(expiry);
+    step(v1::step::Step::Put(v1::PutStep { key: bytes(key), value: value.into(), expiry }))
 }
 
 fn add(key: impl AsRef<[u8]>, delta: i64) -> v1::Step {

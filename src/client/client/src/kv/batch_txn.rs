@@ -48,10 +48,11 @@ async fn execute(
     read(txn, needed.into_iter(), &mut records).await?;
     let BatchAsTxn { results, writes } =
         BatchAsTxn::new(&records, steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
-    for (key, value) in writes {
-        match value {
-            Some(value) => txn.put(to_user(&key)?, value)?,
-            None => txn.delete(to_user(&key)?)?,
+    for write in writes {
+        let key = to_user(write.key())?;
+        match write.value() {
+            Some(value) => txn.put_with_expiry(key, value.clone(), write.expiry())?,
+            None => txn.delete(key)?,
         }
     }
     Ok((succeeded, if omits_results { Vec::new() } else { results }))

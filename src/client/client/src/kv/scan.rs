@@ -164,6 +164,8 @@ struct ScanCursor {
     reverse: bool,
     keys_only: bool,
     count_only: bool,
+    /// Empty unless the scan locks its keys.
+    lock_owner: Bytes,
     limits: RowBudget,
     at: ReadAt,
     /// The node that served the previous page. This node can serve the next page at the same timestamp
@@ -225,6 +227,30 @@ impl Client {
         Ok(count)
     }
 
+    /// Locks up to `max_keys` keys in the first part of a range, and skips those that others have locked. Returns the
+    /// keys, and the rest of the range.
+    pub(crate) async fn lock_page(
+        &self,
+        range: KeyRange,
+        reverse: bool,
+        max_keys: usize,
+        owner: u128,
+    ) -> Result<(Vec<Bytes>, Option<KeyRange>)> {
+        let cursor = Box::new(ScanCursor {
+            client: self.clone(),
+            range,
+            reverse,
+            keys_only: true,
+            count_only: false,
+            lock_owner: Bytes::copy_from_slice(&owner.to_be_bytes()),
+            limits: RowBudget::new(&ScanOptions::all().limit_rows(max_keys as u64)),
+            at: ReadAt::Latest,
+            by: None,
+        });
+        let page = Box::pin(cursor.page()).await?;
+        Ok((page.rows.into_iter().map(|row| row.key).collect(), page.left.map(|left| left.range)))
+    }
+
     /// Starts a scan at any read level. Ignores `options.at`.
     pub(crate) fn scan_as_of(&self, options: ScanOptions, at: ReadAt) -> Scan {
         let range = match checked_level(at).and_then(|_| options.key_range()) {
@@ -237,6 +263,7 @@ impl Client {
             reverse: options.reverse,
             keys_only: options.keys_only,
             count_only: false,
+            lock_owner: Bytes::new(),
             limits: RowBudget::new(&options),
             at,
             by: None,
@@ -285,7 +312,8 @@ impl Scan {
         self.read_info = page.read_info;
         self.rows.extend(page.rows);
         self.more = page.limited;
-        self.stage = page.left.map_or(ScanStage::Done(None), |left| ScanStage::Fetching(left.fetch()));
+        let left = page.left.filter(|_| !page.limited);
+        self.stage = left.map_or(ScanStage::Done(None), |left| ScanStage::Fetching(left.fetch()));
     }
 }
 
@@ -338,7 +366,11 @@ impl ScanCursor {
                 at_ts,
                 max_staleness_ms,
             };
-            Ok(Request::ScanPage(v1::ScanPageRequest { scan: Some(scan), count_only: self.count_only }))
+            Ok(Request::ScanPage(v1::ScanPageRequest {
+                scan: Some(scan),
+                count_only: self.count_only,
+                lock_owner: self.lock_owner.clone(),
+            }))
         };
         let destination = if self.reverse {
             Destination::Below(self.range.end.as_deref())
@@ -346,7 +378,11 @@ impl ScanCursor {
             Destination::Key(&self.range.start)
         };
         let (connection, is_latest) = (&self.client.connection, self.at == ReadAt::Latest);
-        let mode = SendMode::ReplicaRead(ReadRouting { prefer: self.by, is_latest, ..connection.routing() });
+        let mode = if self.lock_owner.is_empty() {
+            SendMode::ReplicaRead(ReadRouting { prefer: self.by, is_latest, ..connection.routing() })
+        } else {
+            SendMode::LeaderRead
+        };
         let reply = expect_reply!(connection.send_with(mode, destination, &build).await?, Reply::ScanPage)?;
         let clip = clip.into_inner();
         let at_ts = Timestamp(reply.at_ts);
@@ -359,7 +395,7 @@ impl ScanCursor {
         let (rows, mut limited) = self.apply_limits(reply.rows)?;
         let done = !self.advance(clip, reply.next)?;
         limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
-        let left = (!done && !limited).then_some(self);
+        let left = (!done).then_some(self);
         Ok(FetchedPage { rows, count: reply.count, at_ts, read_info, left, limited })
     }
 

@@ -9,7 +9,7 @@ use kvorum_protocol::{convert, v1, validate};
 use kvorum_routing::calls::forward::batch_keys;
 use kvorum_routing::request::{BuildRequest, SendMode, unexpected_reply};
 use kvorum_routing::router::{Destination, RequestTarget};
-use kvorum_types::{Error, ErrorKind, Expect, Outcome, Record, Result, ShardId, Timestamp};
+use kvorum_types::{Error, ErrorKind, Expect, Expiry, Outcome, Record, Result, ShardId, Timestamp};
 
 /// The result of [`Client::put`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,10 +78,31 @@ impl Client {
     /// - `Undetermined` if the value may or may not have been written.
     /// - `Invalid` if the key is empty, or if the key or the value is too long.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<PutResult> {
+        self.put_with_expiry(key, value, Expiry::Never).await
+    }
+
+    /// Writes a value that expires. `expiry` is a time to live, or an [`Expiry`] such as that of a [`Record`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// client.put_with_expiry("session/7", "ada", std::time::Duration::from_secs(1800)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). Also `Invalid` if the expiry is outside the limits that [`Expiry`] describes.
+    pub async fn put_with_expiry(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) -> Result<PutResult> {
+        let expiry = convert::expiry_to_proto(convert::checked_expiry(expiry.into())?);
         let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
         validate::entry(&key, &value)?;
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone() }))
+            Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone(), expiry }))
         };
         match self.send_command(&key, &build).await? {
             Outcome::Put { commit_ts, version, create_ts } => Ok(PutResult { commit_ts, version, create_ts }),

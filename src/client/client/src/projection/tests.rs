@@ -12,7 +12,7 @@ use super::*;
 use crate::fake::{CLUSTER, FakeCluster, FakeState, NodeFault};
 use crate::{Delivery, Since};
 use kvorum_changelog::{Cursor, CursorState};
-use kvorum_types::{BeforeImage, Change, Changes, KeyRange, NodeId};
+use kvorum_types::{BeforeImage, Change, Changes, Expiry, KeyRange, NodeId};
 
 const SHORT: Duration = Duration::from_millis(400);
 
@@ -102,6 +102,7 @@ fn wrote(ts: u64, value: i64) -> Delivery {
         lease: 0,
         replaced: None,
         original_ts: None,
+        expiry: Expiry::Never,
     };
     queued_event(ts, ChangeEvent::Changes(Changes { commit_ts: Timestamp(ts), changes: vec![change] }))
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::SinkInfo;
 use super::checkpoint::Checkpoint;
 use super::dead_letters::DeadLetters;
-use super::SinkInfo;
 use crate::{ChangeEvent, Client, CursorState, Delivery, Row};
 use kvorum_protocol::convert;
 use kvorum_types::{BeforeImage, Change, Error, ErrorKind, KeyRange, Result, Timestamp};
@@ -56,7 +56,12 @@ pub(super) enum Reader {
     #[default]
     Start,
     /// In a transaction that is read in parts. One change is held back until it is known whether it is the last one.
-    Parts { ts: Timestamp, unread: Vec<KeyRange>, held: Option<Box<Change>>, index: u64 },
+    Parts {
+        ts: Timestamp,
+        unread: Vec<KeyRange>,
+        held: Option<Box<Change>>,
+        index: u64,
+    },
     End,
 }
 
@@ -100,7 +105,8 @@ impl SinkBatch<'_> {
         let mut events = Vec::with_capacity(self.deliveries.len());
         let mut index = self.next.rows - count_rows(self.deliveries);
         for delivery in self.deliveries {
-            let (CursorState::Scanning { at: ts, .. } | CursorState::Streaming { after: ts }) = delivery.position;
+            let (CursorState::Scanning { at: ts, .. } | CursorState::Streaming { after: ts }) =
+                delivery.position;
             match &delivery.event {
                 ChangeEvent::Row(row) => {
                     let (change, sink) = (row_change(row), Arc::clone(sink));
@@ -216,6 +222,7 @@ fn row_change(row: &Row) -> Change {
         version: row.record.version,
         before: BeforeImage::NotRequested,
         lease: row.record.lease,
+        expiry: row.record.expiry,
         replaced: None,
         original_ts: Some(row.record.commit_ts),
     }

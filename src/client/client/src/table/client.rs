@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
-use crate::{CasResult, Client, DeleteResult, Expect, LeaseId, PutResult, ScanOptions};
+use crate::{Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions};
 use kvorum_types::tuple::{AsKey, TupleKey};
 use kvorum_types::{Record, Result, Timestamp};
 
@@ -37,12 +37,23 @@ pub struct TypedRecord<V> {
     pub create_ts: Timestamp,
     /// The number of this version. It is 1 when the key is created, and increases with each write.
     pub version: u64,
+    /// The lease with which the row expires.
+    pub lease: Option<LeaseId>,
+    /// When the row expires.
+    pub expiry: Expiry,
 }
 
 impl<V: DeserializeOwned> TypedRecord<V> {
     pub(super) fn decode(key: &[u8], record: &Record) -> Result<Self> {
-        let Record { commit_ts, create_ts, version, .. } = *record;
-        Ok(Self { value: decode(key, record)?, commit_ts, create_ts, version })
+        let Record { commit_ts, create_ts, version, expiry, .. } = *record;
+        Ok(Self {
+            value: decode(key, record)?,
+            commit_ts,
+            create_ts,
+            version,
+            lease: record.lease_id(),
+            expiry,
+        })
     }
 }
 
@@ -89,6 +100,17 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         self.client.put(&key, encode(&key, value)?).await
     }
 
+    /// Writes a row that expires, like [`Client::put_with_expiry`].
+    pub async fn put_with_expiry(
+        &self,
+        key: impl AsKey<K>,
+        value: &V,
+        expiry: impl Into<Expiry>,
+    ) -> Result<PutResult> {
+        let key = self.table.key(key);
+        self.client.put_with_expiry(&key, encode(&key, value)?, expiry).await
+    }
+
     /// Writes a row that is deleted when the lease ends, like [`Client::put_with_lease`].
     pub async fn put_with_lease(&self, key: impl AsKey<K>, value: &V, lease: LeaseId) -> Result<Timestamp> {
         let key = self.table.key(key);
@@ -109,19 +131,19 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     /// Reads a value, changes it, and writes it back with a compare-and-swap. If another client has changed
     /// the row in the meantime, tries again, until the client's deadline. Returns the new value.
     ///
-    /// `change` receives `None` if the row does not exist. It may be called several times.
+    /// `change` receives `None` if the row does not exist. It may be called several times. The row keeps its lease or its
+    /// expiry.
     pub async fn update(&self, key: impl AsKey<K>, mut change: impl FnMut(Option<V>) -> V) -> Result<V> {
         let key = self.table.key(key);
         let until = self.client.connection.deadline.until()?;
         let client = self.client.with_deadline_at(until.into_std());
         let mut held = client.get(&key).await?;
         loop {
-            let expect = held.as_ref().map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
-            let value = change(decode_found(&key, held)?);
+            let value = change(decode_found(&key, held.clone())?);
             let encoded = encode(&key, &value)?;
-            match client.compare_and_swap(&key, expect, Some(encoded)).await? {
-                CasResult::Mismatch { current, .. } => held = current,
-                _ => return Ok(value),
+            match replace(&client, &key, encoded, held).await? {
+                Ok(()) => return Ok(value),
+                Err(current) => held = current,
             }
         }
     }
@@ -137,4 +159,29 @@ impl<K: TupleKey> TableClient<K, i64> {
     pub async fn add(&self, key: impl AsKey<K>, delta: i64) -> Result<crate::AddResult> {
         self.client.add(self.table.key(key), delta).await
     }
+}
+
+/// Replaces the record `old`, and keeps its lease or its expiry. If the key has changed, returns its current record instead.
+async fn replace(
+    client: &Client,
+    key: &[u8],
+    value: Bytes,
+    old: Option<Record>,
+) -> Result<Result<(), Option<Record>>> {
+    if old.as_ref().is_none_or(Record::is_permanent) {
+        let expect = old.map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
+        return Ok(match client.compare_and_swap(key, expect, Some(value)).await? {
+            CasResult::Mismatch { current, .. } => Err(current),
+            _ => Ok(()),
+        });
+    }
+    let (value, old) = (&value, &old);
+    let attempt = |txn: crate::Txn| async move {
+        let current = txn.get(key).await?;
+        if current != *old {
+            return Ok(Err(current));
+        }
+        txn.replace(key, value.clone(), old.as_ref()).map(Ok)
+    };
+    Ok(Box::pin(client.transact(attempt)).await?.value)
 }

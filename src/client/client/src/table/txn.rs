@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 
 use super::client::TypedRecord;
 use super::scan::TableScan;
-use super::schema::{Table, decode_found, encode};
-use crate::{LeaseId, ScanOptions, Txn};
+use super::schema::{Table, decode, decode_found, encode};
+use crate::{Expiry, LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
 
@@ -63,6 +63,16 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         TableScan::new(self.table, options, |options| self.txn.scan(options))
     }
 
+    /// Locks and returns the first selected rows that others have not locked, like [`Txn::scan_skip_locked`]. Ignores
+    /// `keys_only`.
+    pub async fn scan_skip_locked(&self, options: ScanOptions) -> Result<Vec<(K, V)>> {
+        self.table.check_selection(&options)?;
+        let rows = self.txn.scan_skip_locked(ScanOptions { keys_only: false, ..options }).await?;
+        rows.iter()
+            .map(|row| Ok((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+            .collect()
+    }
+
     /// Counts the selected rows. This reads their keys, and conflicts like a scan.
     pub async fn count(&self, options: ScanOptions) -> Result<u64> {
         self.for_each_key(options, |_| Ok(())).await
@@ -72,6 +82,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     pub fn put(&self, key: impl AsKey<K>, value: &V) -> Result<()> {
         let key = self.table.key(key);
         self.txn.put(&key, encode(&key, value)?)
+    }
+
+    /// Writes a row that expires, like [`Txn::put_with_expiry`].
+    pub fn put_with_expiry(&self, key: impl AsKey<K>, value: &V, expiry: impl Into<Expiry>) -> Result<()> {
+        let key = self.table.key(key);
+        self.txn.put_with_expiry(&key, encode(&key, value)?, expiry)
     }
 
     /// Writes a row that is deleted when the lease ends, like [`Txn::put_with_lease`].
@@ -91,11 +107,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     }
 
     /// Reads a value, changes it and writes it back. `change` receives `None` if the row does not exist. Returns the
-    /// new value.
+    /// new value. The row keeps its lease or its expiry.
     pub async fn update(&self, key: impl AsKey<K>, change: impl FnOnce(Option<V>) -> V) -> Result<V> {
         let key = self.table.key(key);
-        let value = change(decode_found(&key, self.txn.get(&key).await?)?);
-        self.txn.put(&key, encode(&key, &value)?)?;
+        let old = self.txn.get(&key).await?;
+        let value = change(decode_found(&key, old.clone())?);
+        self.txn.replace(&key, encode(&key, &value)?, old.as_ref())?;
         Ok(value)
     }
 

@@ -14,12 +14,12 @@ use bytes::Bytes;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::counter;
-use kvorum_types::{Error, KeyRange, Record, Refusal, Result, Timestamp};
+use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp};
 
 /// The combined effect of all writes of a transaction to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum BufferedWrite {
-    Put(Bytes),
+    Put(Bytes, Expiry),
     Delete,
     Add(i64),
     /// A value, and the id of its lease.
@@ -35,10 +35,11 @@ impl BufferedWrite {
     /// Returns the combination of this write and a later addition.
     fn plus(&self, key: &Bytes, delta: i64) -> Result<Self> {
         match self {
-            Self::Put(value) | Self::LeasedPut(value, _) => {
-                Ok(Self::Put(add_to_counter(key, Some(value), delta)?))
+            Self::Put(value, expiry) => Ok(Self::Put(add_to_counter(key, Some(value), delta)?, *expiry)),
+            Self::LeasedPut(value, _) => {
+                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, Expiry::Never))
             }
-            Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?)),
+            Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, Expiry::Never)),
             Self::Add(before) => before.checked_add(delta).map(Self::Add).ok_or_else(|| {
                 let refusal = Refusal::CounterOverflow { key: user_key(key), value: *before, delta };
                 convert::refusal_to_error(&refusal)
@@ -48,7 +49,7 @@ impl BufferedWrite {
 
     fn size_bytes(&self) -> usize {
         match self {
-            Self::Put(value) | Self::LeasedPut(value, _) => value.len(),
+            Self::Put(value, _) | Self::LeasedPut(value, _) => value.len(),
             Self::Delete => 0,
             Self::Add(_) => 8,
         }
@@ -57,7 +58,11 @@ impl BufferedWrite {
     fn to_proto(&self, key: Bytes) -> v1::Write {
         use v1::write::Write;
         let write = match self {
-            Self::Put(value) => Write::Put(v1::PutStep { key, value: value.clone() }),
+            Self::Put(value, expiry) => Write::Put(v1::PutStep {
+                key,
+                value: value.clone(),
+                expiry: convert::expiry_to_proto(*expiry),
+            }),
             Self::Delete => Write::Delete(key),
             Self::Add(delta) => Write::Add(v1::AddStep { key, delta: *delta }),
             Self::LeasedPut(value, lease) => {
@@ -79,13 +84,24 @@ pub(super) fn apply_write(
     let value = match own {
         None => return Ok(base),
         Some(BufferedWrite::Delete) => return Ok(None),
-        Some(BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _)) => value.clone(),
+        Some(BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _)) => value.clone(),
         Some(BufferedWrite::Add(delta)) => {
             add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?
         }
     };
-    let lease = if let Some(BufferedWrite::LeasedPut(_, lease)) = own { *lease } else { 0 };
-    Ok(Some(Record { value, commit_ts: Timestamp::ZERO, create_ts: Timestamp::ZERO, version: 0, lease }))
+    let (lease, expiry) = match (own, base) {
+        (Some(BufferedWrite::LeasedPut(_, lease)), _) => (*lease, Expiry::Never),
+        (Some(BufferedWrite::Put(_, expiry)), _) => (0, *expiry),
+        (_, base) => (0, base.map_or(Expiry::Never, |base| base.expiry)),
+    };
+    Ok(Some(Record {
+        value,
+        commit_ts: Timestamp::ZERO,
+        create_ts: Timestamp::ZERO,
+        version: 0,
+        lease,
+        expiry,
+    }))
 }
 
 /// Returns a counter's value after an addition, as text.
@@ -171,7 +187,7 @@ impl TxnBuffer {
     pub(super) fn write(&mut self, key: &[u8], write: BufferedWrite) -> Result<()> {
         self.check_writable(|| format!("write key {}", convert::printable(key)))?;
         validate::key(key)?;
-        if let BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _) = &write {
+        if let BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _) = &write {
             validate::value(key, value)?;
         }
         let key = Bytes::copy_from_slice(key);
@@ -301,7 +317,7 @@ mod tests {
     #[test]
     fn writes_to_a_key_are_combined() {
         let mut buffer = TxnBuffer::default();
-        let put = |value: &'static str| BufferedWrite::Put(value.into());
+        let put = |value: &'static str| BufferedWrite::Put(value.into(), Expiry::Never);
         buffer.write(b"a", BufferedWrite::Add(2)).expect("buffered");
         buffer.write(b"a", BufferedWrite::Add(3)).expect("buffered");
         assert_eq!(written(&buffer, "a"), Some(BufferedWrite::Add(5)));
@@ -334,6 +350,7 @@ mod tests {
             create_ts: Timestamp(2),
             version: 4,
             lease: 0,
+            expiry: Expiry::Never,
         };
         let show = |own: Option<BufferedWrite>, base: Option<&Record>| {
             apply_write(&key("k"), own.as_ref(), base.cloned())
@@ -341,7 +358,7 @@ mod tests {
         };
         assert_eq!(show(None, Some(&base)), Ok(Some("5".into())));
         assert_eq!(show(Some(BufferedWrite::Delete), Some(&base)), Ok(None));
-        assert_eq!(show(Some(BufferedWrite::Put("x".into())), None), Ok(Some("x".into())));
+        assert_eq!(show(Some(BufferedWrite::Put("x".into(), Expiry::Never)), None), Ok(Some("x".into())));
         assert_eq!(show(Some(BufferedWrite::Add(2)), Some(&base)), Ok(Some("7".into())));
         assert_eq!(show(Some(BufferedWrite::Add(2)), None), Ok(Some("2".into())));
         let text = Record { value: "five".into(), ..base };
@@ -383,12 +400,19 @@ mod tests {
         let mut buffer = TxnBuffer::default();
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
         for n in 0..7 {
-            buffer.write(format!("{n}").as_bytes(), BufferedWrite::Put(value.clone())).expect("14 MiB");
+            buffer
+                .write(format!("{n}").as_bytes(), BufferedWrite::Put(value.clone(), Expiry::Never))
+                .expect("14 MiB");
         }
         for _ in 0..20 {
-            buffer.write(b"0", BufferedWrite::Put(value.clone())).expect("replaces the earlier value");
+            buffer
+                .write(b"0", BufferedWrite::Put(value.clone(), Expiry::Never))
+                .expect("replaces the earlier value");
         }
-        assert!(buffer.write(b"z", BufferedWrite::Put(value)).is_err(), "16 MiB of values, plus the keys");
+        assert!(
+            buffer.write(b"z", BufferedWrite::Put(value, Expiry::Never)).is_err(),
+            "16 MiB of values, plus the keys"
+        );
     }
 
     #[test]

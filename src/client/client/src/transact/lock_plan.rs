@@ -38,7 +38,7 @@ impl LockPlan {
 
     /// Learns from a failed attempt. Returns whether the next one locks more keys, and therefore needs no backoff.
     pub(super) fn after_failure(&mut self, txn: &Txn, error: &Error, attempts: u32) -> bool {
-        let RetryHints { locked, restart, reads, writes } =
+        let RetryHints { locked, restart, reads, writes, .. } =
             std::mem::take(&mut *txn.inner.reader.hints.lock());
         let conflict = error.conflict.as_ref().map(|conflict| (conflict.reason, conflict.key.as_ref()));
         let mut suspects = match conflict {

@@ -14,6 +14,7 @@ mod buffer;
 mod lock_plan;
 mod reader;
 mod scan;
+mod skip_locked;
 mod txn;
 
 use std::time::Duration;

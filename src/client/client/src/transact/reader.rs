@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::Client;
+use crate::{Client, Row};
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::calls::locks::{HeldLocks, LockedRead};
 use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, Expect, Record, Result, Timestamp, limits};
@@ -26,7 +26,8 @@ const MAX_REFRESHABLE_READS: usize = 16;
 
 #[derive(Default)]
 struct RefreshableReads {
-    values: BTreeMap<Bytes, Option<Bytes>>,
+    /// The records that the closure has seen. Those of `get_for_update` have no timestamps and no version.
+    values: BTreeMap<Bytes, Option<Record>>,
     /// A timestamp at which the keys had these values. `None` if there is no value, or only a provisional one.
     at: Option<Timestamp>,
 }
@@ -36,11 +37,19 @@ struct RefreshableReads {
 pub(super) struct RetryHints {
     /// The keys of `get_for_update`.
     pub(super) locked: BTreeSet<Bytes>,
+    /// The keys of locking scans. The next attempt doesn't wait for them, because it can take other rows.
+    scanned: BTreeSet<Bytes>,
     /// The conflict because of which the closure must run again, whatever it returns.
     pub(super) restart: Option<Error>,
     /// The keys of a failed commit.
     pub(super) reads: Vec<Bytes>,
     pub(super) writes: Vec<Bytes>,
+}
+
+impl RetryHints {
+    pub(super) fn lock_count(&self) -> usize {
+        self.locked.union(&self.scanned).count()
+    }
 }
 
 pub(super) struct TxnReader {
@@ -142,11 +151,11 @@ impl TxnReader {
         })
     }
 
-    /// Locks a key, and returns its value.
-    pub(super) async fn read_for_update(&self, key: &Bytes) -> Result<Option<Bytes>> {
+    /// Locks a key, and returns its record without timestamps and version.
+    pub(super) async fn read_for_update(&self, key: &Bytes) -> Result<Option<Record>> {
         let mut refreshable = self.refreshable.lock().await;
         if let Some(value) = refreshable.values.get(key) {
-            return Ok(value.clone());
+            return Ok(unversioned(value.clone()));
         }
         self.count_lock(key)?;
         let is_first = self.confirm(&mut refreshable).await?.is_none();
@@ -162,25 +171,58 @@ impl TxnReader {
         if let Some(start) = self.start.get() {
             let earlier =
                 self.client.get_many_at(std::slice::from_ref(key), *start).await?.records.pop().flatten();
-            return self.check(key, earlier == record).map(|()| value_of(record));
+            return self.check(key, earlier == record).map(|()| unversioned(record));
         }
         if let Some(at) = at.filter(|_| !is_first) {
-            let keys: Vec<Bytes> = refreshable.values.keys().cloned().collect();
-            let records = self.client.get_many_at(&keys[..], at).await?.records;
-            for ((key, value), record) in refreshable.values.iter().zip(records) {
-                self.check(key, value_of(record) == *value)?;
-            }
-            if keys.len() + 1 >= MAX_REFRESHABLE_READS {
-                self.start.get_or_init(|| at);
-            }
+            self.refresh(&refreshable, at).await?;
         }
         refreshable.at = at;
-        Ok(refreshable.values.entry(key.clone()).or_insert(value_of(record)).clone())
+        Ok(refreshable.values.entry(key.clone()).or_insert(unversioned(record)).clone())
+    }
+
+    /// Reads the keys that a scan has just locked, and returns those that still exist.
+    pub(super) async fn read_scanned(&self, keys: Vec<Bytes>) -> Result<Vec<Row>> {
+        let mut refreshable = self.refreshable.lock().await;
+        self.confirm(&mut refreshable).await?;
+        let latest = self.client.get_many(&keys[..]).await?;
+        if let Some(start) = self.start.get() {
+            let earlier = self.client.get_many_at(&keys[..], *start).await?.records;
+            for ((key, record), earlier) in keys.iter().zip(&latest.records).zip(earlier) {
+                self.check(key, record.is_none() || *record == earlier)?;
+            }
+        } else if latest.records.iter().any(Option::is_some) {
+            self.refresh(&refreshable, latest.at_ts).await?;
+            refreshable.at = Some(latest.at_ts);
+        }
+        let mut rows = Vec::new();
+        for (key, record) in keys.into_iter().zip(latest.records) {
+            let Some(record) = record else { continue };
+            self.hints.lock().scanned.insert(key.clone());
+            refreshable.values.insert(key.clone(), Some(record.clone()));
+            rows.push(Row { key, record });
+        }
+        Ok(rows)
+    }
+
+    /// Checks that the earlier locking reads are still valid at `at`.
+    async fn refresh(&self, refreshable: &RefreshableReads, at: Timestamp) -> Result<()> {
+        let keys: Vec<Bytes> = refreshable.values.keys().cloned().collect();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let records = self.client.get_many_at(&keys[..], at).await?.records;
+        for ((key, seen), record) in refreshable.values.iter().zip(records) {
+            self.check(key, record == *seen || unversioned(record) == *seen)?;
+        }
+        if keys.len() + 1 >= MAX_REFRESHABLE_READS {
+            self.start.get_or_init(|| at);
+        }
+        Ok(())
     }
 
     fn count_lock(&self, key: &Bytes) -> Result<()> {
-        let locked = &mut self.hints.lock().locked;
-        if locked.len() >= limits::MAX_TXN_LOCKS && !locked.contains(key) {
+        let mut hints = self.hints.lock();
+        if hints.lock_count() >= limits::MAX_TXN_LOCKS && !hints.locked.contains(key) {
             return Err(Error::invalid(format!(
                 "the transaction can't lock key {}, because it has reached the limit of {} locking reads: use `get` for \
                  keys that are not contended",
@@ -188,7 +230,7 @@ impl TxnReader {
                 limits::MAX_TXN_LOCKS
             )));
         }
-        locked.insert(key.clone());
+        hints.locked.insert(key.clone());
         Ok(())
     }
 
@@ -196,7 +238,7 @@ impl TxnReader {
     async fn confirm(&self, refreshable: &mut RefreshableReads) -> Result<Option<Timestamp>> {
         if let (None, Some((key, value))) = (refreshable.at, refreshable.values.first_key_value()) {
             let read = self.lock(key, false).await?;
-            self.check(key, value_of(read.record) == *value)?;
+            self.check(key, unversioned(read.record) == *value)?;
             refreshable.at = read.at;
         }
         Ok(self.start.get().copied().or(refreshable.at))
@@ -227,7 +269,7 @@ impl TxnReader {
         if let Some(error) = self.hints.lock().restart.clone() {
             return Err(error);
         }
-        if self.start.get().is_some() || self.planned.is_empty() && self.hints.lock().locked.is_empty() {
+        if self.start.get().is_some() || self.planned.is_empty() && self.hints.lock().lock_count() == 0 {
             return Ok(self.start.get().copied());
         }
         let refreshable =
@@ -241,9 +283,10 @@ impl TxnReader {
                 if refreshable.values.len() == 1
                     && commit.read_keys == [key.clone()]
                     && writes.contains(key)
-                    && value.as_ref().is_none_or(|value| value.len() <= limits::MAX_INLINE_VALUE_BYTES) =>
+                    && value.as_ref().is_none_or(is_only_a_small_value) =>
             {
-                let expect = convert::expect_to_proto(value.clone().map_or(Expect::Absent, Expect::Value));
+                let expect = value.clone().map_or(Expect::Absent, |seen| Expect::PermanentValue(seen.value));
+                let expect = convert::expect_to_proto(expect);
                 commit.read_keys.clear();
                 commit.conditions.push(v1::Condition { key: key.clone(), expect: Some(expect) });
                 Ok(refreshable.at)
@@ -253,6 +296,16 @@ impl TxnReader {
     }
 }
 
-fn value_of(record: Option<Record>) -> Option<Bytes> {
-    record.map(|record| record.value)
+fn unversioned(record: Option<Record>) -> Option<Record> {
+    record.map(|record| Record {
+        commit_ts: Timestamp::ZERO,
+        create_ts: Timestamp::ZERO,
+        version: 0,
+        ..record
+    })
+}
+
+/// Returns whether a small condition can check everything that the closure has seen of a key.
+fn is_only_a_small_value(seen: &Record) -> bool {
+    seen.version == 0 && seen.is_permanent() && seen.value.len() <= limits::MAX_INLINE_VALUE_BYTES
 }

@@ -135,8 +135,13 @@ impl ScanMerger {
         match &mut write {
             // With `keys_only`, the stored rows are received without their values, so the sum can't be
             // computed. It isn't needed either, because the scan returns no values. So put an empty value.
-            BufferedWrite::Add(_) if self.keys_only => write = BufferedWrite::Put(Bytes::new()),
-            BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _) if self.keys_only => value.clear(),
+            BufferedWrite::Add(_) if self.keys_only => {
+                let expiry = base.as_ref().map(|row| row.record.expiry).unwrap_or_default();
+                write = BufferedWrite::Put(Bytes::new(), expiry);
+            }
+            BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _) if self.keys_only => {
+                value.clear()
+            }
             _ => {}
         }
         let record = buffer::apply_write(&key, Some(&write), base.map(|row| row.record))?;

@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use super::buffer::{self, BufferedWrite, TxnBuffer};
 use super::reader::TxnReader;
-use kvorum_protocol::{v1, validate};
+use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{
-    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, RequestId, Result, Timestamp, limits,
+    Conflict, ConflictReason, Error, ErrorKind, Expiry, KeyRange, Record, RequestId, Result, Timestamp,
+    limits,
 };
 
 /// A transaction in progress, as the closure of [`Client::transact`](super::super::Client::transact) receives
@@ -71,9 +72,9 @@ impl Txn {
     /// Locks a key until the end of the attempt, and reads it. Transactions that lock the same key take turns in the
     /// order of their requests, instead of conflicting. Other writes to the key wait too, but reads don't.
     ///
-    /// The record contains only the value: its timestamps, version and lease are 0. If this is the transaction's first
-    /// read, the previous holder of the lock may still be committing the value. If that commit fails, the closure runs
-    /// again, and its result is discarded.
+    /// The record has the value, the lease and the expiry. Its timestamps and version are 0, because the previous holder
+    /// of the lock may still be committing the value. If that commit fails, the closure runs again, and its result is
+    /// discarded. To get the timestamps and the version, call [`get`](Self::get) afterwards.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
@@ -103,8 +104,7 @@ impl Txn {
         }
         let stored = self.inner.reader.read_for_update(key).await?;
         self.inner.buffer.lock().record_reads(&keys)?;
-        let base = buffer::apply_write(key, stored.map(BufferedWrite::Put).as_ref(), None)?;
-        buffer::apply_write(key, own.as_ref(), base)
+        buffer::apply_write(key, own.as_ref(), stored)
     }
 
     /// Reads several keys and returns their values in the same order. The keys may be in different shards.
@@ -137,7 +137,30 @@ impl Txn {
     /// `Invalid` if the key is empty, or if the key, the value or the whole transaction is too large. Also
     /// `Invalid` if the transaction is read-only or has ended.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<()> {
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Put(value.into()))
+        self.put_with_expiry(key, value, Expiry::Never)
+    }
+
+    /// Like [`put`](Self::put), but the key expires. `expiry` is a time to live, which begins with the commit, or an
+    /// [`Expiry`] such as that of a [`Record`].
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). Also `Invalid` if the expiry is outside the limits that [`Expiry`] describes.
+    pub fn put_with_expiry(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) -> Result<()> {
+        let write = BufferedWrite::Put(value.into(), convert::checked_expiry(expiry.into())?);
+        self.inner.buffer.lock().write(key.as_ref(), write)
+    }
+
+    /// Writes a value that keeps the lease or the expiry of `old`.
+    pub(crate) fn replace(&self, key: &[u8], value: Bytes, old: Option<&Record>) -> Result<()> {
+        match old.and_then(Record::lease_id) {
+            Some(lease) => self.put_with_lease(key, value, lease),
+            None => self.put_with_expiry(key, value, old.map_or(Expiry::Never, |old| old.expiry)),
+        }
     }
 
     /// Like [`put`](Self::put), but the key is deleted when the lease with the id `lease` ends. The lease must have

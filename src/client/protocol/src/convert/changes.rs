@@ -6,7 +6,7 @@ use super::printable;
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{USER, strip_user, user_range};
 use kvorum_types::{
-    BeforeImage, Change, Changes, Error, KeyRange, ReplacedVersion, Result, Timestamp, limits,
+    BeforeImage, Change, Changes, Error, Expiry, KeyRange, ReplacedVersion, Result, Timestamp, limits,
 };
 
 /// A validated request for a page of changes. Keys include their keyspace byte.
@@ -97,6 +97,7 @@ fn change_to_proto(change: Change) -> v1::Change {
         version: change.version,
         before: before.map(|before| v1::BeforeImage { image: Some(before) }),
         lease: change.lease,
+        expires_unix_ms: change.expiry.unix_ms().unwrap_or_default(),
         original_ts: change.original_ts.unwrap_or_default().0,
         replaced: change.replaced.map(|old| v1::Record {
             value: Bytes::new(),
@@ -104,6 +105,7 @@ fn change_to_proto(change: Change) -> v1::Change {
             create_ts: old.create_ts.0,
             version: old.version,
             lease: old.lease,
+            expires_unix_ms: old.expiry.unix_ms().unwrap_or_default(),
         }),
     }
 }
@@ -127,6 +129,7 @@ fn change_from_proto(change: v1::Change) -> Change {
         create_ts: Timestamp(old.create_ts),
         version: old.version,
         lease: old.lease,
+        expiry: Expiry::from_unix_ms(old.expires_unix_ms),
     });
     let original_ts = (change.original_ts != 0).then_some(Timestamp(change.original_ts));
     Change {
@@ -136,6 +139,7 @@ fn change_from_proto(change: v1::Change) -> Change {
         version,
         before,
         lease: change.lease,
+        expiry: Expiry::from_unix_ms(change.expires_unix_ms),
         replaced,
         original_ts,
     }
@@ -164,12 +168,14 @@ mod tests {
             version: u64::MAX,
             before: BeforeImage::Value(value),
             lease: u64::MAX,
+            expiry: Expiry::from_unix_ms(limits::MAX_EXPIRY_UNIX_MS),
             original_ts: Some(Timestamp::MAX),
             replaced: Some(ReplacedVersion {
                 commit_ts: ts,
                 create_ts: ts,
                 version: u64::MAX,
                 lease: u64::MAX,
+                expiry: Expiry::from_unix_ms(limits::MAX_EXPIRY_UNIX_MS),
             }),
         };
         let changes = Changes { commit_ts: ts, changes: vec![change] };

@@ -6,6 +6,7 @@
 mod changes;
 mod cluster;
 mod error;
+mod expiry;
 mod index;
 mod reply;
 mod request;
@@ -20,6 +21,7 @@ pub use error::{
     ERROR_BIN_METADATA, ERROR_METADATA, abort_to_error, error_from_proto, error_from_status, error_to_proto,
     error_to_status, printable_internal, refusal_to_error,
 };
+pub use expiry::{checked_expiry, expiry_from_proto, expiry_to_proto};
 pub use index::{index_spec_from_proto, index_spec_to_proto, is_same_index};
 pub use kvorum_types::printable;
 pub use reply::{

@@ -8,8 +8,8 @@ use crate::v1;
 use crate::v1::session_reply::Reply;
 use kvorum_types::codec::keyspace::USER;
 use kvorum_types::{
-    BatchResult, Error, NodeId, Operation, Outcome, ReadInfo, ReadLevel, Record, Refusal, ReplicaRole,
-    Result, Timestamp, TxnOutcome,
+    BatchResult, Error, Expiry, NodeId, Operation, Outcome, ReadInfo, ReadLevel, Record, Refusal,
+    ReplicaRole, Result, Timestamp, TxnOutcome,
 };
 
 pub fn record_to_proto(record: Record) -> v1::Record {
@@ -19,6 +19,7 @@ pub fn record_to_proto(record: Record) -> v1::Record {
         create_ts: record.create_ts.0,
         version: record.version,
         lease: record.lease,
+        expires_unix_ms: record.expiry.unix_ms().unwrap_or_default(),
     }
 }
 
@@ -29,6 +30,7 @@ pub fn record_from_proto(record: v1::Record) -> Record {
         create_ts: Timestamp(record.create_ts),
         version: record.version,
         lease: record.lease,
+        expiry: Expiry::from_unix_ms(record.expires_unix_ms),
     }
 }
 
@@ -217,9 +219,19 @@ fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
 
 /// Converts the record at an internal key to a row of a backup.
 pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
-    let Record { value, commit_ts, create_ts, version, lease } = record;
+    let Record { value, commit_ts, create_ts, version, lease, expiry } = record;
+    let expires_unix_ms = expiry.unix_ms().unwrap_or_default();
     let (original_ts, create_ts) = (commit_ts.0, create_ts.0);
-    v1::BackupRow { key, value: Some(value), commit_ts: 0, lease, original_ts, create_ts, version }
+    v1::BackupRow {
+        key,
+        value: Some(value),
+        commit_ts: 0,
+        lease,
+        original_ts,
+        create_ts,
+        version,
+        expires_unix_ms,
+    }
 }
 
 /// Converts the outcome of a commit. Returns an error if the transaction was not committed or its outcome is

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 
 use super::changes::{ChangesQuery, changes_query_from_proto};
+use super::expiry::expiry_from_proto;
 use crate::v1;
 use crate::v1::session_request::Request;
 use crate::validate::{self, RequestOptions};
 use kvorum_types::codec::keyspace::{user_key, user_range};
 use kvorum_types::{
     BatchStep, Condition, Direction, Error, Expect, KeyRange, Operation, ReadAt, RequestId, Result,
-    Timestamp, TxnPart, TxnWrite,
+    Timestamp, TxnPart, TxnWrite, limits,
 };
 
 /// A validated request. Keys include their keyspace byte.
@@ -73,6 +74,8 @@ pub struct ScanQuery {
     pub direction: Direction,
     pub keys_only: bool,
     pub count_only: bool,
+    /// The owner for whom the scan locks its keys. The keys that others have locked are then skipped.
+    pub lock_owner: Option<u128>,
     /// The maximum number of rows, at least 1.
     pub limit_rows: Option<u64>,
     /// The maximum total size of keys and values in bytes, at least 1. The first row is returned even if it
@@ -142,7 +145,11 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
     Ok(match request {
         Request::Put(put) => {
             validate::entry(&put.key, &put.value)?;
-            ValidatedRequest::Write(Operation::Put { key: user_key(&put.key), value: put.value })
+            ValidatedRequest::Write(Operation::Put {
+                key: user_key(&put.key),
+                value: put.value,
+                expiry: expiry_from_proto(put.expiry)?,
+            })
         }
         Request::Delete(delete) => {
             ValidatedRequest::Write(Operation::Delete { key: checked_key(&delete.key)? })
@@ -161,15 +168,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             let keys = get.keys.iter().map(|key| user_key(key)).collect();
             ValidatedRequest::GetMany { keys, at: validate::read_at(get.at_ts, get.max_staleness_ms)? }
         }
-        Request::ScanPage(page) => {
-            let scan = page.scan.ok_or_else(|| {
-                Error::invalid("the page request has no scan: set `scan` to the remaining range")
-            })?;
-            if page.count_only && (scan.reverse || scan.limit_rows.or(scan.limit_bytes).is_some()) {
-                return Err(Error::invalid("a count can't have `reverse` or a limit: leave them out"));
-            }
-            ValidatedRequest::ScanPage(ScanQuery { count_only: page.count_only, ..scan_from_proto(scan)? })
-        }
+        Request::ScanPage(page) => ValidatedRequest::ScanPage(page_from_proto(page)?),
         Request::Lock(lock) => lock_from_proto(lock)?,
         Request::Commit(commit) => commit_from_proto(commit)?,
         Request::ChangesPage(page) => ValidatedRequest::ChangesPage(changes_query_from_proto(page)?),
@@ -211,19 +210,45 @@ fn condition_from_proto(condition: v1::Condition) -> Result<Condition> {
     Ok(Condition { key: user_key(&condition.key), expect })
 }
 
+fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
+    let scan = page
+        .scan
+        .ok_or_else(|| Error::invalid("the page request has no scan: set `scan` to the remaining range"))?;
+    if page.count_only && (scan.reverse || scan.limit_rows.or(scan.limit_bytes).is_some()) {
+        return Err(Error::invalid("a count can't have `reverse` or a limit: leave them out"));
+    }
+    let lock_owner = (!page.lock_owner.is_empty()).then(|| lock_owner(&page.lock_owner)).transpose()?;
+    let is_short = scan.limit_rows.is_some_and(|rows| rows <= limits::MAX_TXN_LOCKS as u64);
+    if lock_owner.is_some() && !(scan.keys_only && is_short) {
+        return Err(Error::invalid(format!(
+            "a locking scan needs `keys_only`, and `limit_rows` from 1 to {}. Nothing was locked",
+            limits::MAX_TXN_LOCKS
+        )));
+    }
+    Ok(ScanQuery { count_only: page.count_only, lock_owner, ..scan_from_proto(scan)? })
+}
+
+fn lock_owner(owner: &[u8]) -> Result<u128> {
+    <[u8; 16]>::try_from(owner).map(u128::from_be_bytes).map_err(|_| {
+        Error::invalid(format!("the owner of the lock has {} bytes: use 16 random bytes", owner.len()))
+    })
+}
+
 fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
     validate::key(&lock.key)?;
-    let owner = <[u8; 16]>::try_from(&lock.owner[..]).map_err(|_| {
-        Error::invalid(format!("the owner of the lock has {} bytes: use 16 random bytes", lock.owner.len()))
-    })?;
+    let owner = lock_owner(&lock.owner)?;
     let request = Box::new(v1::LockRequest { key: user_key(&lock.key), ..lock });
-    Ok(ValidatedRequest::Lock { owner: u128::from_be_bytes(owner), request })
+    Ok(ValidatedRequest::Lock { owner, request })
 }
 
 fn step_from_proto(step: v1::Step) -> Result<BatchStep> {
     use v1::step::Step as Proto;
     match step.step {
-        Some(Proto::Put(put)) => Ok(BatchStep::Put { key: user_key(&put.key), value: put.value }),
+        Some(Proto::Put(put)) => Ok(BatchStep::Put {
+            key: user_key(&put.key),
+            value: put.value,
+            expiry: expiry_from_proto(put.expiry)?,
+        }),
         Some(Proto::Delete(key)) => Ok(BatchStep::Delete { key: user_key(&key) }),
         Some(Proto::Add(add)) => Ok(BatchStep::Add { key: user_key(&add.key), delta: add.delta }),
         Some(Proto::Get(key)) => Ok(BatchStep::Get { key: user_key(&key) }),
@@ -241,6 +266,7 @@ pub fn expect_from_proto(of: &[u8], expect: Option<v1::Expect>) -> Result<Expect
         Some(Proto::Version(version)) => Ok(Expect::Version(version)),
         Some(Proto::CommitTs(ts)) => Ok(Expect::CommitTs(Timestamp(ts))),
         Some(Proto::Value(value)) => Ok(Expect::Value(value)),
+        Some(Proto::PermanentValue(value)) => Ok(Expect::PermanentValue(value)),
         None => Err(Error::invalid("an expectation is empty")),
     }
 }
@@ -253,6 +279,7 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
         Expect::Version(version) => Proto::Version(version),
         Expect::CommitTs(ts) => Proto::CommitTs(ts.0),
         Expect::Value(value) => Proto::Value(value),
+        Expect::PermanentValue(value) => Proto::PermanentValue(value),
     };
     v1::Expect { expect: Some(expect) }
 }
@@ -269,6 +296,7 @@ pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
         direction: if scan.reverse { Direction::Reverse } else { Direction::Forward },
         keys_only: scan.keys_only,
         count_only: false,
+        lock_owner: None,
         limit_rows: scan.limit_rows,
         limit_bytes: scan.limit_bytes,
         at: validate::read_at(scan.at_ts, scan.max_staleness_ms)?,
@@ -310,7 +338,9 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
 fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
     use v1::write::Write;
     match write.write {
-        Some(Write::Put(put)) => Ok(TxnWrite::Put { key: user_key(&put.key), value: put.value }),
+        Some(Write::Put(put)) => {
+            Ok(TxnWrite::put(user_key(&put.key), put.value, expiry_from_proto(put.expiry)?))
+        }
         Some(Write::Delete(key)) => Ok(TxnWrite::Delete { key: user_key(&key) }),
         Some(Write::Add(add)) => Ok(TxnWrite::Add { key: user_key(&add.key), delta: add.delta }),
         Some(Write::LeasedPut(v1::LeasedPut { key, value, lease })) => {

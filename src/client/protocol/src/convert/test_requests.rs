@@ -13,9 +13,12 @@ use kvorum_types::{BatchStep, Condition, Error, KeyRange, Operation, Result, Tim
 pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Request> {
     let header = Some(header);
     Ok(match operation {
-        Operation::Put { key, value } => {
-            Request::Put(v1::PutRequest { header, key: to_user_key(&key)?, value })
-        }
+        Operation::Put { key, value, expiry } => Request::Put(v1::PutRequest {
+            header,
+            key: to_user_key(&key)?,
+            value,
+            expiry: super::expiry_to_proto(expiry),
+        }),
         Operation::Delete { key } => Request::Delete(v1::DeleteRequest { header, key: to_user_key(&key)? }),
         Operation::CompareAndSwap { key, expect, value } => {
             let (key, expect) = (to_user_key(&key)?, Some(expect_to_proto(expect)));
@@ -38,6 +41,7 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
         | Operation::DiscardHistory
+        | Operation::Expire { .. }
         | Operation::SetConstraint(_)
         | Operation::Split { .. }
         | Operation::Freeze { .. }
@@ -51,7 +55,9 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
 fn step_to_proto(step: BatchStep) -> Result<v1::Step> {
     use v1::step::Step as Proto;
     let step = match step {
-        BatchStep::Put { key, value } => Proto::Put(v1::PutStep { key: to_user_key(&key)?, value }),
+        BatchStep::Put { key, value, expiry } => {
+            Proto::Put(v1::PutStep { key: to_user_key(&key)?, value, expiry: super::expiry_to_proto(expiry) })
+        }
         BatchStep::Delete { key } => Proto::Delete(to_user_key(&key)?),
         BatchStep::Add { key, delta } => Proto::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
         BatchStep::Get { key } => Proto::Get(to_user_key(&key)?),
@@ -79,7 +85,14 @@ pub fn commit_to_proto(
     let write = |write: TxnWrite| {
         use v1::write::Write;
         let write = match write {
-            TxnWrite::Put { key, value } => Write::Put(v1::PutStep { key: to_user_key(&key)?, value }),
+            TxnWrite::Put { key, value } => {
+                Write::Put(v1::PutStep { key: to_user_key(&key)?, value, expiry: None })
+            }
+            TxnWrite::ExpiringPut { key, value, expiry } => Write::Put(v1::PutStep {
+                key: to_user_key(&key)?,
+                value,
+                expiry: super::expiry_to_proto(expiry),
+            }),
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
             TxnWrite::Add { key, delta } => Write::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
             TxnWrite::RestoredPut { .. } => {

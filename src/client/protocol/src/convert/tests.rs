@@ -11,8 +11,8 @@ use crate::v1::session_request::Request;
 use kvorum_types::codec::keyspace::{TIMESTAMP_CEILING, user_key};
 use kvorum_types::{
     AbortReason, BatchResult, BatchStep, Condition, Conflict, ConflictReason, Epoch, Error, ErrorKind,
-    Expect, KeyRange, LeaderHint, Lock, Moved, NodeId, Operation, Outcome, Record, Refusal, RequestId,
-    ShardDescriptor, ShardId, Timestamp, TxnOutcome, TxnPart, TxnWrite,
+    Expect, Expiry, KeyRange, LeaderHint, Lock, Moved, NodeId, Operation, Outcome, Record, Refusal,
+    RequestId, ShardDescriptor, ShardId, Timestamp, TxnOutcome, TxnPart, TxnWrite,
 };
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -39,7 +39,7 @@ fn expect() -> impl Strategy<Value = Expect> {
 
 fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value }),
+        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Delete { key }),
         (key(), any::<i64>()).prop_map(|(key, delta)| BatchStep::Add { key, delta }),
         key().prop_map(|key| BatchStep::Get { key }),
@@ -53,7 +53,7 @@ fn operation() -> impl Strategy<Value = Operation> {
     );
     let steps = || proptest::collection::vec(step(), 1..4);
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
+        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| Operation::Delete { key }),
         (key(), expect(), proptest::option::of(value()))
             .prop_map(|(key, expect, value)| Operation::CompareAndSwap { key, expect, value }),
@@ -73,6 +73,7 @@ fn record() -> impl Strategy<Value = Record> {
         create_ts,
         version,
         lease: 0,
+        expiry: Expiry::Never,
     })
 }
 
@@ -86,7 +87,7 @@ fn result() -> impl Strategy<Value = BatchResult> {
 }
 
 fn empty_put() -> Operation {
-    Operation::Put { key: Bytes::new(), value: Bytes::new() }
+    Operation::Put { key: Bytes::new(), value: Bytes::new(), expiry: Expiry::Never }
 }
 
 fn empty_swap() -> Operation {
@@ -382,6 +383,7 @@ fn the_system_keyspace_is_not_accessible() {
         create_ts: Timestamp(1),
         version: 1,
         lease: 0,
+        expiry: Expiry::Never,
     };
     assert!(row_to_proto(Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
     // No user key can refer to the system keyspace.

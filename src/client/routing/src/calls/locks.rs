@@ -104,6 +104,20 @@ impl HeldLocks {
         Err(Error::invalid("the transaction has ended while it was waiting for a lock"))
     }
 
+    /// Records the keys that a scan has locked, and renews them from now on.
+    pub fn add_scanned(self: &Arc<Self>, keys: &[Bytes]) -> Result<()> {
+        let mut state = self.state.lock();
+        state.keys.extend(keys.iter().cloned());
+        let is_closed = state.is_closed;
+        drop(state);
+        if is_closed {
+            self.release();
+            return Err(Error::invalid("the transaction has ended during its locking scan"));
+        }
+        self.keep_alive();
+        Ok(())
+    }
+
     /// Renews all locks from now on, until they are released or the deadline has passed.
     pub fn keep_alive(self: &Arc<Self>) {
         let locks = self.clone();

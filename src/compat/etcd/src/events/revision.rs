@@ -56,8 +56,14 @@ impl RevisionEvents {
                 (BeforeImage::Absent | BeforeImage::NotRequested, _) => None,
                 (BeforeImage::Value(value), Some(old)) => {
                     let (commit_ts, create_ts) = (old.commit_ts, old.create_ts);
-                    let record =
-                        Record { value, commit_ts, create_ts, version: old.version, lease: old.lease };
+                    let record = Record {
+                        value,
+                        commit_ts,
+                        create_ts,
+                        version: old.version,
+                        lease: old.lease,
+                        expiry: old.expiry,
+                    };
                     Some(prefix.key_value(&change.key, record))
                 }
                 (BeforeImage::TooLarge | BeforeImage::Value(_), _) => Some(KeyValue::default()),
@@ -70,8 +76,14 @@ impl RevisionEvents {
             };
             let commit_ts = change.original_ts.unwrap_or(commit_ts);
             let (create_ts, version, lease) = (change.create_ts, change.version, change.lease);
-            let record =
-                Record { value: change.value.unwrap_or_default(), commit_ts, create_ts, version, lease };
+            let record = Record {
+                value: change.value.unwrap_or_default(),
+                commit_ts,
+                create_ts,
+                version,
+                lease,
+                expiry: change.expiry,
+            };
             let kv = Some(prefix.key_value(&change.key, record));
             events.push(Event { r#type: kind.into(), kv, prev_kv });
         }

@@ -186,7 +186,7 @@ fn commit_request(
         let key = prefix.stored(&key);
         let write = match kv {
             None => Write::Delete(key),
-            Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep { key, value: kv.value }),
+            Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep { key, value: kv.value, expiry: None }),
             Some(kv) => {
                 Write::LeasedPut(v1::LeasedPut { key, value: kv.value, lease: kv.lease.cast_unsigned() })
             }

@@ -180,8 +180,16 @@ mod tests {
     #[test]
     fn the_format_of_data_files_is_unchanged() {
         let (key, value) = ("key".into(), Some("value".into()));
-        let row =
-            super::BackupRow { key, value, commit_ts: 1, lease: 2, original_ts: 3, create_ts: 4, version: 5 };
+        let row = super::BackupRow {
+            key,
+            value,
+            commit_ts: 1,
+            lease: 2,
+            original_ts: 3,
+            create_ts: 4,
+            version: 5,
+            expires_unix_ms: 6,
+        };
         let (_, content) =
             super::DataFile::seal("id", super::Section::Keys, vec![row], None).expect("sealed");
         kvorum_test_support::formats::check_samples("backup-rows", &[("one row", content)]);

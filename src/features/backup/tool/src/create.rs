@@ -236,6 +236,7 @@ impl BackupWriter<'_> {
                     value: change.value,
                     commit_ts: commit_ts.0,
                     lease: change.lease,
+                    expires_unix_ms: change.expiry.unix_ms().unwrap_or_default(),
                     original_ts: change.original_ts.unwrap_or(commit_ts).0,
                     create_ts: change.create_ts.0,
                     version: change.version,

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use crate::*;
 use kvorum_memory::MemoryLimit;
 use kvorum_types::codec::keyspace::{saga_range, saga_row};
-use kvorum_types::{Conflict, ConflictReason, Error, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
+use kvorum_types::{
+    Conflict, ConflictReason, Error, Expiry, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite,
+};
 
 pub const HOUR_MS: u64 = 3_600_000;
 pub const NOW_MS: u64 = 1_000 * HOUR_MS;
@@ -52,7 +54,17 @@ impl TestStore {
                 !filter(&key) || send.unbounded_send((key.clone(), is_deleted)).is_ok()
             });
             if let TxnWrite::Put { value, .. } = write {
-                rows.values.insert(key, Record { value, commit_ts: ts, create_ts: ts, version: 1, lease: 0 });
+                rows.values.insert(
+                    key,
+                    Record {
+                        value,
+                        commit_ts: ts,
+                        create_ts: ts,
+                        version: 1,
+                        lease: 0,
+                        expiry: Expiry::Never,
+                    },
+                );
             } else {
                 rows.values.remove(&key);
                 rows.deleted.insert(key, ts);

@@ -22,7 +22,7 @@ use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 
 use super::store::{HeldRange, ModelShard, ModelStore, Writes};
 use crate::{ChangelogMerger, ChangelogPage, ChangelogRequest, Cursor, CursorState, RangeProgress};
-use kvorum_types::{BeforeImage, Change, Changes, ClusterId, Epoch, KeyRange, Timestamp};
+use kvorum_types::{BeforeImage, Change, Changes, ClusterId, Epoch, Expiry, KeyRange, Timestamp};
 
 type ScriptResult<T> = Result<T, Box<dyn StdError>>;
 
@@ -100,6 +100,7 @@ fn transaction(text: &str) -> ScriptResult<Changes> {
             lease: 0,
             replaced: None,
             original_ts: None,
+            expiry: Expiry::Never,
         })
     };
     let changes =

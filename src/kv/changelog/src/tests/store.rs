@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::ChangelogPage;
-use kvorum_types::{BeforeImage, Change, Changes, Epoch, KeyRange, Timestamp};
+use kvorum_types::{BeforeImage, Change, Changes, Epoch, Expiry, KeyRange, Timestamp};
 
 /// The writes of a transaction. `None` deletes the key.
 pub(super) type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -107,6 +107,7 @@ impl ModelShard {
             lease: 0,
             replaced: None,
             original_ts: None,
+            expiry: Expiry::Never,
         };
         self.records.entry(commit_ts).or_default().insert(key.clone(), change);
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::TxnCounts;
 use kvorum_storage::mvcc::{Version, VersionRow};
 use kvorum_types::codec::ordered;
-use kvorum_types::{Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
+use kvorum_types::{Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
 
 pub(super) const WRITE_LOCK: u8 = 1;
 pub(super) const READ_LOCK: u8 = 2;
@@ -22,12 +22,13 @@ pub(super) const UNBOUNDED: u8 = 0;
 pub struct StagedMetadata {
     lease: Option<u64>,
     origin: Option<VersionOrigin>,
+    pub expiry: Expiry,
 }
 
 impl StagedMetadata {
     pub fn of(write: &TxnWrite) -> Self {
         let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
-        Self { lease: write.lease(), origin }
+        Self { lease: write.lease(), origin, expiry: write.expiry() }
     }
 
     /// Returns the version that follows `previous`, or a tombstone if `value` is `None`.
@@ -43,7 +44,7 @@ impl StagedMetadata {
         if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
             (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
         }
-        Version { lease: self.lease, ..new }
+        Version { lease: self.lease, ..new.with_expiry(self.expiry) }
     }
 }
 

@@ -122,16 +122,18 @@ fn stage_writes(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result<Vali
     }
     let mut staged = Vec::with_capacity(part.writes.len());
     for write in &part.writes {
-        let value = match write {
-            TxnWrite::Add { key, delta } => match stored_sum(key, context.current(key)?.as_ref(), *delta) {
-                Ok(sum) => Some(counter::text(sum)),
+        let (mut value, mut metadata) = (write.value().cloned(), StagedMetadata::of(write));
+        if let TxnWrite::Add { key, delta } = write {
+            let current = context.current(key)?;
+            metadata.expiry = crate::expiry::of_row(current.as_ref());
+            match stored_sum(key, current.as_ref(), *delta) {
+                Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {
                     return Ok(ValidationResult::Aborted(AbortReason::Counter(Box::new(refusal))));
                 }
-            },
-            _ => write.value().cloned(),
-        };
-        staged.push((write.key().clone(), value, StagedMetadata::of(write)));
+            }
+        }
+        staged.push((write.key().clone(), value, metadata));
     }
     Ok(ValidationResult::Valid(staged))
 }

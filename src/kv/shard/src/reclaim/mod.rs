@@ -47,6 +47,8 @@ pub fn unneeded_ranges<'s>(
             needed.extend(
                 state.inherited.iter().map(|other| shard_history::between(other.shard, after, other.through)),
             );
+        } else if family == Family::Expiry {
+            needed.push(KeyRange::all());
         } else {
             needed.push(mvcc::family_range(family, state.stored_range()));
         }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::{self as shard, Evaluator, ShardCommand};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};
-use kvorum_types::{Epoch, Operation, RequestId, ShardDescriptor, ShardId, codec};
+use kvorum_types::{Epoch, Expiry, Operation, RequestId, ShardDescriptor, ShardId, codec};
 
 const MIB: u64 = 1 << 20;
 /// A round takes one millisecond.
@@ -102,7 +102,11 @@ fn rows_outside_of_all_shards_and_before_the_safe_point_are_unneeded() {
 fn replicas_count_overwritten_and_deleted_values() {
     let (engine, mut state) = (MemoryEngine::new(), new_state(KeyRange::all()));
     let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
-    let put = |size_bytes: usize| Operation::Put { key: key.clone(), value: vec![0; size_bytes].into() };
+    let put = |size_bytes: usize| Operation::Put {
+        key: key.clone(),
+        value: vec![0; size_bytes].into(),
+        expiry: Expiry::Never,
+    };
     let advance =
         Operation::AdvanceSafePoint { safe_point: Timestamp(30), truncated: Timestamp(30), is_urgent: true };
     for (ts, operation) in
@@ -125,7 +129,7 @@ fn the_deletions_and_histories_that_a_split_passes_on_expire() {
     let (engine, state) = (MemoryEngine::new(), new_state(KeyRange::all()));
     let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
     let commands = [
-        (10, Operation::Put { key: key.clone(), value: vec![0; 1000].into() }),
+        (10, Operation::Put { key: key.clone(), value: vec![0; 1000].into(), expiry: Expiry::Never }),
         (20, Operation::Delete { key: key.clone() }),
         (30, Operation::Split { at: key, child: ShardId(2), by_operator: true }),
     ]

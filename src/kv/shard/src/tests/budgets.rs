@@ -4,7 +4,7 @@ use super::*;
 use crate::{CommandBudget, EvaluatedBatch, RangeValidation};
 use kvorum_storage::engine::{Durability, Family};
 use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_types::{AbortReason, Direction, Error, Expect};
+use kvorum_types::{AbortReason, Direction, Error, Expect, Expiry};
 
 /// A leader with its replica.
 struct TestLeader {
@@ -84,7 +84,7 @@ impl TestLeader {
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-    Operation::Put { key: key.into(), value: value.into() }
+    Operation::Put { key: key.into(), value: value.into(), expiry: Expiry::Never }
 }
 
 fn add(key: &'static str) -> Operation {

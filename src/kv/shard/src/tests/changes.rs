@@ -8,7 +8,7 @@ use super::*;
 use crate::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest};
 use kvorum_storage::engine::{Durability, Family, View};
 use kvorum_storage::mvcc::{GcWatermarks, ShardRows};
-use kvorum_types::{BeforeImage, Change, Changes, Direction, Expect, codec};
+use kvorum_types::{BeforeImage, Change, Changes, Direction, Expect, Expiry, codec};
 
 const KEYS: [&str; 5] = ["\x01a", "\x01b", "\x01c\0", "\x01c\0x", "\x01z"];
 
@@ -143,8 +143,10 @@ impl ChangelogModel {
         match step {
             ChangelogStep::Put(at, byte) => {
                 let (key, value) = (key(at), value(byte));
-                let (_, outcome) =
-                    self.apply(None, Operation::Put { key: key.clone(), value: value.clone() });
+                let (_, outcome) = self.apply(
+                    None,
+                    Operation::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Never },
+                );
                 if let Outcome::Put { commit_ts, .. } = outcome {
                     self.note(commit_ts, key, Some(value));
                 }
@@ -386,6 +388,7 @@ impl ChangelogModel {
                     create_ts: old.create_ts,
                     version: old.version,
                     lease: 0,
+                    expiry: Expiry::Never,
                 });
                 assert_eq!(record.as_ref().map(|record| &record.value), value.as_ref());
                 let before = before.clone().map_or(BeforeImage::Absent, BeforeImage::Value);
@@ -400,6 +403,7 @@ impl ChangelogModel {
                     lease: 0,
                     replaced,
                     original_ts: None,
+                    expiry: Expiry::Never,
                 }
             });
             Changes { commit_ts: *commit_ts, changes: changes.collect() }
@@ -431,7 +435,11 @@ proptest! {
 #[test]
 fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
     let mut model = ChangelogModel::new();
-    let put = |value: usize| Operation::Put { key: "\x01z".into(), value: value.to_string().into() };
+    let put = |value: usize| Operation::Put {
+        key: "\x01z".into(),
+        value: value.to_string().into(),
+        expiry: Expiry::Never,
+    };
     let mut attempts = Vec::new();
     for (round, shard) in [0, 1, 2, 2, 1, 0].into_iter().enumerate() {
         match round {
@@ -486,7 +494,7 @@ fn before_images_over_the_limit_are_left_out() {
     let mut model = ChangelogModel::new();
     let value = |byte: u8| Bytes::from(vec![byte; 600]);
     for key in ["\x01a", "\x01b", "\x01z"] {
-        model.apply(None, Operation::Put { key: key.into(), value: value(1) });
+        model.apply(None, Operation::Put { key: key.into(), value: value(1), expiry: Expiry::Never });
     }
     let writes = ["\x01a", "\x01b", "\x01z"].map(|key| TxnWrite::Delete { key: key.into() });
     let part = TxnPart { writes: writes.to_vec(), ..TxnPart::default() };
@@ -516,7 +524,10 @@ fn a_page_ends_before_a_transaction_that_does_not_fit() {
     let mut model = ChangelogModel::new();
     let after = model.state.closed;
     for size_bytes in [1, 1, 1, 1, 1, 1000, 1] {
-        model.apply(None, Operation::Put { key: "\x01a".into(), value: vec![0; size_bytes].into() });
+        model.apply(
+            None,
+            Operation::Put { key: "\x01a".into(), value: vec![0; size_bytes].into(), expiry: Expiry::Never },
+        );
     }
     let mut request = ChangesRequest {
         range: KeyRange::all(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use kvorum_types::ConstraintStage::{self, Announced, Ended, Enforced};
-use kvorum_types::{AbortReason, Expect, WriteConstraint};
+use kvorum_types::{AbortReason, Expect, Expiry, WriteConstraint};
 
 const KEY: Bytes = Bytes::from_static(b"\x01m/1");
 
@@ -34,7 +34,7 @@ fn run<const N: usize>(commands: [(u64, Operation); N]) -> Vec<Outcome> {
 fn a_command_keeps_its_outcome_when_a_constraint_begins_or_ends() {
     let then = vec![BatchStep::Add { key: KEY, delta: 1 }];
     for write in [
-        Operation::Put { key: KEY, value: "1".into() },
+        Operation::Put { key: KEY, value: "1".into(), expiry: Expiry::Never },
         Operation::CompareAndSwap { key: KEY, expect: Expect::Absent, value: Some("1".into()) },
         Operation::Add { key: KEY, delta: 1 },
         Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() },

@@ -11,7 +11,8 @@ use crate::{CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, Sha
 use kvorum_storage::engine::{Engine, Family, MemoryEngine, Overlay, RowIter, View};
 use kvorum_storage::mvcc;
 use kvorum_types::{
-    Decision, Direction, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart, TxnWrite,
+    Decision, Direction, Expiry, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart,
+    TxnWrite,
 };
 
 const KEYS: u8 = 200;
@@ -60,7 +61,11 @@ impl<'v> CountedShard<'v> {
     }
 
     fn write(&mut self, number: u8, value: Option<&'static str>) {
-        let put = value.map(|value| Operation::Put { key: key(number), value: value.into() });
+        let put = value.map(|value| Operation::Put {
+            key: key(number),
+            value: value.into(),
+            expiry: Expiry::Never,
+        });
         self.run(
             RequestId { seen_ts: self.now, unique: 0 },
             put.unwrap_or(Operation::Delete { key: key(number) }),
@@ -126,7 +131,8 @@ fn a_page_scans_a_limited_number_of_keys() {
     let view = engine.view();
     let mut shard = CountedShard::new(view.as_ref());
     for number in 0..MAX_SCANNED_KEYS + 10 {
-        let put = Operation::Put { key: format!("m{number}").into(), value: "v".into() };
+        let put =
+            Operation::Put { key: format!("m{number}").into(), value: "v".into(), expiry: Expiry::Never };
         shard.run(RequestId { seen_ts: shard.now, unique: 0 }, put);
     }
     let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);

@@ -9,12 +9,19 @@ use super::*;
 #[test]
 fn the_format_of_entries_and_rows_is_unchanged() {
     let key = || user_key(b"k\0ey");
-    let put = |length| Operation::Put { key: key(), value: vec![b'v'; length].into() };
+    let put =
+        |length| Operation::Put { key: key(), value: vec![b'v'; length].into(), expiry: Default::default() };
     let origin = VersionOrigin { commit_ts: Timestamp(3), create_ts: Timestamp(2), version: 4 }.into();
     let part = TxnPart {
         reads: vec![user_key(b"read")],
         ranges: vec![KeyRange::prefix(user_key(b"scan"))],
-        writes: vec![TxnWrite::RestoredPut { key: user_key(b"write"), value: "v".into(), lease: 9, origin }],
+        writes: vec![TxnWrite::RestoredPut {
+            key: user_key(b"write"),
+            value: "v".into(),
+            lease: 9,
+            origin,
+            expiry: Default::default(),
+        }],
         ..TxnPart::default()
     };
     let decision = Decision::Committed { commit_ts: Timestamp(50) };

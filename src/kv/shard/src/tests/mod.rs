@@ -21,8 +21,9 @@ use super::{
 };
 use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
-    BatchStep, BudgetExceeded, BudgetKind, Decision, Epoch, KeyRange, Operation, Outcome, Refusal, RequestId,
-    Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnPart, TxnWrite, limits,
+    BatchStep, BudgetExceeded, BudgetKind, Decision, Epoch, Expiry, KeyRange, Operation, Outcome, Refusal,
+    RequestId, Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnPart, TxnWrite,
+    limits,
 };
 
 fn new_state() -> ShardState {
@@ -81,12 +82,13 @@ fn a_batch_that_reads_too_much_is_refused() {
         execute_one(&mut state, &mut overlay, command)
     };
     let (key, value) = (Bytes::from("k"), Bytes::from(vec![7; limits::MAX_VALUE_BYTES - 1]));
-    run(Operation::Put { key: key.clone(), value }, 10);
+    run(Operation::Put { key: key.clone(), value, expiry: Expiry::Never }, 10);
     // Each read adds exactly `MAX_VALUE_BYTES` to the result: 1 byte for the key, and a value that is 1 byte
     // smaller than the limit.
     let max_values = limits::MAX_BATCH_RESULT_BYTES / limits::MAX_VALUE_BYTES;
     let mut gets = |count: usize, timestamp| {
-        let mut then = vec![BatchStep::Put { key: "other".into(), value: "written".into() }];
+        let mut then =
+            vec![BatchStep::Put { key: "other".into(), value: "written".into(), expiry: Expiry::Never }];
         then.extend((0..count).map(|_| BatchStep::Get { key: key.clone() }));
         run(Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() }, timestamp)
     };
@@ -110,7 +112,11 @@ fn a_short_scan_returns_the_complete_page_or_nothing() {
     let view = engine.view();
     let (mut overlay, mut state) = (Overlay::new(view.as_ref()), new_state());
     for n in 100..400_u64 {
-        let put = Operation::Put { key: n.to_string().into(), value: vec![0_u8; 1024].into() };
+        let put = Operation::Put {
+            key: n.to_string().into(),
+            value: vec![0_u8; 1024].into(),
+            expiry: Expiry::Never,
+        };
         let id = RequestId { seen_ts: Timestamp(n - 1), unique: 0 };
         execute_one(&mut state, &mut overlay, ShardCommand::new(id, Timestamp(n), put));
     }
@@ -136,8 +142,11 @@ fn later_commands_do_not_change_the_checksum_at_a_timestamp() {
         execute_one(&mut state, &mut overlay, command);
         [20, 60].map(|at| checksum_at(&overlay, KeyRange::all(), Timestamp(at), || ()).expect("reads"))
     };
-    let put =
-        |key: &'static str, value: &'static str| Operation::Put { key: key.into(), value: value.into() };
+    let put = |key: &'static str, value: &'static str| Operation::Put {
+        key: key.into(),
+        value: value.into(),
+        expiry: Expiry::Never,
+    };
     run(put("a", "1"), 10);
     let [before, _] = run(put("b", "1"), 20);
     assert_eq!(before.rows, 2);
@@ -173,7 +182,7 @@ fn resolving_the_locks_of_another_commit_with_the_same_id_writes_nothing() {
         execute_one(&mut state, &mut overlay, command)
     };
     let key = Bytes::from("k");
-    run(1, Operation::Put { key: key.clone(), value: "kept".into() }, 20);
+    run(1, Operation::Put { key: key.clone(), value: "kept".into(), expiry: Expiry::Never }, 20);
     let writes = vec![TxnWrite::Put { key: key.clone(), value: "lost".into() }];
     let part = TxnPart { writes, ..TxnPart::default() };
     let prepare = TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None };
@@ -181,7 +190,8 @@ fn resolving_the_locks_of_another_commit_with_the_same_id_writes_nothing() {
     assert_eq!(run(2, Operation::Txn(prepare), 30), Outcome::Txn(prepared));
     let decision = Decision::Committed { commit_ts: Timestamp(10) };
     run(2, Operation::Txn(TxnCommand::ResolveLocks { span: KeyRange::all(), decision }), 40);
-    let written = run(3, Operation::Put { key: key.clone(), value: "next".into() }, 50);
+    let written =
+        run(3, Operation::Put { key: key.clone(), value: "next".into(), expiry: Expiry::Never }, 50);
     assert!(
         matches!(written, Outcome::Put { version: 2, .. }),
         "the lock was released and nothing was written: {written:?}"

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{self as shard, PageRequest, ResolvedTxns, RowsChecksum, TxnCounts};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay};
-use kvorum_types::{BatchResult, BatchStep, Condition, Direction, Expect, Outcome, Record, Refusal};
+use kvorum_types::{BatchResult, BatchStep, Condition, Direction, Expect, Expiry, Outcome, Record, Refusal};
 
 type ModelKeys = BTreeMap<Bytes, Record>;
 
@@ -59,6 +59,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
         | Operation::DiscardHistory
+        | Operation::Expire { .. }
         | Operation::SetConstraint(_)
         | Operation::Split { .. }
         | Operation::Freeze { .. }
@@ -66,7 +67,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
         | Operation::Absorb { .. } => {
             unreachable!("not generated for this model: {operation:?}")
         }
-        Operation::Put { key, value } => {
+        Operation::Put { key, value, .. } => {
             let (version, create_ts) = put(keys, commit_ts, key, value);
             Outcome::Put { commit_ts, version, create_ts }
         }
@@ -76,9 +77,11 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
                 return Ok(Outcome::NotMatched { commit_ts, current: keys.get(key).cloned() });
             }
             return match value {
-                Some(value) => {
-                    run(keys, commit_ts, &Operation::Put { key: key.clone(), value: value.clone() })
-                }
+                Some(value) => run(
+                    keys,
+                    commit_ts,
+                    &Operation::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Never },
+                ),
                 None => run(keys, commit_ts, &Operation::Delete { key: key.clone() }),
             };
         }
@@ -98,7 +101,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
 
 fn run_step(keys: &mut ModelKeys, commit_ts: Timestamp, step: &BatchStep) -> Result<BatchResult, Refusal> {
     Ok(match step {
-        BatchStep::Put { key, value } => {
+        BatchStep::Put { key, value, .. } => {
             let (version, create_ts) = put(keys, commit_ts, key, value);
             BatchResult::Put { version, create_ts }
         }
@@ -114,7 +117,10 @@ fn put(keys: &mut ModelKeys, commit_ts: Timestamp, key: &Bytes, value: &Bytes) -
         Some(held) => (held.version + 1, held.create_ts),
         None => (1, commit_ts),
     };
-    keys.insert(key.clone(), Record { value: value.clone(), commit_ts, create_ts, version, lease: 0 });
+    keys.insert(
+        key.clone(),
+        Record { value: value.clone(), commit_ts, create_ts, version, lease: 0, expiry: Expiry::Never },
+    );
     (version, create_ts)
 }
 
@@ -138,7 +144,7 @@ fn is_met(keys: &ModelKeys, key: &Bytes, expect: &Expect) -> bool {
         Expect::Present => held.is_some(),
         Expect::Version(version) => held.map(|held| held.version) == Some(*version),
         Expect::CommitTs(ts) => held.map(|held| held.commit_ts) == Some(*ts),
-        Expect::Value(value) => held.map(|held| &held.value) == Some(value),
+        Expect::Value(value) | Expect::PermanentValue(value) => held.map(|held| &held.value) == Some(value),
     }
 }
 
@@ -168,7 +174,7 @@ fn expect() -> impl Strategy<Value = Expect> {
 
 fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value }),
+        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Delete { key }),
         (key(), delta()).prop_map(|(key, delta)| BatchStep::Add { key, delta }),
         key().prop_map(|key| BatchStep::Get { key }),
@@ -179,7 +185,7 @@ fn operation() -> impl Strategy<Value = Operation> {
     let condition = (key(), expect()).prop_map(|(key, expect)| Condition { key, expect });
     let steps = || proptest::collection::vec(step(), 1..5);
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
+        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| Operation::Delete { key }),
         (key(), expect(), proptest::option::weighted(0.8, value()))
             .prop_map(|(key, expect, value)| Operation::CompareAndSwap { key, expect, value }),

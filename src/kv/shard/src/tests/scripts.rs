@@ -12,7 +12,7 @@ use crate::{self as shard, PageRequest, ResolvedTxns, ScanPage, read::scan_page_
 use kvorum_storage::engine::{Family, Overlay, WriteBatch};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::codec;
-use kvorum_types::{BatchStep, Condition, Direction, Expect, Record, Result};
+use kvorum_types::{BatchStep, Condition, Direction, Expect, Expiry, Record, Result};
 
 struct ShardScript {
     engines: Engines,
@@ -126,7 +126,9 @@ pub(super) fn operation(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptRe
     }
     let key = bytes(args.next_pos().ok_or("no key")?);
     Ok(match name {
-        "put" => Operation::Put { key, value: bytes(args.next_pos().ok_or("no value")?) },
+        "put" => {
+            Operation::Put { key, value: bytes(args.next_pos().ok_or("no value")?), expiry: Expiry::Never }
+        }
         "delete" => Operation::Delete { key },
         "add" => Operation::Add { key, delta: args.next_pos().ok_or("no delta")?.parse()? },
         "cas" => {
@@ -171,7 +173,7 @@ fn batch(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Operation> {
 fn step(text: &str) -> ScriptResult<BatchStep> {
     let words: Vec<_> = text.split(' ').collect();
     Ok(match words[..] {
-        ["put", key, value] => BatchStep::Put { key: bytes(key), value: bytes(value) },
+        ["put", key, value] => BatchStep::Put { key: bytes(key), value: bytes(value), expiry: Expiry::Never },
         ["delete", key] => BatchStep::Delete { key: bytes(key) },
         ["add", key, delta] => BatchStep::Add { key: bytes(key), delta: delta.parse()? },
         ["get", key] => BatchStep::Get { key: bytes(key) },
@@ -180,7 +182,7 @@ fn step(text: &str) -> ScriptResult<BatchStep> {
 }
 
 pub(super) fn show_record(record: &Record) -> String {
-    let Record { value, commit_ts, create_ts, version, lease } = record;
+    let Record { value, commit_ts, create_ts, version, lease, .. } = record;
     let lease = if *lease == 0 { String::new() } else { format!(" lease {lease}") };
     format!("{} @{commit_ts} created {create_ts} v{version}{lease}", show(value))
 }

@@ -66,10 +66,7 @@ async fn advance_safe_points(
     checked: &mut HashMap<ShardId, Timestamp>,
 ) -> Result<()> {
     let checked_before = std::mem::take(checked);
-    // Unlike a new timestamp, this estimate doesn't wake the system shard.
-    let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
-    let seen_ms = member.timestamps.newest_seen().ms() + member.timestamps.newest_age().map_or(0, as_ms);
-    let estimate = clock.max(Timestamp::from_ms(seen_ms));
+    let estimate = estimated_now(member);
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
     for replica in led {
@@ -125,6 +122,13 @@ async fn next_limits(
         || has_advanced(truncated, state.truncated)
         || by_size.is_some();
     Ok(is_due.then_some((safe_point, truncated)))
+}
+
+/// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
+pub(super) fn estimated_now(member: &Member) -> Timestamp {
+    let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
+    let seen_ms = member.timestamps.newest_seen().ms() + member.timestamps.newest_age().map_or(0, as_ms);
+    clock.max(Timestamp::from_ms(seen_ms))
 }
 
 pub fn gc_interval(changelog: ChangelogRetention) -> Duration {

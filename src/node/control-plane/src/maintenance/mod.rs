@@ -1,6 +1,7 @@
-//! Background tasks that free disk space.
+//! Background tasks that delete expired keys and free disk space.
 
 pub mod compaction;
 
 pub mod disk_reclaim;
+pub mod expiry;
 pub mod gc;

@@ -13,7 +13,7 @@ use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Expect, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{Expect, Expiry, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,13 +54,19 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
 /// Writes the record of a node to the registry.
 pub async fn put_node(member: &Member, record: &NodeRecord) -> Result<()> {
     let value = codec::encode(record).into();
-    member.write_system(Operation::Put { key: keyspace::node_record(record.id), value }).await.map(drop)
+    member
+        .write_system(Operation::Put { key: keyspace::node_record(record.id), value, expiry: Expiry::Never })
+        .await
+        .map(drop)
 }
 
 /// Writes the entry of a shard to the catalogue.
 pub async fn put_shard(member: &Member, shard: &ShardDescriptor) -> Result<()> {
     let key = keyspace::shard_record(&shard.range.start);
-    member.write_system(Operation::Put { key, value: codec::encode(shard).into() }).await.map(drop)
+    member
+        .write_system(Operation::Put { key, value: codec::encode(shard).into(), expiry: Expiry::Never })
+        .await
+        .map(drop)
 }
 
 /// Updates the catalogue entries of those `groups` that this node leads. Writes only entries that have changed.

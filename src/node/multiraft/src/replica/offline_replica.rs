@@ -154,7 +154,11 @@ mod tests {
     #[test]
     fn the_uncommitted_split_of_an_old_leader_hides_no_write() {
         let whole = [state(7, "a", "z")];
-        let written = copies(&whole, (4, 100), Operation::Put { key: "x".into(), value: "1".into() });
+        let written = copies(
+            &whole,
+            (4, 100),
+            Operation::Put { key: "x".into(), value: "1".into(), expiry: Default::default() },
+        );
         let split = copies(
             &whole,
             (3, 200),

@@ -1,7 +1,7 @@
 //! Deletes the rows of a replica that was removed, or that a snapshot replaces.
 //!
-//! Most rows are deleted as whole ranges. Only the parts of shard histories that another replica may share are read, and
-//! deleted row by row. Views that are already open still contain the rows.
+//! Most rows are deleted as whole ranges. Only the expiry queue, and the parts of shard histories that another replica may
+//! share, are read and deleted row by row. Views that are already open still contain the rows.
 
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
@@ -33,12 +33,16 @@ pub(crate) fn delete_rows(
     engine.write(batch, Durability::Buffered)?;
     kvorum_platform::reached("removed_ranges_deleted");
     delete_unshared_histories(engine, lock, spans, None)?;
-    delete_history_rows(engine, spans, is_cancelled)
+    delete_mixed_rows(engine, spans, is_cancelled)
+}
+
+fn is_mixed(family: Family) -> bool {
+    family == Family::Expiry || shard_history::FAMILIES.contains(&family)
 }
 
 /// Returns the ranges of a replica's rows in the families that are sorted by key.
 pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
-    let families = Family::SHARD_DATA.into_iter().filter(|family| !shard_history::FAMILIES.contains(family));
+    let families = Family::SHARD_DATA.into_iter().filter(|family| !is_mixed(*family));
     families.map(|family| (family, mvcc::family_range(family, &spans.range))).collect()
 }
 
@@ -91,14 +95,15 @@ fn spans_except(view: &dyn View, skipped: Option<ShardId>) -> Result<Vec<Replica
     Ok(all_spans)
 }
 
-/// Deletes the remaining rows of a replica from all shard histories. Returns `false` if the deletion was cancelled.
-pub(crate) fn delete_history_rows(
+/// Deletes the remaining rows of a replica from all shard histories, and from the expiry queue. Returns `false` if the
+/// deletion was cancelled.
+pub(crate) fn delete_mixed_rows(
     engine: &dyn Engine,
     spans: &ReplicaSpans,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<bool> {
     let view = engine.view();
-    for family in shard_history::FAMILIES {
+    for family in Family::SHARD_DATA.into_iter().filter(|family| is_mixed(*family)) {
         for rows in spans.all_rows(view.as_ref(), family)? {
             let mut scan = view.scan(family, &rows.range, Direction::Forward).peekable();
             while scan.peek().is_some() {

@@ -241,7 +241,7 @@ impl ReceivedSnapshot {
 
 /// Deletes the rows that a snapshot replaces. This must not be repeated once a range has been moved into the store.
 fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord) -> Result<()> {
-    row_deletion::delete_history_rows(engine, &record.replaced, &|| false)?;
+    row_deletion::delete_mixed_rows(engine, &record.replaced, &|| false)?;
     reached("install_histories_deleted");
     let mut batch = WriteBatch::new();
     for (family, range) in row_deletion::ranges_by_key(&record.replaced) {

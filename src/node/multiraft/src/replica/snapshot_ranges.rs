@@ -31,6 +31,7 @@ const fn family_number(family: Family) -> Option<u32> {
         Family::Request => Some(6),
         Family::Value => Some(7),
         Family::Garbage => Some(8),
+        Family::Expiry => Some(9),
         Family::Group => None,
     }
 }
@@ -151,8 +152,8 @@ impl SnapshotSpans {
     /// Estimates the disk space of the rows between two positions.
     pub fn disk_bytes(&self, engine: &dyn Engine, start: &RowPosition, end: &RowPosition) -> u64 {
         let mut total_bytes = 0;
-        for (_, ShardRows { family, mut range, mixed }) in self.between(start, end) {
-            if mixed.is_some() && range.intersect(&self.later).is_some() {
+        for (_, ShardRows { family, mut range, .. }) in self.between(start, end) {
+            if shard_history::FAMILIES.contains(&family) && range.intersect(&self.later).is_some() {
                 range.end = Some(self.later.start.clone());
             }
             if !range.is_empty() {

@@ -17,7 +17,7 @@ use kvorum_shard::{self as shard, Evaluator, ShardCommand, ShardState};
 use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_types::codec::{self, keyspace::user_key};
 use kvorum_types::{
-    Direction, KeyRange, Operation, RequestId, Result, ShardDescriptor, ShardId, Timestamp, limits,
+    Direction, Expiry, KeyRange, Operation, RequestId, Result, ShardDescriptor, ShardId, Timestamp, limits,
 };
 
 /// The replicas on one node. Shard `n` begins at the key `[n]`.
@@ -71,7 +71,14 @@ impl SplitStore {
     /// Adds rows to all families of a shard history.
     fn overwrite(&mut self, number: u8, key: u8) {
         for size_bytes in [limits::MAX_INLINE_VALUE_BYTES + 1, 256, 256, 256] {
-            self.run(number, Operation::Put { key: user_key(&[key]), value: vec![0; size_bytes].into() });
+            self.run(
+                number,
+                Operation::Put {
+                    key: user_key(&[key]),
+                    value: vec![0; size_bytes].into(),
+                    expiry: Expiry::Never,
+                },
+            );
         }
     }
 

@@ -30,7 +30,7 @@ impl RequestAuthorizer<'_> {
             Request::Get(get) => self.key(Read, &get.key),
             Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.key(Read, key)),
             Request::Batch(batch) => self.batch(batch),
-            Request::ScanPage(page) => self.scan(page.scan.as_ref()),
+            Request::ScanPage(page) => self.scan(page),
             Request::ChangesPage(page) => self.read_range(page.range.as_ref()),
             Request::Commit(commit) => self.commit_keys(commit),
             Request::Consumer(request) => self.consumer(request.what.as_ref()),
@@ -96,11 +96,11 @@ impl RequestAuthorizer<'_> {
         self.range(Write, &KeyRange::prefix(prefix.clone()))
     }
 
-    fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
-        let Some(scan) = scan else { return self.unrestricted() };
+    fn scan(self, page: &v1::ScanPageRequest) -> Result<()> {
+        let Some(scan) = &page.scan else { return self.unrestricted() };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
         match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
-            Some(range) => self.range(Read, &range),
+            Some(range) => self.range(if page.lock_owner.is_empty() { Read } else { Write }, &range),
             None => self.any_grant(),
         }
     }

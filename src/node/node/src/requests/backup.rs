@@ -18,8 +18,8 @@ use kvorum_protocol::{v1, validate};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, Error, KeyRange, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart, TxnWrite,
-    VersionOrigin, limits,
+    Direction, Error, Expiry, KeyRange, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
+    TxnWrite, VersionOrigin, limits,
 };
 
 const ACCESS_RECORD: &str = "the record of users and roles";
@@ -126,7 +126,7 @@ pub async fn transaction(
 }
 
 fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
-    let v1::BackupRow { key, value, lease, original_ts, create_ts, version, .. } = row;
+    let v1::BackupRow { key, value, lease, original_ts, create_ts, version, expires_unix_ms, .. } = row;
     let user_key = keyspace::strip_user(&key);
     user_key.iter().try_for_each(|user_key| validate::key(user_key))?;
     let Some(value) = value else { return Ok(TxnWrite::Delete { key }) };
@@ -134,9 +134,10 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         return Ok(TxnWrite::Put { value: replace_token_keys(&key, value, new_token_key)?, key });
     };
     validate::value(&user_key, &value)?;
+    let expiry = kvorum_protocol::convert::checked_expiry(Expiry::from_unix_ms(expires_unix_ms))?;
     if version == 0 {
         return Ok(if lease == 0 {
-            TxnWrite::Put { key, value }
+            TxnWrite::put(key, value, expiry)
         } else {
             TxnWrite::LeasedPut { key, value, lease }
         });
@@ -150,7 +151,7 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
     }
     let origin =
         VersionOrigin { commit_ts: Timestamp(original_ts), create_ts: Timestamp(create_ts), version };
-    Ok(TxnWrite::RestoredPut { key, value, lease, origin: Box::new(origin) })
+    Ok(TxnWrite::RestoredPut { key, value, lease, expiry, origin: Box::new(origin) })
 }
 
 /// Keeps [`Member::is_restoring`] up to date. Reads only the local replica, so that the system shard can hibernate.

@@ -24,8 +24,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::batch::{BatchAsTxn, set_commit_ts};
 use kvorum_types::{
-    BatchResult, BatchStep, Error, ErrorKind, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
-    RequestId, Result, Timestamp, TxnPart, TxnWrite,
+    BatchResult, BatchStep, Error, ErrorKind, Expiry, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
+    RequestId, Result, Timestamp, TxnPart,
 };
 
 pub struct ConstrainedWrites {
@@ -117,14 +117,10 @@ impl ConstrainedWrites {
         let records = self.read(&steps, id.seen_ts, deadline).await?;
         let BatchAsTxn { mut results, writes } =
             BatchAsTxn::new(&records, &steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
-        let mut part = TxnPart { reads: records.into_keys().collect(), ..TxnPart::default() };
+        let mut part = TxnPart { reads: records.into_keys().collect(), writes, ..TxnPart::default() };
         if let Operation::Batch { conditions, .. } = operation {
             part.reads.extend(conditions.iter().map(|condition| condition.key.clone()));
         }
-        part.writes.extend(writes.into_iter().map(|(key, value)| match value {
-            Some(value) => TxnWrite::Put { key, value },
-            None => TxnWrite::Delete { key },
-        }));
         let commit_ts =
             txn_driver::commit_command(&self.rows.router, TxnCommit { id, part }, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
@@ -167,8 +163,9 @@ impl ConstrainedWrites {
 /// Returns the steps of a command whose conditions the shard has evaluated.
 fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
     match operation.clone() {
-        Operation::Put { key, value } | Operation::CompareAndSwap { key, value: Some(value), .. } => {
-            vec![BatchStep::Put { key, value }]
+        Operation::Put { key, value, expiry } => vec![BatchStep::Put { key, value, expiry }],
+        Operation::CompareAndSwap { key, value: Some(value), .. } => {
+            vec![BatchStep::Put { key, value, expiry: Expiry::Never }]
         }
         Operation::Add { key, delta } => vec![BatchStep::Add { key, delta }],
         Operation::Batch { then, .. } if succeeded => then,

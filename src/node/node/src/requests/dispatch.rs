@@ -309,7 +309,10 @@ impl Dispatcher {
             max_rows: limit(scan.limit_rows, limits::MAX_PAGE_ROWS),
             max_bytes: limit(scan.limit_bytes, limits::MAX_PAGE_BYTES),
         };
-        let response = reads.page(request, scan.at).await?;
+        let response = match scan.lock_owner {
+            Some(owner) => Box::pin(locks::scan(&reads, owner, request, scan.at)).await?,
+            None => reads.page(request, scan.at).await?,
+        };
         let (at, read_info) = (response.at, Some(self.read_info(&response, &guard)));
         let page = response.value;
         let size_bytes: usize =

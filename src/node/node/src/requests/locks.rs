@@ -1,23 +1,26 @@
-//! Serves the locking reads of clients. They take [unreplicated
+//! Serves the locking reads and scans of clients. They take [unreplicated
 //! locks](kvorum_replica::sequencer::UnreplicatedLocks) on single keys.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::reads::ReplicaReader;
+use crate::reads::{ReadResponse, ReplicaReader};
 use crate::txn_driver::is_deadlock;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::lock_reply::State;
 use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::sequencer::{AcquireResult, LockOptions};
-use kvorum_types::{Error, ReadAt, Result};
+use kvorum_shard::{PageRequest, ScanPage};
+use kvorum_types::{Direction, Error, ReadAt, Result, key_after};
 
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 /// The pauses between the checks for a new holder. Each new holder causes a search for a deadlock.
 const DEADLOCK_SEARCHES: Backoff = Backoff::from_millis(2, 100);
+/// A scan reads this many additional keys, because concurrent scans may lock keys in the meantime.
+const SPARE_KEYS: usize = 16;
 
 /// Handles a request whose key includes the keyspace byte.
 pub async fn handle(
@@ -93,4 +96,34 @@ async fn acquire(
     (reply.record, reply.at_ts) =
         (response.value.pop().flatten().map(convert::record_to_proto), response.at.0);
     Ok(State::Granted)
+}
+
+/// Reads a page without the keys that others have locked, and locks its keys.
+pub async fn scan(
+    reader: &ReplicaReader<'_>,
+    owner: u128,
+    mut request: PageRequest,
+    at: ReadAt,
+) -> Result<ReadResponse<ScanPage>> {
+    reader.replica.group().mark_used();
+    reader.replica.check_leads()?;
+    let (locks, max_keys, direction) =
+        (&reader.replica.unreplicated_locks, request.max_rows, request.direction);
+    request.max_rows += locks.count() + SPARE_KEYS;
+    let mut response = reader.page(request, at).await?;
+    let page = &mut response.value;
+    // A repeated request finds the locks of its first attempt.
+    locks.renew(owner);
+    let owned = locks.lock_free_keys(owner, page.rows.iter().map(|(key, _)| key), max_keys);
+    if owned.len() < page.rows.len() {
+        let (last, _) = page.rows[..owned.len()].last().ok_or_else(|| {
+            Error::overloaded(
+                "the shard has too many locks. Nothing was locked: retry, or lock fewer keys at a time",
+            )
+        })?;
+        page.next = Some(if direction == Direction::Forward { key_after(last) } else { last.clone() });
+    }
+    let mut owned = owned.into_iter();
+    page.rows.retain(|_| owned.next() == Some(true));
+    Ok(response)
 }

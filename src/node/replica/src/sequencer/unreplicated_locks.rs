@@ -258,6 +258,45 @@ impl UnreplicatedLocks {
         result
     }
 
+    /// Returns the number of locks, including those that wait.
+    pub fn count(&self) -> usize {
+        self.update(|queue| queue.locks.len())
+    }
+
+    /// Locks up to `max_keys` of the keys for a locking scan, without waiting. Returns whether the owner has the lock, for
+    /// each key that was examined. Stops early if the shard has too many locks.
+    pub fn lock_free_keys<'k>(
+        &self,
+        owner: u128,
+        keys: impl Iterator<Item = &'k Bytes>,
+        max_keys: usize,
+    ) -> Vec<bool> {
+        self.update(|queue| {
+            let ranges_of = |selects: &dyn Fn(&UnreplicatedLock) -> bool| {
+                let locks = queue.locks.iter().filter(|lock| selects(lock));
+                KeyRange::merge(locks.flat_map(|lock| lock.ranges.iter().cloned()).collect())
+            };
+            let own = ranges_of(&|lock| lock.owner == owner && lock.state == LockState::Granted);
+            let all = ranges_of(&|_| true);
+            let (mut results, mut owned) = (Vec::new(), 0);
+            for key in keys.cloned().map(KeyRange::single) {
+                let is_free = key.overlapping(&all).is_empty();
+                let is_owned = is_free || !key.overlapping(&own).is_empty();
+                if owned == max_keys
+                    || (is_free && queue.push(owner, vec![key], LockState::Granted).is_none())
+                {
+                    break;
+                }
+                if let Some(new) = queue.locks.last_mut().filter(|_| is_free) {
+                    new.is_locking_read = true;
+                }
+                owned += usize::from(is_owned);
+                results.push(is_owned);
+            }
+            results
+        })
+    }
+
     /// Admits a commit that has waited in vain, if only locking reads are in its way, and it can't lock keys itself.
     /// Otherwise, it would never get a turn at a busy key.
     pub fn overtake(&self, id: RequestId, operation: &Operation) -> Option<WritePermit<'_>> {
@@ -459,7 +498,8 @@ fn ends_lease(primary: &[u8], writes: &[TxnWrite]) -> bool {
         && writes.iter().all(|write| write.is_delete() || is_system(&write.key()[..]))
 }
 
-/// If a commit depends only on the value of one key, returns this key and its new value, unless that is large.
+/// If a commit depends only on the value of one key, returns this key and its new value, unless that is large
+/// or expires.
 fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
     let Operation::Txn(TxnCommand::Commit { part, .. }) = operation else { return None };
     let [Condition { key, expect }] = &part.conditions[..] else { return None };
@@ -469,7 +509,7 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
             Some(value.clone())
         }
         (TxnWrite::Delete { .. }, _) => None,
-        (TxnWrite::Add { delta, .. }, Expect::Value(old)) => {
+        (TxnWrite::Add { delta, .. }, Expect::PermanentValue(old)) => {
             Some(counter::text(counter::sum(key, Some(&old[..]), *delta).ok()?))
         }
         _ => return None,
@@ -503,7 +543,7 @@ mod tests {
     fn increment(from: &'static str) -> Operation {
         let part = TxnPart {
             writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1 }],
-            conditions: vec![Condition { key: "a1".into(), expect: Expect::Value(from.into()) }],
+            conditions: vec![Condition { key: "a1".into(), expect: Expect::PermanentValue(from.into()) }],
             ..TxnPart::default()
         };
         Operation::Txn(TxnCommand::Commit { primary: "a1".into(), part })

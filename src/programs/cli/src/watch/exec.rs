@@ -159,6 +159,7 @@ mod tests {
             lease: 0,
             replaced: None,
             original_ts: None,
+            expiry: Default::default(),
         };
         let changes = [("a", Some("1")), ("b", Some("2")), ("c", None)].map(change).to_vec();
         let event = ChangeEvent::Changes(Changes { commit_ts: Timestamp(7), changes });

@@ -143,6 +143,7 @@ mod tests {
             lease: 0,
             replaced: None,
             original_ts: None,
+            expiry: Default::default(),
         };
         let changes =
             Changes { commit_ts: Timestamp(2), changes: vec![change("a"), change("b"), change("c")] };

@@ -73,6 +73,10 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
 }
 
 const GAUGES: &[(&str, &str)] = &[
+    (
+        "kvorum_expiry_lag_seconds",
+        "Time by which the oldest expired key on the node was overdue when the last search began.",
+    ),
     ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
     (
         "kvorum_workflow_backlog_tasks",
@@ -157,6 +161,7 @@ const GAUGES: &[(&str, &str)] = &[
 ];
 
 const COUNTERS: &[(&str, &str)] = &[
+    ("kvorum_expired_keys_total", "Keys that the node has deleted because their time to live had ended."),
     ("kvorum_temporal_calls_total", "Number of calls of the Temporal API, by gRPC code."),
     (
         "kvorum_etcd_calls_total",

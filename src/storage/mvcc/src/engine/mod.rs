@@ -48,12 +48,14 @@ kvorum_types::named_enum! {
         Value = "value",
         /// Lists the large values whose versions were superseded, ordered like [`History`](Self::History).
         Garbage = "garbage",
+        /// Lists the keys whose latest versions expire, ordered by time.
+        Expiry = "expiry",
     }
 }
 
 impl Family {
     /// The families that store the data of shards. A Raft snapshot contains rows of these families.
-    pub const SHARD_DATA: [Family; 8] = [
+    pub const SHARD_DATA: [Family; 9] = [
         Self::Current,
         Self::History,
         Self::Lock,
@@ -62,6 +64,7 @@ impl Family {
         Self::Request,
         Self::Value,
         Self::Garbage,
+        Self::Expiry,
     ];
 }
 

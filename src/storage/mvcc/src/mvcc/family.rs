@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::engine::{Engine, Family, KeyValue, View};
-use crate::{shard_history, varint};
+use crate::{expiry_queue, shard_history, varint};
 use kvorum_types::codec::ordered;
 use kvorum_types::{Direction, Error, KeyRange, RequestId, Result, ShardId, Timestamp};
 
@@ -22,9 +22,12 @@ pub fn family_range(family: Family, range: &KeyRange) -> KeyRange {
         Family::Lock | Family::Txn | Family::Value => {
             KeyRange { start: ordered_key(&range.start), end: range.end.as_ref().map(|end| ordered_key(end)) }
         }
-        Family::Group | Family::History | Family::Changelog | Family::Request | Family::Garbage => {
-            KeyRange::new(Bytes::new(), Some(Bytes::new()))
-        }
+        Family::Group
+        | Family::History
+        | Family::Changelog
+        | Family::Request
+        | Family::Garbage
+        | Family::Expiry => KeyRange::new(Bytes::new(), Some(Bytes::new())),
     }
 }
 
@@ -37,8 +40,9 @@ pub fn approximate_bytes(engine: &dyn Engine, range: &KeyRange) -> u64 {
 
 /// The rows of one family that belong to a shard. Snapshots of the shard contain these rows.
 ///
-/// In the families that are sorted by key, these rows are next to each other. In a shard history, they can be mixed with
-/// the rows of other shards. [`ReplicaSpans`](super::ReplicaSpans) narrows the search to the relevant histories.
+/// In the families that are sorted by key, these rows are next to each other. In a shard history and in the expiry
+/// queue, they can be mixed with the rows of other shards. [`ReplicaSpans`](super::ReplicaSpans) narrows the search
+/// to the relevant histories.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardRows {
     pub family: Family,
@@ -51,7 +55,7 @@ pub struct ShardRows {
 impl ShardRows {
     pub fn new(family: Family, range: &KeyRange) -> Self {
         match family {
-            Family::History | Family::Changelog | Family::Request | Family::Garbage => {
+            Family::History | Family::Changelog | Family::Request | Family::Garbage | Family::Expiry => {
                 Self { family, range: KeyRange::all(), mixed: Some(range.clone()) }
             }
             _ => Self { family, range: family_range(family, range), mixed: None },
@@ -79,6 +83,7 @@ impl ShardRows {
 /// Returns the internal key from a row key, or `None` if the family doesn't mix the rows of different shards.
 pub fn mixed_key(family: Family, row: &[u8]) -> Option<&[u8]> {
     match family {
+        Family::Expiry => row.get(expiry_queue::PREFIX_BYTES..),
         Family::Request => row.get(REQUEST_PREFIX_BYTES..),
         Family::History | Family::Garbage | Family::Changelog => row.get(shard_history::PREFIX_BYTES..),
         Family::Group | Family::Current | Family::Lock | Family::Txn | Family::Value => None,

@@ -224,7 +224,7 @@ impl GcPolicy for GcWatermarks {
     /// The filter remains valid until the compaction ends: watermarks never decrease, and
     /// [`protect`](GcWatermarks::protect) rejects new reads below the watermark of their shard.
     fn filter_for(&self, family: Family) -> Option<GcFilter> {
-        if matches!(family, Family::Group | Family::Lock | Family::Value | Family::Garbage) {
+        if matches!(family, Family::Group | Family::Lock | Family::Value | Family::Garbage | Family::Expiry) {
             return None;
         }
         let mut watermarks: Vec<(KeyRange, Timestamp)> = {

@@ -98,7 +98,7 @@ impl ReplicaSpans {
 
     fn rows_after(&self, view: &dyn View, family: Family, after: Timestamp) -> Result<Vec<ShardRows>> {
         let rows = ShardRows::new(family, &self.range);
-        if rows.mixed.is_none() {
+        if !shard_history::FAMILIES.contains(&family) {
             return Ok(vec![rows]);
         }
         let shards: Vec<ShardId> = if after < self.expired {

@@ -5,7 +5,7 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 1 | row format, 3 |
-//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately, 8 = restored |
+//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately, 8 = restored, 16 = expires |
 //! | 8 | commit timestamp |
 //! | 1 | size of the header |
 //! | var, 16 | id of the request that wrote the version: age of `seen_ts`, `unique` |
@@ -15,6 +15,7 @@
 //! | 1, var | skip pointer: how many versions it goes back; unless this is 0, the age of that version |
 //! | 8 | lease, only if its flag is set |
 //! | 8 | original commit timestamp, only in a restored version |
+//! | 8 | expiry in Unix milliseconds, only if its flag is set |
 //! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -23,16 +24,17 @@ use super::family::value_key;
 use crate::engine::{Family, View};
 use crate::varint;
 use kvorum_types::codec::ordered::{take_u64, take_u128};
-use kvorum_types::{Error, Record, RequestId, Result, ShardId, Timestamp, limits};
+use kvorum_types::{Error, Expiry, Record, RequestId, Result, ShardId, Timestamp, limits};
 
 const FORMAT: u8 = 3;
 const TOMBSTONE: u8 = 1;
 const LEASE: u8 = 2;
 const SEPARATE: u8 = 4;
 const RESTORED: u8 = 8;
+const EXPIRES: u8 = 16;
 /// The position of the byte that contains the size of the header.
 const HEADER_SIZE_AT: usize = 2 + 8;
-const MAX_HEADER_BYTES: usize = HEADER_SIZE_AT + 1 + 16 + 1 + 5 * varint::MAX_BYTES + 8 + 8;
+const MAX_HEADER_BYTES: usize = HEADER_SIZE_AT + 1 + 16 + 1 + 5 * varint::MAX_BYTES + 3 * 8;
 
 /// The maximum number of versions that a skip pointer goes back.
 const MAX_SKIP: u8 = 64;
@@ -49,6 +51,7 @@ pub struct Version<V = Bytes> {
     pub number: u64,
     /// The id of the lease with which the key expires.
     pub lease: Option<u64>,
+    pub expires_unix_ms: Option<u64>,
     /// The commit timestamp that clients see if the version was restored. Snapshots and conflicts always depend on
     /// `commit_ts`.
     pub original_ts: Option<Timestamp>,
@@ -76,10 +79,19 @@ impl StoredValue {
 }
 
 impl<V> Version<V> {
+    pub fn expiry(&self) -> Expiry {
+        self.expires_unix_ms.map_or(Expiry::Never, Expiry::from_unix_ms)
+    }
+
+    /// A time to live begins at the version's commit timestamp.
+    pub fn with_expiry(self, expiry: Expiry) -> Self {
+        Self { expires_unix_ms: expiry.fixed(self.commit_ts).unix_ms(), ..self }
+    }
+
     /// Returns this version with another value.
     pub fn with_value<W>(&self, value: Option<W>) -> Version<W> {
-        let Self { commit_ts, id, create_ts, number, lease, original_ts, .. } = *self;
-        Version { commit_ts, id, create_ts, number, lease, original_ts, value }
+        let Self { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, .. } = *self;
+        Version { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, value }
     }
 }
 
@@ -90,7 +102,16 @@ impl Version {
             Some(version) if version.value.is_some() => (version.create_ts, version.number + 1),
             _ => (commit_ts, 1),
         };
-        Self { commit_ts, id, create_ts, number, lease: None, original_ts: None, value: Some(value) }
+        Self {
+            commit_ts,
+            id,
+            create_ts,
+            number,
+            lease: None,
+            expires_unix_ms: None,
+            original_ts: None,
+            value: Some(value),
+        }
     }
 
     pub fn tombstone(commit_ts: Timestamp, id: RequestId) -> Self {
@@ -100,6 +121,7 @@ impl Version {
             create_ts: Timestamp::ZERO,
             number: 0,
             lease: None,
+            expires_unix_ms: None,
             original_ts: None,
             value: None,
         }
@@ -107,12 +129,14 @@ impl Version {
 
     /// Returns the record for clients, or `None` for a tombstone.
     pub fn into_record(self) -> Option<Record> {
+        let expiry = self.expiry();
         self.value.map(|value| Record {
             value,
             commit_ts: self.original_ts.unwrap_or(self.commit_ts),
             create_ts: self.create_ts,
             version: self.number,
             lease: self.lease.unwrap_or_default(),
+            expiry,
         })
     }
 
@@ -141,7 +165,9 @@ impl Version {
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
         let separate = if size.is_some() { SEPARATE } else { 0 };
         let restored = if self.original_ts.is_some() { RESTORED } else { 0 };
-        buffer.put_u8(tombstone | separate | restored | if self.lease.is_some() { LEASE } else { 0 });
+        let expires = if self.expires_unix_ms.is_some() { EXPIRES } else { 0 };
+        buffer
+            .put_u8(tombstone | separate | restored | expires | if self.lease.is_some() { LEASE } else { 0 });
         buffer.put_u64(self.commit_ts.0);
         buffer.put_u8(0);
         let age = |ts: Timestamp| self.commit_ts.0.wrapping_sub(ts.0);
@@ -159,6 +185,9 @@ impl Version {
         }
         if let Some(original_ts) = self.original_ts {
             buffer.put_u64(original_ts.0);
+        }
+        if let Some(expires_unix_ms) = self.expires_unix_ms {
+            buffer.put_u64(expires_unix_ms);
         }
         buffer[HEADER_SIZE_AT] = buffer.len() as u8;
         buffer.put_slice(value);
@@ -349,7 +378,7 @@ impl<'r> RowParts<'r> {
         let (header, body) = raw.split_at_checked(usize::from(*raw.get(HEADER_SIZE_AT)?))?;
         let (&[FORMAT, flags], mut rest) = header.split_first_chunk::<2>()? else { return None };
         let commit_ts = Timestamp(take_u64(&mut rest)?);
-        let separate_bytes = match flags & !(LEASE | RESTORED) {
+        let separate_bytes = match flags & !(LEASE | RESTORED | EXPIRES) {
             0 => None,
             SEPARATE => Some(u32::from_be_bytes(body.try_into().ok()?)),
             TOMBSTONE if body.is_empty() => None,
@@ -376,8 +405,9 @@ fn decode_fields<V>(
     let to = if steps == 0 { Timestamp::ZERO } else { from_age(varint::take(&mut fields)?) };
     let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut fields)?) };
     let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut fields)?)) };
+    let expires_unix_ms = if flags & EXPIRES == 0 { None } else { Some(take_u64(&mut fields)?) };
     let value = exists.then(|| to_value(raw.len() - body.len(), separate_bytes));
-    let version = Version { commit_ts, id, create_ts, number, lease, original_ts, value };
+    let version = Version { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, value };
     fields.is_empty().then_some((version, shard, SkipPointer { to, steps }))
 }
 

@@ -6,7 +6,7 @@ use super::family::{REQUEST_PREFIX_BYTES, put_request_key, put_ts, value_key};
 use super::row::SkipPointer;
 use super::{StoredValue, Version, VersionRow};
 use crate::engine::{Family, Overlay, WriteBatch};
-use crate::{shard_history, varint};
+use crate::{expiry_queue, shard_history, varint};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, ShardId, Timestamp, limits};
 
@@ -34,7 +34,13 @@ pub fn write(
             )));
         }
         skip = SkipPointer::after(&previous, shard);
+        if let Some(row) = expiry_queue::row_of(key, &previous.version) {
+            overlay.delete(Family::Expiry, row);
+        }
         supersede(overlay, shard, key, previous, version.commit_ts);
+    }
+    if let Some(row) = expiry_queue::row_of(key, version) {
+        overlay.put(Family::Expiry, row, Bytes::new());
     }
     if let Some(value) = version.separate_value() {
         overlay.put(Family::Value, value_key(key, version.commit_ts), value.clone());

@@ -523,7 +523,7 @@ async fn forwarded_commits_are_validated_and_applied_once() {
     let client = cluster.client().await;
     let start_ts = client.timestamp().await.expect("timestamp");
     let put = |key: &'static str| {
-        let put = v1::PutStep { key: key.into(), value: "1".into() };
+        let put = v1::PutStep { key: key.into(), value: "1".into(), expiry: None };
         v1::Write { write: Some(v1::write::Write::Put(put)) }
     };
     let commit =

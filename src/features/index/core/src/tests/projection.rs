@@ -13,7 +13,7 @@ use crate::{
     ProjectionBatch, RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
 use kvorum_types::codec::{self, keyspace::INDEX_DEAD_LETTER};
-use kvorum_types::{BeforeImage, Change, Changes, Error, Result, Timestamp, TxnWrite};
+use kvorum_types::{BeforeImage, Change, Changes, Error, Expiry, Result, Timestamp, TxnWrite};
 
 type Rows = BTreeMap<Bytes, Bytes>;
 /// The writes of a transaction. `None` deletes the row.
@@ -61,6 +61,7 @@ fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
                 lease: 0,
                 replaced: None,
                 original_ts: None,
+                expiry: Expiry::Never,
             }
         };
         events.push(Input::Changes(Changes { commit_ts, changes: writes.iter().map(change).collect() }));
@@ -141,7 +142,10 @@ impl World {
             match write {
                 TxnWrite::Put { key, value } => self.stored.insert(key, value),
                 TxnWrite::Delete { key } => self.stored.remove(&key),
-                TxnWrite::Add { .. } | TxnWrite::LeasedPut { .. } | TxnWrite::RestoredPut { .. } => {
+                TxnWrite::Add { .. }
+                | TxnWrite::LeasedPut { .. }
+                | TxnWrite::ExpiringPut { .. }
+                | TxnWrite::RestoredPut { .. } => {
                     panic!("a projector only puts and deletes")
                 }
             };
@@ -303,6 +307,7 @@ fn changes_need_previous_values() {
             lease: 0,
             replaced: None,
             original_ts: None,
+            expiry: Expiry::Never,
         };
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
         let error: Error = add_changes(&mut batch, &changes).expect_err("no previous value");
@@ -338,6 +343,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         lease: 0,
         replaced: None,
         original_ts: None,
+        expiry: Expiry::Never,
     };
     let bad = r#"{"a":1}"#;
     let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];

@@ -14,7 +14,7 @@ use crate::{
     RowError, SearchAction, SearchReader, checkpoint_key, plan,
 };
 use kvorum_types::limits::MAX_INTERNAL_TXN_KEYS;
-use kvorum_types::{BeforeImage, Change, Direction, Timestamp, TxnWrite};
+use kvorum_types::{BeforeImage, Change, Direction, Expiry, Timestamp, TxnWrite};
 
 fn store() -> Store {
     Store::new(definition(IndexKind::Text, &["$.a", "$.b"], &["$.n"], None))
@@ -174,6 +174,7 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
         lease: 0,
         replaced: None,
         original_ts: None,
+        expiry: Expiry::Never,
     };
     let changes: Vec<Change> = rows.map(change).collect();
     let mut checkpoint =

@@ -22,8 +22,8 @@ use crate::{self as shard, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
 use kvorum_storage::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    Decision, Direction, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus,
-    TxnWrite,
+    Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart,
+    TxnStatus, TxnWrite,
 };
 
 const SPLIT_KEY: &[u8] = b"m";
@@ -469,7 +469,7 @@ impl HistoryModel {
             HistoryStep::Put(key) => {
                 let value = Bytes::from(self.now.to_string());
                 let write = TxnWrite::Put { key: key.clone(), value: value.clone() };
-                self.plain(Operation::Put { key, value }, write);
+                self.plain(Operation::Put { key, value, expiry: Expiry::Never }, write);
             }
             HistoryStep::Delete(key) => {
                 self.plain(Operation::Delete { key: key.clone() }, TxnWrite::Delete { key });
@@ -566,6 +566,7 @@ impl HistoryModel {
                 match write {
                     TxnWrite::Put { key, value }
                     | TxnWrite::LeasedPut { key, value, .. }
+                    | TxnWrite::ExpiringPut { key, value, .. }
                     | TxnWrite::RestoredPut { key, value, .. } => {
                         keys.insert(key.clone(), value.clone());
                     }

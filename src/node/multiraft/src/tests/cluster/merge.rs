@@ -3,7 +3,7 @@
 use super::split::{CHILD, SPLIT_KEY, leader_among, put_users, split};
 use super::*;
 use kvorum_storage::engine::{Durability, Family, WriteBatch};
-use kvorum_types::{Outcome, Refusal};
+use kvorum_types::{Expiry, Outcome, Refusal};
 
 /// A shard that was split in two, with replicas on all nodes.
 struct NeighbouringShards {
@@ -108,7 +108,7 @@ async fn all_replicas_merge_two_shards() {
     let cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;
-    let put = Operation::Put { key: SPLIT_KEY.into(), value: "late".into() };
+    let put = Operation::Put { key: SPLIT_KEY.into(), value: "late".into(), expiry: Expiry::Never };
     let refused = execute(&shards.right, shards.right_token, 1102, put).await;
     assert_eq!(refused, Outcome::Refused(Refusal::OutOfRange));
     shards.absorb(1103, state).await;

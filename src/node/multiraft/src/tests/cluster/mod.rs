@@ -31,8 +31,8 @@ use kvorum_shard::{self as shard, CommandResult, Evaluator, ShardCommand};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::codec;
 use kvorum_types::{
-    ClusterId, Epoch, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, ShardDescriptor, ShardId,
-    StoreId, Timestamp,
+    ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, ShardDescriptor,
+    ShardId, StoreId, Timestamp,
 };
 
 const SHARD: ShardId = ShardId(5);
@@ -268,6 +268,7 @@ fn put_operation(key: &str, value_bytes: usize) -> Operation {
     Operation::Put {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::from(vec![b'v'; value_bytes]),
+        expiry: Expiry::Never,
     }
 }
 

@@ -271,5 +271,6 @@ pub fn to_row(is_put: bool, kv: pb::KeyValue) -> BackupRow {
         original_ts: kv.mod_revision.cast_unsigned(),
         create_ts: kv.create_revision.cast_unsigned(),
         version: kv.version.cast_unsigned(),
+        expires_unix_ms: 0,
     }
 }

@@ -20,6 +20,7 @@ fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
         create_ts: Timestamp(3),
         number: 2,
         lease,
+        expires_unix_ms: None,
         original_ts: None,
         value: value.map(Bytes::from),
     }

@@ -10,7 +10,7 @@ use crate::engine::{Durability, Engine, Family, MemoryEngine, Overlay, View};
 use crate::mvcc::{self, ShardRows, Version, family_range};
 use crate::shard_history::{self, InheritedHistory, ShardHistories};
 use kvorum_types::codec::ordered;
-use kvorum_types::{Direction, KeyRange, Record, RequestId, ShardId, Timestamp};
+use kvorum_types::{Direction, Expiry, KeyRange, Record, RequestId, ShardId, Timestamp};
 
 /// All versions of each key in commit order. The record is `None` for a deletion.
 type Model = BTreeMap<Bytes, Vec<(Timestamp, RequestId, Option<Record>)>>;
@@ -56,6 +56,7 @@ fn write_to_model(model: &mut Model, write: &Write, ts: Timestamp) {
         create_ts: held.map_or(ts, |record| record.create_ts),
         version: held.map_or(1, |record| record.version + 1),
         lease: 0,
+        expiry: Expiry::Never,
     });
     versions.push((ts, id(ts), record));
 }

@@ -1,0 +1,125 @@
+//! Deletes expired keys. Each node reads the due rows of its [`expiry_queue`], and deletes the keys of the shards that
+//! it leads. The shard checks each key again, so this task can delay a deletion, but can't cause a wrong one.
+//!
+//! The storage engine has to step over deleted rows. So a *sweep* of the queue begins at the oldest row that the previous
+//! one has seen. Snapshots and late commits can add older rows, which an occasional complete sweep finds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::gc::estimated_now;
+use kvorum_node::member::Member;
+use kvorum_platform::AlignedTimer;
+use kvorum_platform::task::run_blocking;
+use kvorum_replica::replica::Replica;
+use kvorum_storage::engine::Engine;
+use kvorum_storage::expiry_queue;
+use kvorum_types::{Error, Operation, Outcome, RequestId, Result, ShardId};
+
+const TICK: Duration = Duration::from_secs(1);
+/// Sweeps overlap by this time, because a row is applied after its commit timestamp.
+const OVERLAP_MS: u64 = 1_000;
+const COMPLETE_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a sweep is this multiple of the time for its reads. This limits the cost of a backlog that other nodes
+/// must delete, and of complete sweeps.
+const PAUSE_FACTOR: u32 = 10;
+/// If a key is this late, its shard may have lost its leader while it was hibernating.
+const WAKE_AFTER_MS: u64 = 3_000;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub async fn run(member: Weak<Member>, engine: Arc<dyn Engine>) {
+    let (mut timer, mut from_unix_ms, mut complete_at) = (AlignedTimer::new(TICK), 0, Instant::now());
+    loop {
+        timer.tick().await;
+        let Some(member) = member.upgrade() else { return };
+        let is_complete = Instant::now() >= complete_at;
+        let mut sweep = Sweep { now_unix_ms: estimated_now(&member).unix_ms(), ..Sweep::default() };
+        match sweep.run(&member, &engine, if is_complete { 0 } else { from_unix_ms }).await {
+            Ok(()) => {
+                from_unix_ms = sweep.oldest_unix_ms.unwrap_or(u64::MAX).min(sweep.now_unix_ms - OVERLAP_MS)
+            }
+            Err(error) => tracing::warn!(%error, "can't read the expiry queue; retrying"),
+        }
+        drop(member);
+        let pause = sweep.read_time * PAUSE_FACTOR;
+        if is_complete {
+            complete_at = Instant::now() + COMPLETE_SWEEP_INTERVAL.max(pause * PAUSE_FACTOR);
+        } else if pause > TICK {
+            sleep(pause).await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Sweep {
+    now_unix_ms: u64,
+    /// The due time of the first row that belongs to a replica.
+    oldest_unix_ms: Option<u64>,
+    read_time: Duration,
+    /// The shards that are left for the next sweep, so that they don't delay the others again.
+    failed: BTreeSet<ShardId>,
+}
+
+impl Sweep {
+    async fn run(&mut self, member: &Member, engine: &Arc<dyn Engine>, from_unix_ms: u64) -> Result<()> {
+        let mut rest = Some(expiry_queue::between(from_unix_ms.min(self.now_unix_ms), self.now_unix_ms));
+        while let Some(range) = rest {
+            let (began, engine) = (Instant::now(), engine.clone());
+            let read = move || expiry_queue::read_page(&*engine.view(), &range);
+            let page = run_blocking("reading the expiry queue", read).await?;
+            let led = self.led_keys(member, page.keys);
+            self.read_time += began.elapsed();
+            let deletions = led
+                .into_iter()
+                .map(|(shard, (replica, keys))| async move { (shard, delete(member, &replica, keys).await) });
+            for (shard, result) in futures::future::join_all(deletions).await {
+                if let Err(error) = result {
+                    tracing::debug!(%shard, %error, "can't delete expired keys; retrying");
+                    self.failed.insert(shard);
+                }
+            }
+            rest = page.rest;
+        }
+        let lag_ms = self.oldest_unix_ms.map_or(0, |oldest| self.now_unix_ms - oldest);
+        metrics::gauge!("kvorum_expiry_lag_seconds").set(Duration::from_millis(lag_ms));
+        Ok(())
+    }
+
+    /// Groups the due keys of the shards that this node leads.
+    fn led_keys(
+        &mut self,
+        member: &Member,
+        due: Vec<(u64, Bytes)>,
+    ) -> BTreeMap<ShardId, (Arc<Replica>, Vec<Bytes>)> {
+        let mut shards = BTreeMap::new();
+        for (due_unix_ms, key) in due {
+            let Some(replica) = member.replicas().containing(&key) else { continue };
+            self.oldest_unix_ms.get_or_insert(due_unix_ms);
+            let (_, keys) = shards.entry(replica.group().id()).or_insert_with(|| {
+                if self.now_unix_ms - due_unix_ms >= WAKE_AFTER_MS {
+                    replica.group().mark_used();
+                }
+                (replica, Vec::new())
+            });
+            keys.push(key);
+        }
+        shards.retain(|shard, (replica, _)| !self.failed.contains(shard) && replica.check_leads().is_ok());
+        shards
+    }
+}
+
+async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Result<()> {
+    keys.sort_unstable();
+    let id = RequestId { seen_ts: member.timestamps.take(1).await?, unique: rand::random() };
+    match replica.execute(id, &Operation::Expire { keys }, Instant::now() + COMMAND_TIMEOUT).await? {
+        Outcome::Expired { deleted_keys } => {
+            metrics::counter!("kvorum_expired_keys_total").increment(deleted_keys);
+            Ok(())
+        }
+        refused => Err(Error::unavailable(format!("the shard has answered {refused:?}"))),
+    }
+}
