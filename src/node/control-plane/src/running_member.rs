@@ -139,6 +139,7 @@ impl RunningMember {
         running.start_elections().await;
         running.start_tasks(&node);
         running.spawn(expediter);
+        running.spawn(expiry::run(Arc::downgrade(&running.member), engine.clone()));
         running.spawn(redundancy::run(Arc::downgrade(&running.member), engine.clone()));
         Ok(Arc::new(running))
     }
@@ -153,7 +154,6 @@ impl RunningMember {
         if !config.in_memory {
             self.spawn(self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog)));
         }
-        self.spawn(expiry::run(member.clone()));
         self.spawn(disk_reclaim::run(member.clone(), self.compactor.clone()));
         task::spawn(gc::run(member.clone(), self.compactor.clone(), config.changelog, stopping.clone()));
         self.spawn(stall_detector::run(self.member.health.clone()));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use kvorum_types::json::{JsonObject, JsonValue};
-use kvorum_types::{Record, Timestamp, tuple};
+use kvorum_types::{Expiry, Record, Timestamp, tuple};
 
 /// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
 macro_rules! fields {
@@ -65,15 +65,25 @@ pub fn key(key: &[u8], hex: bool) -> Value {
     json!({}).with_key("key", key, hex)
 }
 
-/// Returns a record's timestamps, version and lease and, unless `keys_only` is set, its value.
+/// Returns a record's timestamps, version, lease and expiry and, unless `keys_only` is set, its value.
 pub fn record(record: &Record, keys_only: bool, hex: bool) -> Value {
     let object = match record.commit_ts {
         // A transaction has read its own write, which has no version yet.
         Timestamp::ZERO => json!({}),
-        _ => fields!(record => commit_ts, create_ts, version)
-            .with_some("lease", (record.lease != 0).then_some(record.lease)),
+        _ => fields!(record => commit_ts, create_ts, version),
     };
+    let object = object.and(lifetime(record.lease, record.expiry));
     if keys_only { object } else { object.with_bytes("value", &record.value, hex) }
+}
+
+/// Returns the fields that say when a key is deleted.
+pub fn lifetime(lease: u64, expiry: Expiry) -> Value {
+    let object = json!({}).with_some("lease", (lease != 0).then_some(lease));
+    match expiry {
+        Expiry::Never => object,
+        Expiry::After { ttl_ms } => object.with("ttl_ms", ttl_ms),
+        Expiry::At { unix_ms } => object.with("expires_unix_ms", unix_ms),
+    }
 }
 
 pub fn row(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> Value {

@@ -10,8 +10,18 @@ use serde_json::{Map, Value};
 use kvorum_types::json::parse_json;
 
 /// The fields of a row in the output of `export` and `scan --output json`.
-const EXPORTED_FIELDS: [&str; 9] =
-    ["key", "key_hex", "key_tuple", "value", "value_hex", "commit_ts", "create_ts", "version", "lease"];
+const EXPORTED_FIELDS: [&str; 10] = [
+    "key",
+    "key_hex",
+    "key_tuple",
+    "value",
+    "value_hex",
+    "commit_ts",
+    "create_ts",
+    "version",
+    "lease",
+    "expires_unix_ms",
+];
 
 /// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
 /// unique, because most programs would read only one of two fields with the same name.
@@ -80,10 +90,10 @@ pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
         ));
     }
     let row = (exported_bytes(&object, "key")?, exported_bytes(&object, "value")?);
-    if let Some(lease) = object.get("lease") {
+    if let Some(name) = ["lease", "expires_unix_ms"].into_iter().find(|name| object.contains_key(*name)) {
         return Err(format!(
-            "the row has the lease {lease}, but imported keys never expire: remove the field with \
-             `jq -c 'del(.lease)'`, or use `kvorum backup` to copy keys with their leases"
+            "the row has the field {name:?}, but imported keys never expire: remove the field with \
+             `jq -c 'del(.{name})'`, or use `kvorum backup` to copy keys with their leases and expiries"
         ));
     }
     Ok(row)

@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Iterable
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from . import _json, _native
-from ._types import Change, DeadLetter, Event, IndexProgress, Key, Payload, QueryItem, Record, Value
+from ._types import Change, DeadLetter, Event, IndexProgress, Expiry, Key, Payload, QueryItem, Record, Value
 
 
 def wrong_type(name: str, expected: str, actual: object) -> TypeError:
@@ -45,6 +46,24 @@ def strings(data: str | Iterable[str]) -> list[str]:
     return [data] if isinstance(data, str) else list(data)
 
 
+def expiry(lease: int | None, ttl: float | timedelta | None, when: Expiry | None) -> tuple[bool, int] | None:
+    """Returns whether the expiry is a fixed time, and its milliseconds."""
+    if sum(given is not None for given in (lease, ttl, when)) > 1:
+        raise ValueError("a key can have only one of lease, ttl and expiry")
+    if ttl is not None:
+        when = ttl if isinstance(ttl, timedelta) else timedelta(milliseconds=milliseconds("ttl", ttl))
+    if when is None:
+        return None
+    if not isinstance(when, (datetime, timedelta)):
+        raise wrong_type("expiry", "a datetime or a timedelta", when)
+    if isinstance(when, datetime) and when.utcoffset() is None:
+        raise ValueError(f"the expiry {when} has no time zone: set its tzinfo, for example to timezone.utc")
+    span = when - datetime.fromtimestamp(0, timezone.utc) if isinstance(when, datetime) else when
+    if span < timedelta():
+        raise ValueError(f"the expiry is {when}, but must be a positive duration, or a time from the year 2025 on")
+    return isinstance(when, datetime), math.ceil(span / timedelta(milliseconds=1))
+
+
 def milliseconds(name: str, seconds: float) -> int:
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
         raise wrong_type(name, "a number of seconds", seconds)
@@ -79,7 +98,7 @@ def index_progress(fields: dict[str, Any]) -> IndexProgress:
     return IndexProgress(**fields, halted_at=row and DeadLetter(*row))
 
 
-def event(kind: Any, ts: int, changes: list[tuple[bytes, bytes | None]], cursor: bytes) -> Event:
+def event(kind: Any, ts: int, changes: list[Any], cursor: bytes) -> Event:
     return Event(kind, ts, [Change(*change) for change in changes], cursor)
 
 

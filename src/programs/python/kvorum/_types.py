@@ -4,6 +4,7 @@ Timestamps are integers that increase in commit order.
 """
 
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from . import _json, _native
@@ -15,13 +16,15 @@ Value: TypeAlias = str | bytes | bytearray | memoryview
 """A value of at most 2 MiB. A string is encoded as UTF-8."""
 Key: TypeAlias = Value | tuple[Element, ...]
 """A key of 1 to 4,096 bytes. A string is encoded as UTF-8, and a tuple is packed with `kvorum.tuples.pack`."""
+Expiry: TypeAlias = datetime | timedelta
+"""When a key expires: a time with a time zone, from the year 2025 on, or a time after the commit."""
 Since: TypeAlias = Literal["now", "scan", "oldest"] | int | bytes
 """The start of a subscription: a named position, a timestamp or an `Event.cursor`. See `Client.subscribe`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A key and its value. The timestamps and the version are 0 for a transaction's own writes and locking reads."""
+    """A key and its value. The timestamps and the version are 0 for a transaction's own writes and `get_for_update`."""
 
     key: bytes
     """The stored key. `kvorum.tuples.unpack` decodes a tuple."""
@@ -34,6 +37,8 @@ class Record:
     """The number of writes since the key was created, starting at 1."""
     lease: int | None
     """The id of the key's lease, if it has one."""
+    expiry: Expiry | None = None
+    """When the key expires, in UTC. It is a `timedelta` only for a transaction's own write with a time to live."""
 
     def text(self) -> str:
         """Decodes the value as UTF-8.
@@ -70,7 +75,11 @@ class Change:
 
     key: bytes
     value: bytes | None
-    """`None` if the key was deleted."""
+    """`None` if the key was deleted, or has expired."""
+    lease: int | None = None
+    """The id of the new value's lease, if it has one."""
+    expiry: datetime | None = None
+    """When the new value expires, in UTC."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,12 +11,14 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::NativeCall;
-use crate::convert::{RangeTuple, exception};
+use crate::convert::{PythonExpiry, RangeTuple, exception};
 use crate::runtime::InRuntime;
 use crate::stream::NativeStream;
 
 /// The fields of Python's `Event`.
-type EventTuple = (&'static str, u64, Vec<(Bytes, Option<Bytes>)>, Bytes);
+type EventTuple = (&'static str, u64, Vec<ChangeTuple>, Bytes);
+/// The fields of Python's `Change`.
+type ChangeTuple = (Bytes, Option<Bytes>, Option<u64>, Option<PythonExpiry>);
 
 fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
     if let Ok(cursor) = since.extract::<&[u8]>() {
@@ -46,10 +48,14 @@ fn event(delivery: Delivery) -> EventTuple {
     let cursor = delivery.cursor().encode();
     match delivery.event {
         ChangeEvent::Row(row) => {
-            ("row", row.record.commit_ts.0, vec![(row.key, Some(row.record.value))], cursor)
+            let (key, value, commit_ts, _, _, lease, expiry) = crate::convert::row(row);
+            ("row", commit_ts, vec![(key, Some(value), lease, expiry)], cursor)
         }
         ChangeEvent::Changes(committed) => {
-            let changes = committed.changes.into_iter().map(|change| (change.key, change.value));
+            let changes = committed.changes.into_iter().map(|change| {
+                let lease = change.lease_id().map(|lease| lease.0);
+                (change.key, change.value, lease, PythonExpiry::of(change.expiry))
+            });
             ("transaction", committed.commit_ts.0, changes.collect(), cursor)
         }
         ChangeEvent::Progress(ts) => ("progress", ts.0, Vec::new(), cursor),

@@ -86,11 +86,17 @@ impl NativeClient {
         self.0.spawn(|client| async move { client.count(convert::scan_options(range, false, None)).await })
     }
 
-    fn put(&self, key: Vec<u8>, value: Vec<u8>, lease: Option<u64>) -> PyResult<NativeCall> {
+    fn put(
+        &self,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        lease: Option<u64>,
+        expiry: convert::ExpiryTuple,
+    ) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
             Ok(match lease {
                 Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?.0,
-                None => client.put(key, value).await?.commit_ts.0,
+                None => client.put_with_expiry(key, value, convert::expiry(expiry)).await?.commit_ts.0,
             })
         })
     }

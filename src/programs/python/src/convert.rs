@@ -1,8 +1,10 @@
 //! Conversions between the types of the client library and plain Python values.
 
+use std::time::{Duration, SystemTime};
+
 use bytes::Bytes;
 use kvorum::Error;
-use kvorum::client::{Record, Row, SagaStart, ScanOptions};
+use kvorum::client::{Expiry, Record, Row, SagaStart, ScanOptions};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -59,12 +61,48 @@ pub fn variant<T: Copy>(wanted: &str, all: &[T], name: fn(T) -> &'static str) ->
     })
 }
 
+/// A `timedelta` or a `datetime`.
+#[derive(IntoPyObject)]
+pub enum PythonExpiry {
+    After(Duration),
+    At(SystemTime),
+}
+
+impl PythonExpiry {
+    pub fn of(expiry: Expiry) -> Option<Self> {
+        match expiry {
+            Expiry::Never => None,
+            Expiry::After { ttl_ms } => Some(Self::After(Duration::from_millis(ttl_ms))),
+            Expiry::At { unix_ms } => Some(Self::At(SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms))),
+        }
+    }
+}
+
+/// Whether the expiry is a fixed time, and its milliseconds.
+pub type ExpiryTuple = Option<(bool, u64)>;
+
+pub fn expiry(expiry: ExpiryTuple) -> Expiry {
+    match expiry {
+        None => Expiry::Never,
+        Some((false, ttl_ms)) => Expiry::After { ttl_ms },
+        Some((true, unix_ms)) => Expiry::At { unix_ms },
+    }
+}
+
 /// The fields of Python's `Record`.
-pub type RecordTuple = (Bytes, Bytes, u64, u64, u64, Option<u64>);
+pub type RecordTuple = (Bytes, Bytes, u64, u64, u64, Option<u64>, Option<PythonExpiry>);
 
 pub fn record(key: impl Into<Bytes>, record: Record) -> RecordTuple {
     let lease = (record.lease != 0).then_some(record.lease);
-    (key.into(), record.value, record.commit_ts.0, record.create_ts.0, record.version, lease)
+    (
+        key.into(),
+        record.value,
+        record.commit_ts.0,
+        record.create_ts.0,
+        record.version,
+        lease,
+        PythonExpiry::of(record.expiry),
+    )
 }
 
 pub fn records(keys: Vec<Vec<u8>>, records: Vec<Option<Record>>) -> Vec<Option<RecordTuple>> {

@@ -66,10 +66,23 @@ impl NativeTxn {
         self.0.with(|txn| Ok(NativeStream::new(txn.scan(options).map_ok(convert::row))))
     }
 
-    fn put(&self, key: &[u8], value: Vec<u8>, lease: Option<u64>) -> PyResult<()> {
+    fn scan_skip_locked(&self, range: RangeTuple, reverse: bool, limit: u64) -> PyResult<NativeCall> {
+        let options = convert::scan_options(range, reverse, Some(limit));
+        self.0.spawn(|txn| async move {
+            Ok(txn.scan_skip_locked(options).await?.into_iter().map(convert::row).collect::<Vec<_>>())
+        })
+    }
+
+    fn put(
+        &self,
+        key: &[u8],
+        value: Vec<u8>,
+        lease: Option<u64>,
+        expiry: convert::ExpiryTuple,
+    ) -> PyResult<()> {
         self.0.with(|txn| match lease {
             Some(lease) => txn.put_with_lease(key, value, LeaseId(lease)),
-            None => txn.put(key, value),
+            None => txn.put_with_expiry(key, value, convert::expiry(expiry)),
         })
     }
 

@@ -179,7 +179,7 @@ struct FetchedPage {
     count: u64,
     at_ts: Timestamp,
     read_info: Option<ReadInfo>,
-    /// The remaining part of the scan; `None` if this is the last page.
+    /// The remaining part of the range; `None` if this page has reached its end.
     left: Option<Box<ScanCursor>>,
     /// Whether the scan ends after this page because it has reached a limit.
     limited: bool,

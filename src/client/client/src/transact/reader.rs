@@ -198,7 +198,9 @@ impl TxnReader {
         for (key, record) in keys.into_iter().zip(latest.records) {
             let Some(record) = record else { continue };
             self.hints.lock().scanned.insert(key.clone());
-            refreshable.values.insert(key.clone(), Some(record.clone()));
+            if self.start.get().is_none() {
+                refreshable.values.insert(key.clone(), Some(record.clone()));
+            }
             rows.push(Row { key, record });
         }
         Ok(rows)

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{GarbageTotals, ShardState};
 use kvorum_storage::engine::Family;
-use kvorum_storage::{mvcc, shard_history};
+use kvorum_storage::{expiry_queue, mvcc, shard_history};
 use kvorum_types::{KeyRange, Timestamp};
 
 /// Less garbage is never worth a compaction.
@@ -39,6 +39,11 @@ pub fn unneeded_ranges<'s>(
     family: Family,
     shards: impl IntoIterator<Item = &'s ShardState>,
 ) -> Vec<KeyRange> {
+    if family == Family::Expiry {
+        // These rows were deleted with their keys. A compaction keeps those whose deletion is overdue.
+        let newest = shards.into_iter().map(|state| state.safe_point).max().unwrap_or_default();
+        return vec![expiry_queue::between(0, newest.unix_ms())];
+    }
     let mut needed = Vec::new();
     for state in shards {
         if shard_history::FAMILIES.contains(&family) {
@@ -47,8 +52,6 @@ pub fn unneeded_ranges<'s>(
             needed.extend(
                 state.inherited.iter().map(|other| shard_history::between(other.shard, after, other.through)),
             );
-        } else if family == Family::Expiry {
-            needed.push(KeyRange::all());
         } else {
             needed.push(mvcc::family_range(family, state.stored_range()));
         }

@@ -16,7 +16,7 @@ use kvorum_node::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
-use kvorum_storage::engine::Engine;
+use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::expiry_queue;
 use kvorum_types::{Error, Operation, Outcome, RequestId, Result, ShardId};
 
@@ -31,7 +31,7 @@ const PAUSE_FACTOR: u32 = 10;
 const WAKE_AFTER_MS: u64 = 3_000;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn run(member: Weak<Member>, engine: Arc<dyn Engine>) {
+pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let (mut timer, mut from_unix_ms, mut complete_at) = (AlignedTimer::new(TICK), 0, Instant::now());
     loop {
         timer.tick().await;
@@ -65,7 +65,7 @@ struct Sweep {
 }
 
 impl Sweep {
-    async fn run(&mut self, member: &Member, engine: &Arc<dyn Engine>, from_unix_ms: u64) -> Result<()> {
+    async fn run(&mut self, member: &Member, engine: &SharedEngine, from_unix_ms: u64) -> Result<()> {
         let mut rest = Some(expiry_queue::between(from_unix_ms.min(self.now_unix_ms), self.now_unix_ms));
         while let Some(range) = rest {
             let (began, engine) = (Instant::now(), engine.clone());

@@ -8,7 +8,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::objects::fields;
-use kvorum_client::{LeaseId, PutResult};
+use kvorum_client::{Expiry, LeaseId, PutResult};
 use kvorum_protocol::validate;
 
 const EXAMPLES: &str = "\
@@ -33,7 +33,7 @@ pub struct Args {
     /// Delete the key when this lease ends. See `kvorum lease --help`.
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
-    /// Delete the key after this time, with a new lease. The minimum is 1s.
+    /// Delete the key after this time, from 1ms to 100 years. A later put replaces the time.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "lease")]
     ttl: Option<std::time::Duration>,
 }
@@ -43,16 +43,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let value = input::value(&args.value, context.hex)?;
     validate::value(&key, &value)?;
     let client = context.client().await?;
-    let lease = match args.ttl {
-        Some(ttl) => Some(client.connection().grant_lease(ttl).await?.id),
-        None => args.lease,
-    };
-    if let Some(lease) = lease {
+    if let Some(lease) = args.lease {
         let commit_ts = client.put_with_lease(key, value, LeaseId(lease)).await?;
         let text = format!("ok: lease {lease}, committed at {commit_ts}");
         return context.finish(text, json!({ "commit_ts": commit_ts.0, "lease": lease }));
     }
-    let (text, json) = describe(&client.put(key, value).await?);
+    let expiry = args.ttl.map_or(Expiry::Never, Expiry::from);
+    let (text, json) = describe(&client.put_with_expiry(key, value, expiry).await?);
     context.finish(text, json)
 }
 

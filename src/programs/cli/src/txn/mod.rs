@@ -27,14 +27,18 @@ const EXAMPLES: &str = "\
 Examples:
   kvorum txn transfer.txt
   printf 'add stock/apples -1\\nadd sold/apples 1\\n' | kvorum txn -
+  echo 'take --prefix job/' | kvorum txn -     take the next job from a queue
   kvorum txn --read-only audit.txt             read a consistent snapshot, without conflicts
 
 A script has one command per line:
   get KEY                        print a value
   put KEY VALUE                  write a value
+  put-with-ttl KEY VALUE TIME    write a value that is deleted after a time, such as 30m
   delete KEY                     delete a key
   add KEY [N]                    add N to a counter; the default is 1
   scan [--prefix P] [--start K] [--end K] [--limit ROWS] [--reverse] [--keys-only]
+  take [OPTIONS OF SCAN]         print and delete the first rows that no other transaction has locked;
+                                 the limit is 1 by default, and at most 256
   expect KEY VALUE               abort the transaction unless the key has this value
   expect-absent KEY              abort the transaction if the key exists
 
@@ -128,6 +132,15 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                 results.push(StatementResult::Get { line, key: key.clone(), record });
             }
             Command::Put(key, value) => txn.put(key, value.clone())?,
+            Command::PutWithTtl(key, value, ttl) => txn.put_with_expiry(key, value.clone(), *ttl)?,
+            Command::Take(options) => {
+                let rows = txn.scan_skip_locked(options.clone()).await?;
+                for row in &rows {
+                    add_size(&mut bytes, &row.key, Some(&row.record), line)?;
+                    txn.delete(&row.key)?;
+                }
+                results.push(StatementResult::Scan { line, rows, keys_only: options.keys_only });
+            }
             Command::Delete(key) => txn.delete(key)?,
             Command::Add(key, delta) => txn.add(key, *delta)?,
             Command::Scan(options) => {

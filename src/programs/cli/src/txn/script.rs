@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
@@ -23,16 +24,19 @@ pub struct Statement {
 pub enum Command {
     Get(Bytes),
     Put(Bytes, Bytes),
+    PutWithTtl(Bytes, Bytes, Duration),
     Delete(Bytes),
     Add(Bytes, i64),
     Scan(ScanOptions),
+    /// Locks and deletes the first rows that others have not locked.
+    Take(ScanOptions),
     /// Abort the transaction unless the key has this value. With `None`, the key must not exist.
     Expect(Bytes, Option<Bytes>),
 }
 
 impl Command {
     pub fn writes(&self) -> bool {
-        matches!(self, Self::Put(..) | Self::Delete(_) | Self::Add(..))
+        matches!(self, Self::Put(..) | Self::PutWithTtl(..) | Self::Take(_) | Self::Delete(_) | Self::Add(..))
     }
 }
 
@@ -48,6 +52,12 @@ enum ScriptLine {
         #[arg(allow_hyphen_values = true)]
         value: OsString,
     },
+    PutWithTtl {
+        key: OsString,
+        value: OsString,
+        #[arg(value_parser = humantime::parse_duration)]
+        ttl: Duration,
+    },
     Delete {
         key: OsString,
     },
@@ -56,20 +66,8 @@ enum ScriptLine {
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         delta: i64,
     },
-    Scan {
-        #[arg(long)]
-        prefix: Option<OsString>,
-        #[arg(long)]
-        start: Option<OsString>,
-        #[arg(long)]
-        end: Option<OsString>,
-        #[arg(long)]
-        reverse: bool,
-        #[arg(long)]
-        keys_only: bool,
-        #[arg(long)]
-        limit: Option<u64>,
-    },
+    Scan(ScanArgs),
+    Take(ScanArgs),
     Expect {
         key: OsString,
         #[arg(allow_hyphen_values = true)]
@@ -78,6 +76,34 @@ enum ScriptLine {
     ExpectAbsent {
         key: OsString,
     },
+}
+
+#[derive(clap::Args, Debug)]
+struct ScanArgs {
+    #[arg(long)]
+    prefix: Option<OsString>,
+    #[arg(long)]
+    start: Option<OsString>,
+    #[arg(long)]
+    end: Option<OsString>,
+    #[arg(long)]
+    reverse: bool,
+    #[arg(long)]
+    keys_only: bool,
+    #[arg(long)]
+    limit: Option<u64>,
+}
+
+impl ScanArgs {
+    fn options(self, hex: bool) -> Result<ScanOptions> {
+        let Self { prefix, start, end, reverse, keys_only, limit } = self;
+        validate::limit("--limit", limit)?;
+        let mut options = input::selection([&prefix, &start, &end].map(Option::as_deref), hex)?;
+        options.reverse = reverse;
+        options.keys_only = keys_only;
+        options.limit_rows = limit;
+        Ok(options)
+    }
 }
 
 /// Parses a script. If `hex` is set, keys and values are in hexadecimal.
@@ -128,10 +154,10 @@ fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
     }
 }
 
-/// Converts words to arguments for clap. Only `scan` has options; in other commands, a word that begins with
+/// Converts words to arguments for clap. Only `scan` and `take` have options; in other commands, a word that begins with
 /// a hyphen is a key or a value.
 fn arguments(words: Vec<Word>) -> Vec<OsString> {
-    let has_options = words[0].text == b"scan" || words.iter().any(is_separator);
+    let has_options = matches!(words[0].text.as_slice(), b"scan" | b"take") || words.iter().any(is_separator);
     let mut arguments: Vec<OsString> = words.into_iter().map(|word| OsString::from_vec(word.text)).collect();
     if !has_options {
         arguments.insert(1, "--".into());
@@ -151,8 +177,8 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         let message = lines.join(" ");
         let message = message.trim_start_matches("error: ");
         Error::invalid(format!(
-            "{message}; the commands are get, put, delete, add, scan, expect and expect-absent: see `kvorum \
-             txn --help`"
+            "{message}; the commands are get, put, delete, add, scan, expect, expect-absent, put-with-ttl and take: \
+             see `kvorum txn --help`"
         ))
     })?;
     let key = |key: &OsStr| input::key(key, hex);
@@ -167,13 +193,12 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         }
         ScriptLine::Delete { key: of } => Command::Delete(key(&of)?),
         ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
-        ScriptLine::Scan { prefix, start, end, reverse, keys_only, limit } => {
-            validate::limit("--limit", limit)?;
-            let mut options = input::selection([&prefix, &start, &end].map(Option::as_deref), hex)?;
-            options.reverse = reverse;
-            options.keys_only = keys_only;
-            options.limit_rows = limit;
-            Command::Scan(options)
+        ScriptLine::Scan(args) => Command::Scan(args.options(hex)?),
+        ScriptLine::Take(args) => {
+            Command::Take(ScanArgs { limit: args.limit.or(Some(1)), ..args }.options(hex)?)
+        }
+        ScriptLine::PutWithTtl { key: of, value, ttl } => {
+            Command::PutWithTtl(key(&of)?, literal(value)?, ttl)
         }
         ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),
         ScriptLine::ExpectAbsent { key: of } => Command::Expect(key(&of)?, None),

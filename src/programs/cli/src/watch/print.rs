@@ -108,6 +108,7 @@ pub fn row_object(row: &Row, hex: bool) -> Value {
 pub fn change_object(change: &Change, hex: bool) -> Value {
     let object = objects::key(&change.key, hex).and(match &change.value {
         Some(value) => fields!(change => create_ts, version)
+            .and(objects::lifetime(change.lease, change.expiry))
             .with("change", "put")
             .with_bytes("value", value, hex)
             .with_some("original_ts", change.original_ts.map(|ts| ts.0)),

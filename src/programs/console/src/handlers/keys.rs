@@ -20,6 +20,7 @@ fn record_json(record: &Record, max_bytes: usize) -> Value {
         "commit_ts": record.commit_ts.0,
         "create_ts": record.create_ts.0,
         "has_lease": record.lease != 0,
+        "expires_unix_ms": record.expiry.unix_ms(),
         "value": payload_json(&record.value, max_bytes),
     })
 }

@@ -1,11 +1,12 @@
 """Transactions."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from .. import _convert, _native
 from .._table import K, Table, V
-from .._types import Committed, Key, Record, Value
+from .._types import Committed, Expiry, Key, Record, Value
 from ._calls import Stream, finish
 from ._driver import invoke
 from ._tables import TableTxn
@@ -53,8 +54,8 @@ class Txn:
         Other writes and locking reads of the key wait for the lock, but ordinary reads don't.
 
         Returns:
-            The record, or `None` if the key doesn't exist. It has only the key and the value: its timestamps and
-            version are 0, and it lacks the stored lease.
+            The record, or `None` if the key doesn't exist. It has the lease and the expiry, but its timestamps and
+            version are 0. To get these, call `get` afterwards.
 
         Raises:
             ConflictError: There is a deadlock, or a locked key has changed since the earlier reads. Let it propagate:
@@ -119,7 +120,26 @@ class Txn:
         """
         return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), Record)
 
-    def put(self, key: Key, value: Value, *, lease: int | None = None) -> None:
+    async def scan_skip_locked(
+        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, reverse: bool = False, limit: int = 1
+    ) -> list[Record]:
+        """Locks and returns the first rows that no other transaction has locked, so that workers get different jobs.
+
+        The range is selected as in `scan`, and `limit` is from 1 to 256. Only the returned rows can cause conflicts.
+        Keys that this transaction has created are left out. If a leader fails, two attempts can get the same row, but
+        only one of them can commit a change to it.
+
+        Raises:
+            ConflictError: A row has changed since the earlier reads. Let it propagate: the transaction is retried. To
+                avoid this, make the scan the first read.
+            InvalidError: The transaction is read-only or would hold more than 256 locks, or the rows exceed 16 MiB.
+            DeniedError: The caller may not write the whole range.
+            Error: As for `get`.
+        """
+        rows = await finish(self._native.scan_skip_locked(_convert.key_range(prefix, start, end), reverse, limit))
+        return [Record(*row) for row in rows]
+
+    def put(self, key: Key, value: Value, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> None:
         """Writes a key when the transaction commits.
 
         Args:
@@ -127,20 +147,24 @@ class Txn:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease that was granted before the transaction's first read. The key is deleted when the
                 lease ends. The commit raises `InvalidError` if the lease doesn't exist.
+            ttl: The time to live in seconds, at least 0.001. This long after the commit, the key expires. It is usually
+                deleted within two seconds, and can be read until then. `add` keeps the time; other writes replace it.
+            expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
+            ValueError: More than one of `lease`, `ttl` and `expiry` is given, or `expiry` has no time zone.
             InvalidError: The key or the value is outside the limits, or the transaction is read-only or too large.
         """
-        self._native.put(_convert.key(key), _convert.value(value), lease)
+        self._native.put(_convert.key(key), _convert.value(value), lease, _convert.expiry(lease, ttl, expiry))
 
-    def put_json(self, key: Key, value: object, *, lease: int | None = None) -> None:
+    def put_json(self, key: Key, value: object, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> None:
         """Like `put`, but writes the value as JSON of at most 2 MiB. Dataclasses become objects.
 
         Raises:
             TypeError, ValueError: The value can't be encoded as JSON, such as a set or NaN.
             InvalidError: As for `put`.
         """
-        self.put(key, _convert.to_json(value), lease=lease)
+        self.put(key, _convert.to_json(value), lease=lease, ttl=ttl, expiry=expiry)
 
     def delete(self, key: Key) -> None:
         """Deletes a key when the transaction commits. The key need not exist.
