@@ -138,6 +138,19 @@ fn authority(uri: &Uri) -> String {
     format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443))
 }
 
+impl TlsFiles {
+    /// Reads the files, and returns a configuration for clients of other protocols than gRPC.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a file can't be read or used.
+    pub fn client_config(&self) -> Result<ClientConfig> {
+        let mut config = client_config(self.parse(&self.read()?)?)?;
+        config.alpn_protocols.clear();
+        Ok(config)
+    }
+}
+
 fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(setup_error)?.with_root_certificates(material.roots);

@@ -63,7 +63,7 @@ impl TlsFiles {
     }
 
     #[allow(clippy::disallowed_methods)] // Simulated nodes don't use TLS.
-    fn read(&self) -> Result<Vec<Vec<u8>>> {
+    pub(crate) fn read(&self) -> Result<Vec<Vec<u8>>> {
         let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
         let read = |path: &PathBuf| {
             std::fs::read(path)
@@ -72,7 +72,7 @@ impl TlsFiles {
         std::iter::once(&self.ca).chain(identity).map(read).collect()
     }
 
-    fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
+    pub(crate) fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
         let content = |nth: usize| contents.get(nth).map_or(&[][..], Vec::as_slice);
         let mut roots = RootCertStore::empty();
         let authorities = certificates(&self.ca, content(0))?;

@@ -43,7 +43,7 @@ pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, R
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
-pub use printable::{printable, quoted_key, tuple_or_text};
+pub use printable::{escaped_text, printable, quoted_key, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
 pub use record::{Condition, Expect, Record, VersionOrigin};
 pub use refusal::{Lock, MergeRefusalReason, Refusal};

@@ -34,6 +34,22 @@ pub fn quoted_key(key: &[u8]) -> String {
     tuple::display(key).unwrap_or_else(|| format!("\"{}\"", key.escape_ascii()))
 }
 
+/// Formats bytes on one line. Backslashes, control characters and bytes that are not UTF-8 are escaped.
+pub fn escaped_text(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\\' => text.push_str("\\\\"),
+                character if character.is_control() => text.extend(character.escape_default()),
+                character => text.push(character),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
 /// Formats a whole key: as a tuple, or with `escape`. If the escaped text looks like a tuple, its first byte is escaped, too.
 pub fn tuple_or_text(key: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
     tuple::display(key).unwrap_or_else(|| {

@@ -53,21 +53,7 @@ pub fn table(header: &[&str]) -> Table {
 /// Formats bytes on one line. If `hex` is set, the result is hexadecimal. Otherwise, it is text in which
 /// backslashes, control characters and bytes that are not UTF-8 are escaped.
 pub fn line_bytes(bytes: &[u8], hex: bool) -> String {
-    if hex {
-        return hex::encode(bytes);
-    }
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\\' => text.push_str("\\\\"),
-                character if character.is_control() => text.extend(character.escape_default()),
-                character => text.push(character),
-            }
-        }
-        text.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
-    text
+    if hex { hex::encode(bytes) } else { kvorum_types::escaped_text(bytes) }
 }
 
 /// Like [`line_bytes`], but shows a tuple as `("users", 42)`.

@@ -26,6 +26,7 @@ use crate::{input, output, serve};
 use exec::Exec;
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions};
 use kvorum_protocol::convert;
+use kvorum_sinks::Envelope;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 use print::{AckTokens, Printer};
 
@@ -37,6 +38,7 @@ Examples:
   kvorum watch --since $ts                            all changes after that timestamp
   kvorum --output json watch --before-images | jq .   one JSON object per event, with its cursor
   kvorum watch --since 01d1f...                       all changes after the event with this cursor
+  kvorum watch --envelope debezium                    one JSON object per change, as Debezium writes it
 
 Transactions are printed in commit order. Each line is a change: commit timestamp, put or delete, key, \
 value.
@@ -94,6 +96,9 @@ pub struct Args {
     /// Also print progress events: the timestamp up to which all changes have been printed.
     #[arg(long)]
     progress: bool,
+    /// Print each change as a JSON object in Debezium's envelope: debezium, or debezium-schema to include its schema.
+    #[arg(long, value_name = "FORMAT", conflicts_with_all = ["exec", "progress"])]
+    envelope: Option<Envelope>,
     /// Use a named consumer. The cluster stores its position, so `watch` continues after the last
     /// acknowledged event. If standard output is a pipe, --exec or --ack is also required.
     #[arg(long, value_name = "NAME")]
@@ -200,8 +205,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let stop = serve::stop_on_signals()?;
     let exec = args.exec.as_deref();
+    let envelope =
+        args.envelope.map(|envelope| (envelope, args.consumer.as_deref().unwrap_or("kvorum").to_owned()));
     let watch = Watcher {
-        printer: Printer { format: context.output, hex: context.hex, progress: args.progress },
+        printer: Printer { format: context.output, hex: context.hex, progress: args.progress, envelope },
         exec: exec.map(|command| Exec { context, command, max_attempts: args.max_attempts }),
         reader: PipeReader::new(output == FileType::Fifo && exec.is_none())?,
         is_file: output == FileType::RegularFile,

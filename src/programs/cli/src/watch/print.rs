@@ -8,6 +8,7 @@ use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat};
 use crate::watch::consumer::AckToken;
 use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row};
+use kvorum_sinks::Envelope;
 
 pub struct Printer {
     pub format: OutputFormat,
@@ -15,6 +16,8 @@ pub struct Printer {
     pub hex: bool,
     /// Whether progress events are printed.
     pub progress: bool,
+    /// An envelope that replaces `format`, and the name of the events' source.
+    pub envelope: Option<(Envelope, String)>,
 }
 
 /// The tokens that are printed in the first column of an event's lines. When a line has been handled, pass
@@ -24,6 +27,12 @@ pub struct AckTokens {
     pub before: AckToken,
     /// Acknowledges this event and all events before it. Only the last line of the event has this token.
     pub after: AckToken,
+}
+
+impl AckTokens {
+    fn for_line(&self, is_last: bool) -> String {
+        if is_last { self.after.to_string() } else { self.before.to_string() }
+    }
 }
 
 impl Printer {
@@ -42,6 +51,14 @@ impl Printer {
         if !self.prints(&delivery.event) {
             return Ok(());
         }
+        if let Some((envelope, name)) = &self.envelope {
+            let mut documents = envelope.documents(name, &delivery.event).into_iter().peekable();
+            while let Some(document) = documents.next() {
+                let ack = tokens.map(|tokens| tokens.for_line(documents.peek().is_none()));
+                writeln!(out, "{}", document.with_some("ack", ack))?;
+            }
+            return Ok(());
+        }
         match self.format {
             OutputFormat::Json => {
                 let object = self.json(&delivery.event).with("cursor", delivery.cursor().to_string());
@@ -53,11 +70,7 @@ impl Printer {
 
     fn text(&self, out: &mut impl Write, event: &ChangeEvent, tokens: Option<&AckTokens>) -> io::Result<()> {
         let bytes = |bytes: &[u8]| output::line_bytes(bytes, self.hex);
-        let first_column = |is_last: bool| match tokens {
-            None => String::new(),
-            Some(tokens) if is_last => format!("{}\t", tokens.after),
-            Some(tokens) => format!("{}\t", tokens.before),
-        };
+        let first_column = |is_last| tokens.map(|tokens| tokens.for_line(is_last) + "\t").unwrap_or_default();
         match event {
             ChangeEvent::Row(row) => {
                 let line = output::row_line(&row.key, &row.record, false, self.hex);
@@ -148,7 +161,7 @@ mod tests {
         };
         let changes =
             Changes { commit_ts: Timestamp(2), changes: vec![change("a"), change("b"), change("c")] };
-        let printer = Printer { format: OutputFormat::Text, hex: false, progress: false };
+        let printer = Printer { format: OutputFormat::Text, hex: false, progress: false, envelope: None };
         let mut out = Vec::new();
         printer.text(&mut out, &ChangeEvent::Changes(changes), Some(&tokens)).expect("printed");
         let (before, after) = (&tokens.before, &tokens.after);

@@ -1,0 +1,29 @@
+//! The order of events, with which a target recognises those that it has already delivered.
+
+use kvorum_client::sink::{SinkEvent, SinkInfo};
+
+/// The position of an event among all events of a sink, including those of its rebuilds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Position {
+    ts: u64,
+    /// A snapshot follows the transaction that has the same timestamp.
+    snapshot: bool,
+    index: u64,
+}
+
+impl Position {
+    pub fn of(event: &SinkEvent) -> Self {
+        Self { ts: event.ts.0, snapshot: event.snapshot, index: event.index }
+    }
+
+    pub fn encode(self, sink: &SinkInfo) -> String {
+        format!("{} {} {} {} {}", sink.cluster, sink.name, self.ts, self.snapshot, self.index)
+    }
+
+    /// Returns `None` unless the text is a position of this sink and cluster.
+    pub fn decode(text: &str, sink: &SinkInfo) -> Option<Self> {
+        let mut words = text.strip_prefix(&format!("{} {} ", sink.cluster, sink.name))?.split(' ');
+        let (ts, snapshot, index) = (words.next()?, words.next()?, words.next()?);
+        Some(Self { ts: ts.parse().ok()?, snapshot: snapshot.parse().ok()?, index: index.parse().ok()? })
+    }
+}

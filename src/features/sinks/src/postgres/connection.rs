@@ -1,0 +1,231 @@
+//! Connections to PostgreSQL: TLS, timeouts, the sink's lock, and the meaning of errors.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use itertools::Itertools;
+use kvorum_client::sink::SinkInfo;
+use kvorum_types::{Error, Result};
+use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::error::DbError;
+use tokio_postgres::types::{FromSqlOwned, ToSql};
+use tokio_postgres::{Client, Config, Row};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::Options;
+use crate::errors::{self, SECRET_HINT};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout of statements that rewrite or sort a whole table.
+pub const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// PostgreSQL's messages can quote a whole value.
+const MAX_MESSAGE_CHARS: usize = 300;
+/// The first half of the keys of kvorum's advisory locks.
+pub const LOCK_CLASS: i32 = i32::from_be_bytes(*b"kvrm");
+
+pub struct Server {
+    config: Config,
+    /// The URL without the user and the parameters.
+    pub address: String,
+}
+
+impl Server {
+    pub fn new(url: &str, options: &Options) -> Result<Self> {
+        // tokio-postgres doesn't know this mode. Our connector verifies the certificate and the host name in every mode.
+        let url = url.replace("sslmode=verify-full", "sslmode=require");
+        let mut config = url.parse::<Config>().map_err(|error| errors::malformed_url(&error))?;
+        if config.get_password().is_some() {
+            return Err(errors::password_in_url());
+        }
+        if let Some(password) = options.secret.clone().or_else(|| std::env::var("PGPASSWORD").ok()) {
+            config.password(password);
+        }
+        let is_local =
+            config.get_hosts().iter().all(is_local) && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
+        // With libpq's default mode, `prefer`, an attacker could turn TLS off.
+        let is_plain = options.tls.is_none()
+            && match config.get_ssl_mode() {
+                SslMode::Disable => true,
+                SslMode::Prefer => is_local,
+                _ => false,
+            };
+        config.ssl_mode(if is_plain { SslMode::Disable } else { SslMode::Require });
+        config.connect_timeout(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT));
+        Ok(Self { address: address(&config), config })
+    }
+
+    pub async fn connect(&self, options: &Options, sink: &SinkInfo) -> Result<Connection> {
+        let mut config = self.config.clone();
+        if config.get_application_name().is_none() {
+            config.application_name(format!("kvorum sink {}", sink.name));
+        }
+        let tls = MakeRustlsConnect::new(options.tls_config()?);
+        let (client, socket) = within(REQUEST_TIMEOUT, config.connect(tls)).await?;
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            if let Err(error) = socket.await {
+                tracing::warn!(error = errors::describe(&error), "the connection to PostgreSQL has ended");
+            }
+        }));
+        let mut connection = Connection { client, lock: 0, _task: task };
+        // Advisory locks belong to the database, and each of its schemas can have a sink with this name.
+        let name: String =
+            connection.value("SELECT concat(current_schema(), '.', $1::text)", &[&sink.name]).await?;
+        connection.lock = (xxh3_64(name.as_bytes()) >> 33).max(1);
+        Ok(connection)
+    }
+}
+
+fn is_local(host: &Host) -> bool {
+    match host {
+        Host::Tcp(name) => {
+            name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        }
+        Host::Unix(_) => true,
+    }
+}
+
+fn address(config: &Config) -> String {
+    let ports = config.get_ports();
+    let mut hosts = config.get_hosts().iter().enumerate().map(|(index, host)| match host {
+        Host::Tcp(name) => format!("{name}:{}", ports.get(index).or(ports.first()).unwrap_or(&5432)),
+        Host::Unix(path) => path.display().to_string(),
+    });
+    format!("postgres://{}/{}", hosts.join(","), config.get_dbname().unwrap_or_default())
+}
+
+/// A connection of one sink. Dropping it closes the socket, even during a request.
+pub struct Connection {
+    pub client: Client,
+    /// The second half of the key of the sink's advisory lock: 31 bits, and not 0.
+    lock: u64,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Connection {
+    pub async fn run(&self, statements: &str) -> Result<()> {
+        within(REQUEST_TIMEOUT, self.client.batch_execute(statements)).await
+    }
+
+    pub async fn query(&self, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+        within(REQUEST_TIMEOUT, self.client.query(statement, parameters)).await
+    }
+
+    /// Runs a query that returns one row with one column.
+    pub async fn value<T: FromSqlOwned>(&self, query: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<T> {
+        let rows = self.query(query, parameters).await?;
+        get(
+            rows.first().ok_or_else(|| Error::corrupt(format!("PostgreSQL returned no row for: {query}")))?,
+            0,
+        )
+    }
+
+    /// Begins a transaction that holds the sink's lock.
+    pub async fn begin(&self) -> Result<()> {
+        let statements = format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED;
+             SET LOCAL lock_timeout = '10s';
+             SET LOCAL idle_in_transaction_session_timeout = '120s';
+             SET LOCAL client_min_messages = warning;
+             SET CONSTRAINTS ALL DEFERRED;
+             SELECT pg_advisory_xact_lock({LOCK_CLASS}, {})",
+            self.lock
+        );
+        self.run(&statements).await
+    }
+
+    /// Ends the sessions that hold or await the sink's lock. Their process may have been paused in a transaction.
+    pub async fn terminate_other_writers(&self) -> Result<()> {
+        let statement = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+             WHERE locktype = 'advisory' AND classid = {LOCK_CLASS} AND objid = {} AND objsubid = 2
+               AND datname = current_database() AND usename = session_user",
+            self.lock
+        );
+        self.run(&statement).await
+    }
+}
+
+pub fn get<T: FromSqlOwned>(row: &Row, column: usize) -> Result<T> {
+    row.try_get(column).map_err(|error| {
+        Error::invalid(format!("a table of the sink has an unexpected column: {}", errors::describe(&error)))
+    })
+}
+
+pub async fn within<T>(
+    timeout: Duration,
+    request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T> {
+    match tokio::time::timeout(timeout, request).await {
+        Ok(result) => result.map_err(|error| convert(&error)),
+        Err(_) => Err(Error::unavailable(format!("PostgreSQL has not answered within {timeout:?}"))),
+    }
+}
+
+/// Returns the reason if a row has caused the error: by its data, a constraint, a limit, or an exception in a trigger.
+pub fn refusal(error: &tokio_postgres::Error) -> Option<String> {
+    let error = error.as_db_error()?;
+    ["22", "23", "54", "P0001"]
+        .iter()
+        .any(|class| error.code().code().starts_with(class))
+        .then(|| report(error))
+}
+
+fn report(error: &DbError) -> String {
+    format!("PostgreSQL reports: {:.MAX_MESSAGE_CHARS$} (SQLSTATE {})", error.message(), error.code().code())
+}
+
+fn convert(error: &tokio_postgres::Error) -> Error {
+    let Some(error) = error.as_db_error() else { return convert_client_error(error) };
+    let is_any = |classes: &[&str]| classes.iter().any(|class| error.code().code().starts_with(class));
+    if is_any(&["28"]) {
+        Error::denied(format!("{}. Check the user in the URL, and {SECRET_HINT}", report(error)))
+    } else if is_any(&["42501"]) {
+        Error::denied(report(error))
+    } else if is_any(&["42P01"]) {
+        errors::needs_rebuild(report(error))
+    } else if is_any(&["08", "25", "40", "53", "55P03", "57", "58"]) {
+        // Lost connections, standby servers, deadlocks, exhausted resources, lock timeouts, shutdowns and I/O errors.
+        Error::unavailable(report(error))
+    } else {
+        Error::invalid(report(error))
+    }
+}
+
+/// tokio-postgres reveals the kinds of its own errors only in their messages.
+fn convert_client_error(error: &tokio_postgres::Error) -> Error {
+    let text = errors::describe(error);
+    if text.contains("password missing") {
+        Error::denied(format!("PostgreSQL requires a password: {SECRET_HINT}"))
+    } else if text.contains("server does not support TLS") {
+        Error::denied(
+            "PostgreSQL doesn't offer TLS: enable it, or add ?sslmode=disable to the URL and omit --to-tls-ca",
+        )
+    } else if text.starts_with("invalid configuration") || text.starts_with("authentication error") {
+        Error::invalid(format!("can't connect to PostgreSQL: {text}"))
+    } else {
+        errors::connection_failed("PostgreSQL", error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_machines_need_tls_unless_it_is_disabled() {
+        for (url, mode) in [
+            ("postgres://localhost/shop", SslMode::Disable),
+            ("postgres:///shop?host=/run/postgresql", SslMode::Disable),
+            ("postgres://db/shop?sslmode=disable", SslMode::Disable),
+            ("postgres://db/shop", SslMode::Require),
+            ("postgres://127.0.0.1,db/shop?sslmode=prefer", SslMode::Require),
+            ("postgres://localhost/shop?hostaddr=192.0.2.1", SslMode::Require),
+            ("postgres://localhost/shop?sslmode=verify-full", SslMode::Require),
+        ] {
+            assert_eq!(Server::new(url, &Options::default()).unwrap().config.get_ssl_mode(), mode, "{url}");
+        }
+    }
+}

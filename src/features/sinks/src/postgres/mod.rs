@@ -1,0 +1,117 @@
+//! Tables in PostgreSQL. Each batch is one transaction:
+//!
+//! ```sql
+//! BEGIN;
+//! SELECT pg_advisory_xact_lock(…);          -- one writer for each sink
+//! SELECT checkpoint FROM kvorum_sinks …;    -- must be the one before this batch
+//! DELETE FROM orders WHERE key = ANY(…);    -- all changed keys
+//! COPY orders FROM STDIN;                   -- their last values
+//! UPDATE kvorum_sinks SET checkpoint = …;
+//! COMMIT;
+//! ```
+//!
+//! An upsert would fail if two rows exchange the values of a unique column. After any error, the connection is closed,
+//! which rolls the transaction back.
+
+mod connection;
+mod layout;
+mod rows;
+mod schema;
+mod verify;
+
+use itertools::Itertools;
+use kvorum_client::sink::{Comparison, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
+use kvorum_types::Result;
+
+use crate::{Options, errors};
+use connection::{Connection, Server, get};
+use layout::Layout;
+pub use layout::{Column, Table};
+
+/// Large batches spread the cost of a commit.
+const BATCH_EVENTS: usize = 16_384;
+
+pub struct Postgres {
+    server: Server,
+    options: Options,
+    /// `None` during a transaction, so that a failed or dropped call closes the connection.
+    session: Option<(Connection, Layout)>,
+}
+
+impl Postgres {
+    pub fn new(url: &str, options: Options) -> Result<Self> {
+        Ok(Self { server: Server::new(url, &options)?, options, session: None })
+    }
+
+    /// Begins a transaction, unless another process has changed the checkpoint.
+    async fn begin(&mut self, batch: &SinkBatch<'_>) -> Result<(Connection, Layout)> {
+        let (connection, layout) = self.session.take().ok_or_else(errors::not_open)?;
+        connection.begin().await?;
+        batch.check(read_checkpoint(&connection, batch.sink()).await?.as_deref())?;
+        Ok((connection, layout))
+    }
+
+    async fn commit(&mut self, connection: Connection, layout: Layout) -> Result<()> {
+        connection.run("COMMIT").await?;
+        self.session = Some((connection, layout));
+        Ok(())
+    }
+}
+
+async fn read_checkpoint(connection: &Connection, sink: &SinkInfo) -> Result<Option<Vec<u8>>> {
+    let rows = connection
+        .query("SELECT checkpoint FROM kvorum_sinks WHERE name = $1 FOR UPDATE", &[&sink.name])
+        .await?;
+    let missing = || errors::needs_rebuild("the sink's row in the table kvorum_sinks was deleted".to_owned());
+    get(rows.first().ok_or_else(missing)?, 0)
+}
+
+#[async_trait]
+impl Target for Postgres {
+    fn describe(&self) -> String {
+        self.server.address.clone()
+    }
+
+    fn options(&self) -> TargetOptions {
+        TargetOptions { batch_events: BATCH_EVENTS, ..TargetOptions::default() }
+    }
+
+    async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
+        self.session = None;
+        let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
+        let connection = self.server.connect(&self.options, sink).await?;
+        connection.terminate_other_writers().await?;
+        connection.begin().await?;
+        let state = schema::prepare(&connection, &layout, sink).await?;
+        if state != TargetState::Occupied || sink.rebuild {
+            self.commit(connection, layout).await?;
+        }
+        Ok(state)
+    }
+
+    async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
+        let (connection, layout) = self.begin(batch).await?;
+        while let Some(events) = batch.next_events().await? {
+            rows::write(&connection, &layout, batch, &events).await?;
+        }
+        // This must be the last statement. It fails in an aborted transaction, whereas COMMIT would report success.
+        let update = "UPDATE kvorum_sinks SET checkpoint = $2, watermark = $3 WHERE name = $1";
+        let (checkpoint, watermark) = (batch.checkpoint().to_vec(), batch.watermark().map(|ts| ts.0 as i64));
+        connection.query(update, &[&batch.sink().name, &checkpoint, &watermark]).await?;
+        self.commit(connection, layout).await
+    }
+
+    async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
+        let (connection, layout) = self.begin(batch).await?;
+        let tables = layout.tables.iter().map(Table::quoted).join(", ");
+        connection.run(&format!("TRUNCATE {tables}")).await?;
+        let update = "UPDATE kvorum_sinks SET layout = $2, watermark = NULL WHERE name = $1";
+        connection.query(update, &[&batch.sink().name, &layout.describe()]).await?;
+        self.commit(connection, layout).await
+    }
+
+    async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
+        let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
+        verify::compare(&self.server.connect(&self.options, sink).await?, &layout, sink, comparison).await
+    }
+}

@@ -1,0 +1,159 @@
+//! Creates missing tables and columns, and checks the existing ones.
+
+use kvorum_client::sink::{SinkInfo, TargetState};
+use kvorum_types::{Error, Result};
+
+use super::connection::{Connection, LOCK_CLASS, TABLE_TIMEOUT, get, within};
+use super::layout::{Column, FIXED_COLUMNS, Layout, Table};
+use crate::errors;
+
+/// `layout` is null if the tables don't match the checkpoint, until a rebuild has cleared them.
+const SINK_COLUMNS: &str =
+    "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
+const ROW_COLUMNS: &str =
+    r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea"#;
+
+/// Prepares the database in the current transaction, and returns its state.
+pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) -> Result<TargetState> {
+    // Different sinks must not create or claim the same table concurrently.
+    connection.run(&format!("SELECT pg_advisory_xact_lock({LOCK_CLASS}, 0)")).await?;
+    create_table(connection, "kvorum_sinks", SINK_COLUMNS).await?;
+    let stored = read_sink(connection, sink).await?;
+    let mut damage = stored.as_ref().and_then(|stored| stored.mismatch(layout));
+    let mut has_rows = false;
+    for table in &layout.tables {
+        let name = table.quoted();
+        if create_table(connection, &name, ROW_COLUMNS).await? && stored.is_some() {
+            damage.get_or_insert(format!("the table {name} no longer exists"));
+        }
+        check_table(connection, table, sink).await?;
+        has_rows |= connection.value::<bool>(&format!("SELECT EXISTS (SELECT FROM {name})"), &[]).await?;
+    }
+    let description = match damage {
+        Some(reason) if !sink.rebuild => return Err(errors::needs_rebuild(reason)),
+        Some(_) => None,
+        None => Some(layout.describe()),
+    };
+    for table in &layout.tables {
+        for column in layout.columns_of(table) {
+            add_column(connection, &table.quoted(), column).await?;
+        }
+    }
+    let names: Vec<&str> = layout.tables.iter().map(|table| table.name.as_str()).collect();
+    let claim = "INSERT INTO kvorum_sinks (name, tables, layout) VALUES ($1, $2, $3)
+                 ON CONFLICT (name) DO UPDATE SET tables = $2, layout = $3";
+    connection.query(claim, &[&sink.name, &names, &description]).await?;
+    Ok(match stored {
+        Some(stored) => TargetState::Checkpoint(stored.checkpoint.into()),
+        None if has_rows => TargetState::Occupied,
+        None => TargetState::Empty,
+    })
+}
+
+/// A row of `kvorum_sinks` with a checkpoint.
+pub struct StoredSink {
+    pub checkpoint: Vec<u8>,
+    layout: Option<String>,
+}
+
+impl StoredSink {
+    /// Returns the reason if the checkpoint doesn't apply to these tables.
+    pub fn mismatch(&self, layout: &Layout) -> Option<String> {
+        let wanted = layout.describe();
+        match &self.layout {
+            Some(stored) if *stored == wanted => None,
+            Some(stored) => Some(format!("the sink was created with {stored}, not with {wanted}")),
+            None => Some("a rebuild has not cleared the tables yet".to_owned()),
+        }
+    }
+}
+
+pub async fn read_sink(connection: &Connection, sink: &SinkInfo) -> Result<Option<StoredSink>> {
+    if !exists(connection, "kvorum_sinks").await? {
+        return Ok(None);
+    }
+    let query = "SELECT checkpoint, layout FROM kvorum_sinks WHERE name = $1 AND checkpoint IS NOT NULL";
+    let rows = connection.query(query, &[&sink.name]).await?;
+    rows.first().map(|row| Ok(StoredSink { checkpoint: get(row, 0)?, layout: get(row, 1)? })).transpose()
+}
+
+async fn exists(connection: &Connection, table: &str) -> Result<bool> {
+    connection.value("SELECT to_regclass($1) IS NOT NULL", &[&table]).await
+}
+
+/// Returns whether the table was missing. `IF NOT EXISTS` would need the privilege `CREATE` even for an existing table.
+async fn create_table(connection: &Connection, table: &str, columns: &str) -> Result<bool> {
+    let is_missing = !exists(connection, table).await?;
+    if is_missing {
+        connection.run(&format!("CREATE TABLE {table} ({columns})")).await?;
+    }
+    Ok(is_missing)
+}
+
+/// Rejects tables that belong to someone else, or that could lose rows unnoticed.
+async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) -> Result<()> {
+    const PROBLEMS: &str = "
+        SELECT format('belongs to the sink %s: delete its row in kvorum_sinks if it is obsolete', name)
+          FROM kvorum_sinks WHERE $2 = ANY(tables) AND name <> $3
+        UNION ALL SELECT 'is unlogged, so a crash would empty it: make it logged'
+          FROM pg_class WHERE oid = to_regclass($1) AND relpersistence <> 'p'
+        UNION ALL SELECT format('is referenced by the foreign key %s, but the sink deletes rows to replace them: '
+                                'make this key DEFERRABLE, without an action ON DELETE', conname)
+          FROM pg_constraint WHERE confrelid = to_regclass($1) AND NOT (condeferrable AND confdeltype = 'a')
+        UNION ALL SELECT format('has no column %s of the type %s: add it', name, kind)
+          FROM unnest($4::text[], $5::text[]) AS wanted (name, kind) WHERE NOT EXISTS (
+            SELECT FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = name AND atttypid = to_regtype(kind))";
+    let (name, (columns, kinds)): (_, (Vec<&str>, Vec<&str>)) =
+        (table.quoted(), FIXED_COLUMNS.into_iter().unzip());
+    let problems = connection.query(PROBLEMS, &[&name, &table.name, &sink.name, &columns, &kinds]).await?;
+    let Some(problem) = problems.first() else { return Ok(()) };
+    Err(Error::invalid(format!("the table {name} {}, or use another --table", get::<String>(problem, 0)?)))
+}
+
+/// Adds a generated column, unless it exists. Its comment records its definition.
+async fn add_column(connection: &Connection, table: &str, column: &Column) -> Result<()> {
+    let Column { name, kind, path, .. } = column;
+    let definition = format!("kvorum: {kind}={path}");
+    let query = "SELECT col_description(attrelid, attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2";
+    if let Some(existing) = connection.query(query, &[&table, name]).await?.first() {
+        if get::<Option<String>>(existing, 0)? == Some(definition) {
+            return Ok(());
+        }
+        return Err(Error::invalid(format!(
+            "the column {name} of the table {table} has another definition. To replace it, run `ALTER TABLE {table} \
+             DROP COLUMN \"{name}\"`, and start the sink again"
+        )));
+    }
+    let field = format!("jsonb_path_query_first(value, {})", literal(path));
+    let expression = match *kind {
+        "jsonb" => field,
+        "date" | "timestamptz" => format!("{}({field} #>> '{{}}')", create_parser(connection, kind).await?),
+        _ => format!("({field} #>> '{{}}')::{kind}"),
+    };
+    let statements = format!(
+        r#"ALTER TABLE {table} ADD COLUMN "{name}" {kind} GENERATED ALWAYS AS ({expression}) STORED;
+           COMMENT ON COLUMN {table}."{name}" IS {}"#,
+        literal(&definition)
+    );
+    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await.map_err(|error| {
+        Error::new(error.kind, format!("can't add the column {name} to the table {table}: {}", error.message))
+    })
+}
+
+/// Creates a function that parses a time, and returns its name. Generated columns can't use the cast, because it depends
+/// on the session's settings.
+async fn create_parser(connection: &Connection, kind: &str) -> Result<String> {
+    let name = format!("kvorum_{kind}");
+    if connection.value("SELECT to_regproc($1) IS NULL", &[&name]).await? {
+        let statement = format!(
+            "CREATE FUNCTION {name}(text) RETURNS {kind} LANGUAGE sql IMMUTABLE STRICT
+             SET TimeZone = 'UTC' SET DateStyle = 'ISO, YMD' AS 'SELECT $1::{kind}'"
+        );
+        connection.run(&statement).await?;
+    }
+    Ok(name)
+}
+
+fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}

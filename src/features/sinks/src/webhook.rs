@@ -1,0 +1,160 @@
+//! A webhook, signed as [Standard Webhooks](https://www.standardwebhooks.com).
+//!
+//! Each event is a request of its own. Batches can be divided differently after a failure, so they have no stable ids.
+
+use std::time::{Duration, SystemTime};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
+use kvorum_types::{Error, Result, printable};
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
+use reqwest::{Client, Response, StatusCode, redirect};
+use standardwebhooks::{
+    HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook as Signer,
+};
+use url::Url;
+
+use crate::errors::{self, SECRET_HINT};
+use crate::position::Position;
+use crate::{Options, parse_url};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
+/// A connection is closed instead of reused if a response is longer.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+/// The minimum of the specification.
+const MIN_SECRET_BYTES: usize = 24;
+/// After a crash, the whole batch is sent again.
+const BATCH_EVENTS: usize = 64;
+
+pub struct Webhook {
+    url: Url,
+    options: Options,
+    signers: Vec<Signer>,
+    client: Option<Client>,
+    /// The last delivered event. A retry continues after it, so a large transaction also reaches an unreliable receiver.
+    delivered: Option<Position>,
+}
+
+impl Webhook {
+    pub fn new(url: &str, options: Options) -> Result<Self> {
+        let url = parse_url(url)?;
+        let secrets = options.secret.as_deref().unwrap_or_default().split_whitespace();
+        let signers: Option<Vec<Signer>> = secrets.map(signer).collect();
+        let signers = signers.filter(|signers| !signers.is_empty()).ok_or_else(|| {
+            Error::invalid(format!(
+                "a webhook needs a signing secret, which is whsec_ and at least {MIN_SECRET_BYTES} bytes in base64: \
+                 create one with `echo whsec_$(openssl rand -base64 32)`, and {SECRET_HINT}"
+            ))
+        })?;
+        Ok(Self { url, options, signers, client: None, delivered: None })
+    }
+
+    async fn post(&self, id: &str, body: String) -> Result<Response> {
+        // Receivers reject old timestamps, so each attempt has its own signature.
+        let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
+        let signatures: Result<Vec<_>, _> =
+            self.signers.iter().map(|signer| signer.sign(id, now_s, body.as_bytes())).collect();
+        let signatures =
+            signatures.map_err(|error| Error::invalid(format!("can't sign the event {id}: {error}")))?;
+        let request = self.client.as_ref().ok_or_else(errors::not_open)?.post(self.url.clone());
+        let request = request
+            .header(CONTENT_TYPE, "application/json")
+            .header(HEADER_WEBHOOK_ID, id)
+            .header(HEADER_WEBHOOK_TIMESTAMP, now_s)
+            .header(HEADER_WEBHOOK_SIGNATURE, signatures.join(" "));
+        let response = request.body(body).send().await;
+        let mut response =
+            response.map_err(|error| errors::connection_failed("the webhook", &error.without_url()))?;
+        // Only the status counts. The body is read so that the connection can be reused.
+        let mut read_bytes = 0;
+        while read_bytes < MAX_RESPONSE_BYTES
+            && let Ok(Some(chunk)) = response.chunk().await
+        {
+            read_bytes += chunk.len();
+        }
+        Ok(response)
+    }
+}
+
+fn signer(secret: &str) -> Option<Signer> {
+    let key = BASE64_STANDARD.decode(secret.strip_prefix("whsec_").unwrap_or(secret)).ok();
+    Signer::from_bytes(key.filter(|key| key.len() >= MIN_SECRET_BYTES)?).ok()
+}
+
+fn check_status(response: &Response, event: &str) -> Result<()> {
+    let message = format!("the webhook answered {} for {event}", response.status());
+    match response.status().as_u16() {
+        200..=299 => Ok(()),
+        401 | 403 => Err(Error::denied(format!("{message}: check the signing secret"))),
+        // Proxies answer 404 while a service is being deployed.
+        404 | 408 | 409 | 425 | 429 | 500..=599 => {
+            let seconds =
+                response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+            let pause = Duration::from_secs(seconds.unwrap_or(0)).min(MAX_RETRY_AFTER);
+            Err(Error::unavailable(message).retry_after(pause))
+        }
+        _ => Err(Error::invalid(format!(
+            "{message}. Nothing was skipped. Check the URL, the signing secret and the receiver's log"
+        ))),
+    }
+}
+
+#[async_trait]
+impl Target for Webhook {
+    fn describe(&self) -> String {
+        // The path of a webhook is often a secret.
+        self.url.origin().ascii_serialization()
+    }
+
+    fn options(&self) -> TargetOptions {
+        TargetOptions {
+            batch_events: BATCH_EVENTS,
+            before_images: self.options.before_images,
+            ..TargetOptions::default()
+        }
+    }
+
+    async fn open(&mut self, _sink: &SinkInfo) -> Result<TargetState> {
+        let client = Client::builder()
+            .tls_backend_preconfigured(self.options.tls_config()?)
+            // A redirect can turn a POST into a GET, whose success would acknowledge the event.
+            .redirect(redirect::Policy::none())
+            .user_agent(concat!("kvorum/", env!("CARGO_PKG_VERSION")))
+            .timeout(REQUEST_TIMEOUT)
+            .build()
+            .map_err(|error| Error::invalid(format!("can't set up HTTP: {}", errors::describe(&error))))?;
+        self.client = Some(client);
+        Ok(TargetState::Untracked)
+    }
+
+    async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
+        let envelope = self.options.envelope.unwrap_or_default();
+        while let Some(events) = batch.next_events().await? {
+            for event in &events {
+                let position = Some(Position::of(event));
+                if position <= self.delivered {
+                    continue;
+                }
+                let response = self.post(&event.id(), envelope.message(&batch.sink().name, event)).await?;
+                // 400 is not a refusal of this event, because many receivers also use it for a wrong signature.
+                if matches!(
+                    response.status(),
+                    StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY
+                ) {
+                    batch.refuse(event, &format!("the webhook answered {}", response.status())).await?;
+                } else {
+                    check_status(&response, &format!("the key {}", printable(&event.change.key)))?;
+                }
+                self.delivered = position;
+            }
+        }
+        Ok(())
+    }
+
+    async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
+        self.delivered = None;
+        let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
+        check_status(&self.post(&batch.id(), body).await?, "the truncation event")
+    }
+}
