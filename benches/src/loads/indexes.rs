@@ -36,9 +36,7 @@ fn client(system: &System) -> Result<&Client> {
 
 /// Returns the definitions of all indexes. A measurement with fewer indexes uses the first ones.
 fn specs() -> Vec<IndexSpec> {
-    let index = |name: &str, kind: IndexKind| {
-        IndexSpec::new(name, kind).prefix("bench/").on("$.team").on_error(RowErrorPolicy::Skip)
-    };
+    let index = |name: &str, kind: IndexKind| IndexSpec::new(name, kind).prefix("bench/").on("$.team");
     vec![
         index("bench_value", IndexKind::Value).on("$.number"),
         index("bench_count", IndexKind::Count),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{IndexKind, IndexSpec, JsonValue, QueryItem, Row, ScanOptions};
+use kvorum::client::{IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions};
 use kvorum::{Client, Error};
 use kvorum_index_core::{IndexDefinition, from_scan};
 use kvorum_protocol::convert::index_spec_from_proto;
@@ -168,7 +168,8 @@ fn spec(name: &str) -> Result<IndexSpec, Error> {
         COUNT_BY_TEAM => IndexSpec::new(name, IndexKind::Count).on("$.team"),
         SUM_BY_TEAM => IndexSpec::new(name, IndexKind::Sum).on("$.team").measure("$.number"),
         other => return Err(Error::invalid(format!("unknown index {other:?}"))),
-    })
+    }
+    .missing(MissingFieldPolicy::Skip))
 }
 
 /// Creates an index, and waits for up to [`BUILD_TIMEOUT`] until it is built.

@@ -8,6 +8,7 @@ mod large;
 mod read_your_writes;
 mod search;
 mod splits;
+mod sqlite;
 mod unique;
 mod versions;
 

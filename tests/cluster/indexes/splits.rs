@@ -110,7 +110,7 @@ async fn start(kind: &str, covering: Vec<String>, rows: usize) -> (Cluster, Clie
 }
 
 /// Waits until the index has at least `min` shards with leaders, and returns them.
-async fn index_shards(cluster: &Cluster, min: usize) -> Vec<PlacedShard> {
+pub(super) async fn index_shards(cluster: &Cluster, min: usize) -> Vec<PlacedShard> {
     eventually("the shards of the index", async || {
         let mut shards = cluster.placement().await?.shards;
         shards.retain(|shard| keyspace::index_range().contains(&shard.start));

@@ -214,3 +214,25 @@ async fn only_the_owner_rows_of_unused_values_are_deleted() -> Result<()> {
     assert_duplicate(client.put("z", "300").await, "300", "k0");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_lists_are_checked_by_builds_and_by_writes() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let list = |first: u32| format!("{:?}", (first..first + 1_000).collect::<Vec<_>>());
+    let spec = IndexSpec::new("numbers", IndexKind::Unique).on("number=$[*]");
+    for (key, first) in [("a", 0), ("b", 1_000), ("c", 1_999)] {
+        client.put(key, list(first)).await?;
+    }
+    let error = client.indexes().ensure(spec.clone()).await.expect_err("a duplicate");
+    assert!(error.message.contains("number = 1999"), "{error}");
+    client.put("c", "[2000, 2000]").await?;
+    client.indexes().ensure(spec).await?;
+    assert_duplicate(client.put("d", "[-1, 2000]").await, "2000", "c");
+    let error = client.put("d", format!("{:?}", [7; 1_001])).await.expect_err("too long to be checked");
+    assert!(error.message.contains("at most 1000"), "{error}");
+    let many = (3..14).fold(Batch::new(), |batch, n| batch.then_put(n.to_string(), list(n * 1_000)));
+    let error = client.batch(many).await.expect_err("too many values");
+    assert!(error.message.contains("limit of 10000"), "{error}");
+    Ok(())
+}

@@ -111,23 +111,14 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
     let cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;
     let spec = |name: &str| IndexSpec::new(name, IndexKind::Value).on("$.team:string");
-    create(
-        &client,
-        vec![
-            spec("halts").on_error(RowErrorPolicy::Halt),
-            spec("letters"),
-            spec("skips").on_error(RowErrorPolicy::Skip),
-        ],
-    )
-    .await;
-    for name in ["halts", "letters", "skips"] {
+    create(&client, vec![spec("halts").on_error(RowErrorPolicy::Halt), spec("letters")]).await;
+    for name in ["halts", "letters"] {
         wait_ready(&client, name).await;
     }
     put(&client, "a", r#"{"team": "red"}"#).await;
     let bad = put(&client, "b", r#"{"team": 7}"#).await;
     let after = put(&client, "c", r#"{"team": "red"}"#).await;
     assert_eq!(keys(&client, "letters", "", after).await, ["a", "c"]);
-    assert_eq!(keys(&client, "skips", "", after).await, ["a", "c"]);
     let error = client.query("halts").at_least(after).page().await.expect_err("the index has halted");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     assert!(error.message.contains("halted") && error.message.contains(r#"row "b""#), "{error}");
@@ -138,12 +129,11 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
     client.query("halts").stream().all().await.expect_err("a stream reports the halt");
     let halted = page.halted.unwrap_or_default();
     assert!(halted.contains("index resume halts --skip-row") && halted.contains("rebuild halts"), "{halted}");
-    // Query results report the row that couldn't be indexed, unless the index has the policy `skip`.
+    // Query results report the row that couldn't be indexed.
     let page = client.query("letters").page().await.expect("queried");
     let first =
         page.first_dead_letter.as_ref().map(|letter| (&letter.key[..], letter.reason.contains("number 7")));
     assert_eq!((page.dead_letters, first), (1, Some((&b"b"[..], true))), "{page:?}");
-    assert_eq!(client.query("skips").page().await.expect("queried").dead_letters, 0);
     // Resume the index without skipping the bad row, so that it halts again. Then resume it and skip the row,
     // so that it continues.
     client.indexes().resume("halts", HaltedRow::Retry).await.expect("resumed");
@@ -164,7 +154,7 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
     // in the index.
     assert_eq!(client.indexes().replay_dead_letters("letters").await.expect("replayed").dead_letters, 1);
     let corrected = put(&client, "b", r#"{"team": "blue"}"#).await;
-    for name in ["halts", "letters", "skips"] {
+    for name in ["halts", "letters"] {
         assert_eq!(keys(&client, name, "team = \"blue\"", corrected).await, ["b"]);
         check_equal(&client, name).await;
     }

@@ -30,7 +30,7 @@ pub struct IndexSpec {
     #[prost(string, tag = "7")]
     pub missing: ::prost::alloc::string::String,
     /// What to do with a row that can't be indexed: leave it out and record it as a dead letter (`dead-letter`,
-    /// the default), stop updating the index (`halt`), or leave it out silently (`skip`).
+    /// the default), or stop updating the index (`halt`).
     #[prost(string, tag = "8")]
     pub on_error: ::prost::alloc::string::String,
     /// For a text index: the language whose words are reduced to their stems, such as `english`. Empty for no stemming.

@@ -201,7 +201,7 @@ mod tests {
             (field("a").eq(1).or("b = 2").and(!field("c").eq(3)), "(a = 1 or b = 2) and not (c = 3)"),
             (field("a").eq(1).and(r#"b = ""OR(c = 3)"#), r#"a = 1 and (b = ""OR(c = 3))"#),
             (field("a").eq(1).or(""), ""),
-            (Filter::bind("a in ?", [vec!["x", ")"].into()]), r#"a in ("x", ")")"#),
+            (Filter::bind("a in ?", [JsonValue::Array(vec!["x".into(), ")".into()])]), r#"a in ("x", ")")"#),
             (field("a").starts_with("\\"), r#"a prefix "\\""#),
             (Filter::bind("a = ? and b = ?", ["?".into(), true.into()]), r#"a = "?" and b = true"#),
             (Filter::bind(r#"a = "\"?\\" and b = ?"#, [1.into()]), r#"a = "\"?\\" and b = 1"#),

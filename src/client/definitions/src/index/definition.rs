@@ -79,8 +79,6 @@ kvorum_types::named_enum! {
         /// of dead letters.
         #[default]
         DeadLetter = "dead-letter",
-        /// The index continues without the row and does not report it.
-        Skip = "skip",
     }
 }
 

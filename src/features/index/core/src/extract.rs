@@ -40,9 +40,7 @@ impl std::error::Error for RowError {}
 
 impl From<RowError> for Error {
     fn from(error: RowError) -> Self {
-        Error::invalid(format!(
-            "{error}; correct the row, or set the index's `on_error` to `dead-letter` or `skip`"
-        ))
+        Error::invalid(format!("{error}; correct the row, or set the index's `on_error` to `dead-letter`"))
     }
 }
 

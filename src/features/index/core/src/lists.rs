@@ -67,7 +67,7 @@ fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
     match filter {
         FilterExpr::Condition(one) if one.field != list => u64::MAX,
         FilterExpr::Condition(one) => {
-            one.listed_values().map_or(u32::MAX.into(), |values| values.len() as u64)
+            one.listed_values().map_or(u32::MAX.into(), |values| values.len().max(1) as u64)
         }
         FilterExpr::All(parts) => parts.iter().map(count).min().unwrap_or(u64::MAX),
         FilterExpr::Any(parts) => parts.iter().map(count).fold(0, u64::saturating_add),

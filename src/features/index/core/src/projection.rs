@@ -434,10 +434,8 @@ impl ProjectionBatch {
             let had_letter = self.dead_letters.get(&key).map_or(delta.rejected_before, Option::is_some);
             let reason = delta.rejected.as_ref().map(RowError::reason);
             self.combined.add(&key, delta);
-            if self.definition.spec().on_error != RowErrorPolicy::Skip {
-                let letter = reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason });
-                self.set_dead_letter(key, had_letter, letter);
-            }
+            let letter = reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason });
+            self.set_dead_letter(key, had_letter, letter);
         }
         true
     }

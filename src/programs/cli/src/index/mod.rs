@@ -180,7 +180,7 @@ pub struct DefinitionArgs {
     #[arg(long, value_name = "RULE")]
     missing: Option<String>,
     /// What to do with a row that can't be indexed: dead-letter (leave it out, record it, and report it in
-    /// queries), halt (stop updating the index) or skip (leave it out silently).
+    /// queries) or halt (stop updating the index).
     /// [default: dead-letter; index rebuild keeps the current rule]
     #[arg(long, value_name = "RULE")]
     on_error: Option<String>,

@@ -17,7 +17,11 @@ pub(super) fn record(record: &IndexRecord) -> Value {
 }
 
 fn spec(spec: &IndexSpec) -> Value {
-    fields!(spec => kind, on, measure, covering, missing, on_error).with_key("prefix", &spec.prefix, false)
+    fields!(spec => kind, on, measure, covering, filter, missing, on_error).with_key(
+        "prefix",
+        &spec.prefix,
+        false,
+    )
 }
 
 pub(super) fn progress(progress: &IndexProgress) -> Value {
@@ -136,6 +140,9 @@ fn definition(spec: &IndexSpec) -> String {
     let mut text = format!("{} on {}", spec.kind, spec.on.join(", "));
     if !spec.prefix.is_empty() {
         text.push_str(&format!(", prefix {}", kvorum_types::quoted_key(&spec.prefix)));
+    }
+    if !spec.filter.is_empty() {
+        text.push_str(&format!(", where {}", spec.filter));
     }
     if !spec.measure.is_empty() {
         text.push_str(&format!(", measure {}", spec.measure));

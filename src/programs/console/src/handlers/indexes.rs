@@ -55,6 +55,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             "is_active": index.is_active,
             "kind": spec.kind,
             "prefix": key_text(&spec.prefix),
+            "filter": non_empty(&spec.filter),
             "on": spec.on,
             "measure": non_empty(&spec.measure),
             "covering": spec.covering,

@@ -350,6 +350,8 @@ export interface Index {
   on: string[];
   measure: string | null;
   covering: string[];
+  /** The filter of a partial index. */
+  filter: string | null;
   state: string;
   error: string | null;
   /** The number of rows that could not be indexed. */

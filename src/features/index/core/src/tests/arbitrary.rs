@@ -30,6 +30,8 @@ fn words() -> impl Strategy<Value = String> {
         ")",
         ",",
         "and",
+        "or",
+        "not",
         "prefix",
         "\"x\"",
         "\"",
@@ -115,8 +117,7 @@ proptest! {
     #[test]
     fn formatted_filters_can_be_parsed(text in words()) {
         if let Ok(query) = Query::parse(&QueryText { filter: &text, ..QueryText::default() }) {
-            let shown: Vec<String> = query.filter.iter().map(ToString::to_string).collect();
-            let again = QueryText { filter: &shown.join(" and "), ..QueryText::default() };
+            let again = QueryText { filter: &query.filter.to_string(), ..QueryText::default() };
             prop_assert_eq!(Query::parse(&again).expect("a formatted filter").filter, query.filter);
         }
     }

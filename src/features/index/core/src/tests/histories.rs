@@ -60,11 +60,7 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
     .prop_shuffle();
     let covering = proptest::sample::subsequence(vec!["c=$.m", "d=$.b", "e=key-part:1"], 0..=3);
     let missing = proptest::sample::select(vec![MissingFieldPolicy::Skip, MissingFieldPolicy::Null]);
-    let on_error = proptest::sample::select(vec![
-        RowErrorPolicy::Halt,
-        RowErrorPolicy::Skip,
-        RowErrorPolicy::DeadLetter,
-    ]);
+    let on_error = proptest::sample::select(vec![RowErrorPolicy::Halt, RowErrorPolicy::DeadLetter]);
     (proptest::sample::select(kinds), on, covering, missing, on_error).prop_map(
         |(kind, on, covering, missing, on_error)| {
             let fields = |texts: Vec<&str>| -> Vec<Field> {

@@ -1,17 +1,18 @@
 //! Tests of limits, overflows and inconsistent groups.
 
 use bytes::Bytes;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::store::Store;
 use crate::{
-    Aggregate, CombinedDeltas, Datum, Delta, Field, FilterCondition, FixedDecimal, GroupChange,
-    IndexDefinition, IndexKind, MissingFieldPolicy, Number, OrderBy, ParsedIndexSpec, Predicate, Query,
-    QueryText, RowError, RowErrorPolicy, SortOrder, plan,
+    Aggregate, CombinedDeltas, Datum, Delta, Field, FilterExpr, FixedDecimal, GroupChange, IndexDefinition,
+    IndexKind, MissingFieldPolicy, Number, OrderBy, ParsedIndexSpec, Predicate, Query, QueryText, RowError,
+    RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::limits::{
-    MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_QUERY_BYTES,
+    MAX_FILTER_BYTES, MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES,
     MAX_QUERY_CONDITIONS, MAX_QUERY_RANGES,
 };
 
@@ -194,8 +195,14 @@ fn names_and_prefixes_are_limited() {
 fn texts_of_queries_are_limited() {
     let filter = |filter: &str| Query::parse(&QueryText { filter, ..QueryText::default() });
     let text = |length: usize| format!("a = \"{}\"", "x".repeat(length - 6));
-    assert!(filter(&text(MAX_QUERY_BYTES)).is_ok());
-    assert_invalid(filter(&text(MAX_QUERY_BYTES + 1)), &["filter", "2049", "2048"]);
+    assert!(filter(&text(MAX_FILTER_BYTES)).is_ok());
+    assert_invalid(filter(&text(MAX_FILTER_BYTES + 1)), &["filter", "262145", "262144"]);
+    let values = |count: usize| format!("a in ({})", (0..count).join(","));
+    assert!(filter(&values(2_000)).is_ok());
+    assert_invalid(filter(&values(2_001)), &["2001 values", "2000"]);
+    let nested = |depth: usize| format!("{}a = 1{}", "not (".repeat(depth), ")".repeat(depth));
+    assert!(filter(&nested(32)).is_ok());
+    assert_invalid(filter(&nested(33)), &["32 levels"]);
     let conditions = |count: usize| vec!["a = 1"; count].join(" and ");
     assert!(filter(&conditions(MAX_QUERY_CONDITIONS)).is_ok());
     assert_invalid(filter(&conditions(MAX_QUERY_CONDITIONS + 1)), &["33", "32"]);
@@ -210,10 +217,9 @@ fn texts_of_queries_are_limited() {
 fn plans_validate_queries() {
     let index = definition(IndexKind::Value, &["$.a", "$.b"], &[], None);
     let query = |predicates: Vec<Predicate>| Query {
-        filter: predicates
-            .into_iter()
-            .map(|predicate| FilterCondition { field: "a".into(), predicate })
-            .collect(),
+        filter: FilterExpr::all(
+            predicates.into_iter().map(|predicate| FilterExpr::condition("a", predicate)),
+        ),
         limit: 1,
         ..Query::default()
     };
@@ -222,7 +228,7 @@ fn plans_validate_queries() {
     assert_invalid(plan(&index, &query(vec![long(MAX_KEY_BYTES)])), &["4096"]);
     assert_invalid(plan(&index, &query(vec![Predicate::Greater(Datum::Null)])), &["null", "="]);
     assert_invalid(
-        plan(&index, &query(vec![Predicate::Not(Datum::Null); MAX_QUERY_CONDITIONS + 1])),
+        plan(&index, &query(vec![Predicate::one_of([Datum::Null]); MAX_QUERY_CONDITIONS + 1])),
         &["33", "32"],
     );
     assert_invalid(plan(&index, &Query::default()), &["the limit of the query is 0"]);
@@ -237,18 +243,47 @@ fn plans_validate_queries() {
 #[test]
 fn the_ranges_of_a_query_are_limited() {
     let index = definition(IndexKind::Value, &["$.a", "$.b"], &[], None);
-    let in_list = |field: &str, count: usize| FilterCondition {
-        field: field.into(),
-        predicate: Predicate::In((0..count).map(|n| Datum::String(n.to_string())).collect()),
+    let list = |field: &str, count: usize| {
+        format!("{field} in ({})", (0..count).map(|n| format!("\"{n}\"")).join(","))
     };
-    let ranges = |a: usize, b: usize| {
-        let query = Query { filter: vec![in_list("a", a), in_list("b", b)], limit: 1, ..Query::default() };
+    let ranges = |filter: String| {
+        let query = Query { filter: filter.parse().expect("a filter"), limit: 1, ..Query::default() };
         let plan = plan(&index, &query).expect("a plan");
-        (plan.ranges.len(), plan.residual.len())
+        (plan.ranges.len(), plan.served.len())
     };
-    assert_eq!(ranges(8, 8), (MAX_QUERY_RANGES, 0));
-    assert_eq!(ranges(8, 9), (8, 1));
-    assert_eq!(ranges(65, 1), (1, 2));
+    let thousand = list("a", 1_000);
+    assert_eq!(ranges(format!("{thousand} and {}", list("b", 2))), (MAX_QUERY_RANGES, 2));
+    assert_eq!(ranges(format!("{thousand} and {}", list("b", 3))), (1_000, 1));
+    assert_eq!(ranges(format!("{thousand} and (b = 1 or b = 2 or b = 3)")), (1_000, 1));
+    assert_eq!(ranges(format!("{thousand} or a = 1 and b = 1")), (1_001, 1));
+    assert_eq!(ranges((0..16).map(|n| format!("(a > {n} or b > {n})")).join(" and ")), (1, 0));
+}
+
+#[test]
+fn a_group_that_is_too_large_names_the_limit_and_a_better_index() {
+    let index = definition(IndexKind::Unique, &["$.a", "$.b"], &[], None);
+    let query = Query { group_by: Some(vec!["a".into()]), limit: 1, ..Query::default() };
+    let (mut reader, _) = crate::IndexReader::start(plan(&index, &query).expect("a plan"));
+    for (key, value) in crate::from_scan(&index, [(&b"k"[..], &br#"{"a":1,"b":1}"#[..])]).expect("valid") {
+        reader.push(&key, &value).expect("an entry");
+    }
+    assert!(reader.check_cost(1_000_000).is_ok());
+    assert_invalid(reader.check_cost(1_000_001), &["1000000", "create a count index on a=$.a"]);
+}
+
+#[test]
+fn a_long_list_needs_linear_space_and_two_writes_for_a_new_element() {
+    let index = definition(IndexKind::Value, &["$.a[*]"], &[], None);
+    let row = |count: usize| format!("{{\"a\":[{}]}}", (0..count).join(",")).into_bytes();
+    let mut batch = CombinedDeltas::default();
+    assert!(batch.delta(&index, b"k", None, Some(&row(1_000))).expect("valid").size_bytes() < 32 * 1_000);
+    let error = batch.delta(&index, b"k", None, Some(&row(1_001))).expect_err("too long");
+    assert!(
+        error.reason().ends_with("1001 elements, but must be a list of at most 1000 elements"),
+        "{error}"
+    );
+    batch.add(b"k", batch.delta(&index, b"k", Some(&row(999)), Some(&row(1_000))).expect("valid"));
+    assert_eq!(batch.into_entries().len(), 2);
 }
 
 /// A page token is rejected if the conditions, the order or the groups of the query have changed. The page
@@ -264,8 +299,7 @@ fn a_page_token_belongs_to_its_query() {
             .expect("a valid row");
     }
     store.apply(batch).expect("a valid change");
-    let filter =
-        vec![FilterCondition { field: "a".into(), predicate: Predicate::Greater(Datum::Bool(false)) }];
+    let filter = FilterExpr::condition("a", Predicate::Greater(Datum::Bool(false)));
     let order = vec![OrderBy { field: "a".into(), order: SortOrder::Asc }];
     let base = Query { limit: 1, ..Query::default() };
     let token = store.page(&base).expect("a page").token.expect("more");

@@ -206,10 +206,8 @@ proptest! {
         definition in definition(),
         (first, history) in histories(),
         batches in proptest::collection::vec((1..8_usize, proptest::bool::weighted(0.7)), 0..30),
-        skips in any::<bool>(),
     ) {
-        let on_error = if skips { RowErrorPolicy::Skip } else { RowErrorPolicy::DeadLetter };
-        let definition = with_policy(&definition, on_error);
+        let definition = with_policy(&definition, RowErrorPolicy::DeadLetter);
         let (events, rows) = inputs(&first, &history);
         let mut world = World { definition: definition.clone(), stored: Rows::new() };
         world.run(&events, &batches).expect("no errors");
@@ -219,7 +217,7 @@ proptest! {
         prop_assert_eq!(checkpoint.changed_rows, history.iter().map(|writes| writes.len() as u64).sum::<u64>());
         let (index, dead) = world.split();
         prop_assert_eq!(index, scanned(&definition, &rows).expect("no errors"));
-        let invalid = if skips { Vec::new() } else { invalid_rows(&definition, &rows) };
+        let invalid = invalid_rows(&definition, &rows);
         prop_assert_eq!(dead.keys().cloned().collect::<Vec<_>>(), invalid);
         prop_assert_eq!(checkpoint.dead_letters, dead.len() as u64);
     }
@@ -291,7 +289,7 @@ fn changes_need_previous_values() {
         covering: Vec::new(),
         stemming: None,
         missing: Default::default(),
-        on_error: RowErrorPolicy::Skip,
+        on_error: RowErrorPolicy::DeadLetter,
     };
     let mut batch = ProjectionBatch::new(
         IndexDefinition::new(1, 1, spec).expect("a definition"),

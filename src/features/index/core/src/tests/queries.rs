@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::histories::{definition, row_key, row_value};
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    Aggregate, CombinedDeltas, Datum, EntryItem, FilterCondition, FixedDecimal, GroupItem, IndexDefinition,
+    Aggregate, CombinedDeltas, Datum, EntryItem, FilterExpr, FixedDecimal, GroupItem, IndexDefinition,
     IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
@@ -93,7 +93,6 @@ fn matches(predicate: &Predicate, datum: &Datum) -> bool {
     let same = |bound: &Datum| std::mem::discriminant(bound) == std::mem::discriminant(datum);
     match predicate {
         Predicate::In(values) => values.iter().any(|value| value == datum),
-        Predicate::Not(value) => value != datum,
         Predicate::Less(bound) => same(bound) && datum < bound,
         Predicate::LessOrEqual(bound) => same(bound) && datum <= bound,
         Predicate::Greater(bound) => same(bound) && datum > bound,
@@ -129,8 +128,7 @@ fn expected_results(store: &Store, query: &Query, reversed: bool) -> Vec<ResultI
     rows.retain(|row| {
         query
             .filter
-            .iter()
-            .all(|condition| matches(&condition.predicate, value(definition, row, &condition.field)))
+            .matches(|one| matches(&one.predicate, value(definition, row, &one.field)) != one.is_negated)
     });
     sort_like_index(definition, &mut rows);
     if reversed {
@@ -221,8 +219,7 @@ fn predicate() -> impl Strategy<Value = Predicate> {
     };
     prop_oneof![
         3 => datum().prop_map(|datum| Predicate::In(vec![datum])),
-        2 => proptest::collection::vec(datum(), 2..5).prop_map(Predicate::In),
-        1 => datum().prop_map(Predicate::Not),
+        2 => proptest::collection::vec(datum(), 2..5).prop_map(Predicate::one_of),
         1 => datum().prop_map(Predicate::Less),
         1 => datum().prop_map(Predicate::LessOrEqual),
         1 => datum().prop_map(Predicate::Greater),
@@ -234,7 +231,8 @@ fn predicate() -> impl Strategy<Value = Predicate> {
 /// Random choices from which [`query`] builds a query for any index.
 #[derive(Clone, Debug)]
 struct QueryDraft {
-    conditions: Vec<(Index, Predicate)>,
+    /// Each condition with its field, and the way in which it is joined with those before it.
+    conditions: Vec<(Index, Predicate, u8)>,
     /// The order of the results: how many of the first index fields to order by, whether to reverse their
     /// order, and an optional field that takes precedence over them.
     order: (usize, bool, Option<Index>),
@@ -247,7 +245,7 @@ struct QueryDraft {
 fn draft() -> impl Strategy<Value = QueryDraft> {
     let order = (0..4_usize, any::<bool>(), proptest::option::weighted(0.2, any::<Index>()));
     (
-        proptest::collection::vec((any::<Index>(), predicate()), 0..4),
+        proptest::collection::vec((any::<Index>(), predicate(), 0..6_u8), 0..4),
         order,
         proptest::option::of(0..4_usize),
         proptest::sample::subsequence(
@@ -291,9 +289,13 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
     if spec.kind.has_entries() {
         fields.extend(spec.measure.iter().chain(&spec.covering).map(|field| field.name.clone()));
     }
-    let filter = draft.conditions.iter().map(|(at, predicate)| FilterCondition {
-        field: at.get(&fields).clone(),
-        predicate: predicate.clone(),
+    let filter = draft.conditions.iter().fold(FilterExpr::default(), |filter, (at, predicate, join)| {
+        let condition = FilterExpr::condition(at.get(&fields).clone(), predicate.clone());
+        match join {
+            0 | 1 if !filter.is_empty() => FilterExpr::any([filter, condition]),
+            2 => FilterExpr::all([filter, condition]).negated(),
+            _ => FilterExpr::all([filter, condition]),
+        }
     });
     let (length, is_reversed, other) = draft.order;
     let ordered = group_by.as_ref().map_or(names.len(), Vec::len).min(length);
@@ -309,7 +311,7 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
     }
     Query {
         search: String::new(),
-        filter: filter.collect(),
+        filter,
         order,
         group_by,
         aggregates,
@@ -384,6 +386,7 @@ proptest! {
                 return Ok(());
             }
         };
+        prop_assert_eq!(&query.filter.to_string().parse::<FilterExpr>().expect("a formatted filter"), &query.filter);
         let reversed = planned.direction() == kvorum_types::Direction::Reverse;
         let expected = expected_results(&store, &query, reversed);
         prop_assert!(is_in_order(&expected, &query), "{:?}", expected);

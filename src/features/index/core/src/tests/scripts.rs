@@ -26,7 +26,7 @@ fn fields(text: Option<&str>) -> ScriptResult<Vec<Field>> {
     Ok(text.into_iter().flat_map(|text| text.split(';')).map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// Parses `define NAME KIND FIELD... prefix= measure= covering= missing= on_error= id= version=`.
+/// Parses `define NAME KIND FIELD... prefix= measure= covering= where= missing= on_error= id= version=`.
 fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
     let name = args.next_pos().ok_or("no name")?.to_owned();
     let kind: IndexKind = args.next_pos().ok_or("no kind")?.parse()?;
@@ -41,7 +41,7 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
         measure: fields(args.take_key("measure"))?.pop(),
         covering: fields(args.take_key("covering"))?,
         stemming: None,
-        missing: args.take_key("missing").map_or(Ok(MissingFieldPolicy::default()), str::parse)?,
+        missing: args.take_key("missing").map_or(Ok(MissingFieldPolicy::Skip), str::parse)?,
         on_error: args.take_key("on_error").map_or(Ok(RowErrorPolicy::Halt), str::parse)?,
     };
     while let Some(field) = args.next_pos() {
@@ -260,7 +260,7 @@ fn names_are_the_same_in_text_and_json() {
             name.parse().expect("text")
         );
     }
-    for name in ["halt", "dead-letter", "skip"] {
+    for name in ["halt", "dead-letter"] {
         assert_eq!(
             serde_json::from_str::<RowErrorPolicy>(&json(name)).expect("JSON"),
             name.parse().expect("text")
@@ -303,6 +303,13 @@ fn fields_are_parsed_and_formatted() {
         ("$[\"x\"]:number asc", "x=$[\"x\"]:number", "x", SortOrder::Asc, Some(DatumType::Number)),
         ("q=$['=,?..(']", "q=$['=,?..(']", "q", SortOrder::Asc, None),
         ("q=$['\\',?']", "q=$['\\',?']", "q", SortOrder::Asc, None),
+        (
+            "$.t[*]:string nocase desc",
+            "t=$.t[*]:string nocase desc",
+            "t",
+            SortOrder::Desc,
+            Some(DatumType::String),
+        ),
         ("$..deep", "deep=$..deep", "deep", SortOrder::Asc, None),
         ("key-part:1", "key_part_1=key-part:1", "key_part_1", SortOrder::Asc, None),
         ("p=key-part:0(-) desc", "p=key-part:0(-) desc", "p", SortOrder::Desc, None),

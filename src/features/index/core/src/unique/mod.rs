@@ -114,16 +114,19 @@ impl<'d> UniqueValue<'d> {
     ///
     /// # Errors
     ///
-    /// If the value looks like a JSON object, but a field can't be indexed. A more
+    /// If the value looks like a JSON object or array, but a field can't be indexed. A more
     /// lenient parser might find a duplicate in it.
     pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Result<Vec<Self>, RowError> {
         let Some(key) = key.strip_prefix(&[keyspace::USER]) else { return Ok(Vec::new()) };
-        let is_object = || {
-            value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start().starts_with(b"{")
+        let is_structured = || {
+            matches!(
+                value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start(),
+                [b'{' | b'[', ..]
+            )
         };
         match extract::unique_fields(definition, key, value) {
             Ok(values) => Ok(values.into_iter().map(|fields| Self(definition, fields)).collect()),
-            Err(error) if is_object() => Err(error),
+            Err(error) if is_structured() => Err(error),
             Err(_) => Ok(Vec::new()),
         }
     }

@@ -8,8 +8,8 @@ import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Index, QueryResult } from "../schema";
 import { LAG_COLUMNS, useLagHistories } from "./consumers";
 
-function definitionOf({ kind, on, measure, covering }: Index): string {
-  const parts = [`${kind} on ${on.join(", ")}`, measure && `measure ${measure}`];
+function definitionOf({ kind, on, filter, measure, covering }: Index): string {
+  const parts = [`${kind} on ${on.join(", ")}`, filter && `where ${filter}`, measure && `measure ${measure}`];
   return [...parts, covering.length > 0 && `covering ${covering.join(", ")}`].filter(Boolean).join("; ");
 }
 
