@@ -2,7 +2,6 @@
 
 use std::str::FromStr;
 
-use bytes::Bytes;
 use itertools::Itertools;
 use kvorum_types::{Error, KeyRange, Result, printable, quoted_key};
 
@@ -21,8 +20,8 @@ pub const FIXED_COLUMNS: [(&str, &str); 4] =
 pub struct Table {
     /// 1 to 63 characters out of `a-z`, `0-9` and `_`.
     pub name: String,
-    /// A key belongs to the table with the longest matching prefix.
-    pub prefix: Bytes,
+    /// If several tables contain a key, the range that starts last wins. For prefixes, this is the longest one.
+    pub keys: KeyRange,
 }
 
 impl Table {
@@ -81,7 +80,7 @@ fn check_name(name: &str) -> Result<()> {
 
 /// Valid tables and columns, with a table for each subscribed key.
 pub struct Layout {
-    /// Sorted by prefix.
+    /// Sorted by their first keys.
     pub tables: Vec<Table>,
     columns: Vec<Column>,
 }
@@ -90,24 +89,23 @@ impl Layout {
     pub fn new(options: &Options, sink: &str, ranges: &[KeyRange]) -> Result<Self> {
         let mut tables = options.tables.clone();
         if tables.is_empty() {
-            tables.push(Table { name: sink.replace('-', "_"), prefix: Bytes::new() });
+            tables.push(Table { name: sink.replace('-', "_"), keys: KeyRange::all() });
         }
-        tables.sort_by(|left, right| left.prefix.cmp(&right.prefix));
+        tables.sort_by(|left, right| left.keys.start.cmp(&right.keys.start));
         if !tables.iter().map(|table| &table.name).all_unique()
-            || !tables.iter().map(|table| &table.prefix).all_unique()
+            || !tables.iter().map(|table| &table.keys.start).all_unique()
         {
             return Err(Error::invalid("each --table needs its own name and its own prefix"));
         }
-        let prefixes: Vec<_> = tables.iter().map(|table| KeyRange::prefix(table.prefix.clone())).collect();
-        for (Table { name, .. }, prefix) in tables.iter().zip(&prefixes) {
+        for Table { name, keys } in &tables {
             check_name(name)?;
-            if prefix.overlapping(ranges).is_empty() {
+            if keys.overlapping(ranges).is_empty() {
                 return Err(Error::invalid(format!(
                     "the table {name} would stay empty: add a --prefix for its keys"
                 )));
             }
         }
-        let covered = KeyRange::merge(prefixes);
+        let covered = KeyRange::merge(tables.iter().map(|table| table.keys.clone()).collect());
         if let Some(rest) = ranges.iter().flat_map(|range| range.without(&covered)).next() {
             let key = printable(&rest.start);
             return Err(Error::invalid(format!(
@@ -130,7 +128,7 @@ impl Layout {
 
     /// Returns the index of the key's table.
     pub fn table_of(&self, key: &[u8]) -> Option<usize> {
-        self.tables.iter().rposition(|table| key.starts_with(&table.prefix))
+        self.tables.iter().rposition(|table| table.keys.contains(key))
     }
 
     pub fn columns_of(&self, table: &Table) -> Vec<&Column> {
@@ -140,12 +138,13 @@ impl Layout {
             .collect()
     }
 
-    /// Returns the tables with their prefixes. If this text changes, the tables must be rebuilt.
+    /// Returns the tables with their ranges. If this text changes, the tables must be rebuilt.
     pub fn describe(&self) -> String {
-        self.tables
-            .iter()
-            .map(|table| format!("--table {}={}", table.name, quoted_key(&table.prefix)))
-            .join(" ")
+        let describe = |Table { name, keys }: &Table| {
+            let end = keys.end.as_deref().map(quoted_key).unwrap_or_default();
+            format!("{name} ({}..{end})", quoted_key(&keys.start))
+        };
+        self.tables.iter().map(describe).join(", ")
     }
 }
 
@@ -154,8 +153,10 @@ mod tests {
     use super::*;
 
     fn layout(tables: &[(&str, &'static str)], column: &str) -> Result<Layout> {
-        let tables =
-            tables.iter().map(|&(name, prefix)| Table { name: name.into(), prefix: prefix.into() }).collect();
+        let tables = tables
+            .iter()
+            .map(|&(name, prefix)| Table { name: name.into(), keys: KeyRange::prefix(prefix) })
+            .collect();
         let options = Options { tables, columns: vec![column.parse()?], ..Options::default() };
         Layout::new(&options, "my-shop", &[KeyRange::prefix("a/"), KeyRange::prefix("b/")])
     }

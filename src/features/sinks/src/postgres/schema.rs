@@ -62,7 +62,7 @@ impl StoredSink {
         let wanted = layout.describe();
         match &self.layout {
             Some(stored) if *stored == wanted => None,
-            Some(stored) => Some(format!("the sink was created with {stored}, not with {wanted}")),
+            Some(stored) => Some(format!("the sink's tables are {stored}, but --table selects {wanted}")),
             None => Some("a rebuild has not cleared the tables yet".to_owned()),
         }
     }

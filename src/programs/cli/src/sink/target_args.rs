@@ -1,0 +1,89 @@
+//! The options that describe a sink's target.
+
+use std::path::{Path, PathBuf};
+
+use crate::{context, input};
+use kvorum_sinks::{Column, Envelope, Options, Table};
+use kvorum_tls::TlsFiles;
+use kvorum_types::{Error, Result};
+
+const MAX_SECRET_BYTES: usize = 64 * 1024;
+
+#[derive(clap::Args, Debug)]
+pub struct TargetArgs {
+    /// The target: `postgres://USER@HOST/DATABASE`, `kvorum://HOST:PORT`, `nats://HOST:PORT`, or a webhook at
+    /// `https://HOST/PATH`.
+    #[arg(long, value_name = "URL")]
+    pub to: String,
+    /// A file with the target's password or token, or with the webhook's signing secret. By default, the secret is read
+    /// from KVORUM_TO_SECRET.
+    #[arg(long, value_name = "FILE")]
+    to_secret_file: Option<PathBuf>,
+    /// The certificate of the target's CA. With this option, the connection must use TLS.
+    #[arg(long, value_name = "FILE")]
+    to_tls_ca: Option<PathBuf>,
+    /// A client certificate for the target.
+    #[arg(long, value_name = "FILE", requires = "to_tls_ca", requires = "to_tls_key")]
+    to_tls_cert: Option<PathBuf>,
+    /// The private key of --to-tls-cert.
+    #[arg(long, value_name = "FILE", requires = "to_tls_cert")]
+    to_tls_key: Option<PathBuf>,
+    /// The table for the keys with a prefix, or for all other keys. Can be repeated. [default: the sink's name]
+    #[arg(long, value_name = "NAME[=PREFIX]", help_heading = "PostgreSQL")]
+    table: Vec<String>,
+    /// A typed column for a field of the value, such as total:numeric or `orders.city:text=$.address.city`. The types are
+    /// text, boolean, integer, bigint, numeric, float8, uuid, date, timestamptz and jsonb. Can be repeated.
+    #[arg(long, value_name = "[TABLE.]NAME:TYPE[=PATH]", help_heading = "PostgreSQL")]
+    column: Vec<Column>,
+    /// The stream, which is created if it is missing. [default: the sink's name]
+    #[arg(long, value_name = "NAME", help_heading = "NATS")]
+    stream: Option<String>,
+    /// The subject of all messages. [default: kvorum.NAME]
+    #[arg(long, help_heading = "NATS")]
+    subject: Option<String>,
+    /// The number of replicas of a new stream. [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=5), help_heading = "NATS")]
+    stream_replicas: Option<u8>,
+    /// The format of messages: debezium, or debezium-schema to include their schema. [default: debezium]
+    #[arg(long, value_name = "FORMAT", help_heading = "NATS and webhooks")]
+    envelope: Option<Envelope>,
+    /// Also send the previous value of each changed key.
+    #[arg(long, help_heading = "NATS and webhooks")]
+    before_images: bool,
+}
+
+impl TargetArgs {
+    /// Reads the secret, and returns the options for [`kvorum_sinks::open`].
+    pub fn options(&self, hex: bool) -> Result<Options> {
+        let secret = self.to_secret_file.as_deref().map(read_secret).transpose()?;
+        Ok(Options {
+            secret: secret.or_else(|| context::variable("KVORUM_TO_SECRET")),
+            tls: TlsFiles::from_options(
+                self.to_tls_ca.clone(),
+                self.to_tls_cert.clone(),
+                self.to_tls_key.clone(),
+            )?,
+            tables: self.table.iter().map(|text| parse_table(text, hex)).collect::<Result<_>>()?,
+            columns: self.column.clone(),
+            stream: self.stream.clone(),
+            subject: self.subject.clone(),
+            stream_replicas: self.stream_replicas.map(usize::from),
+            envelope: self.envelope,
+            before_images: self.before_images,
+        })
+    }
+}
+
+fn parse_table(text: &str, hex: bool) -> Result<Table> {
+    let (name, prefix) = text.split_once('=').unwrap_or((text, ""));
+    Ok(Table { name: name.to_owned(), keys: input::prefix_range(prefix.as_ref(), hex)? })
+}
+
+fn read_secret(path: &Path) -> Result<String> {
+    let unusable =
+        |reason: String| Error::invalid(format!("can't read the secret in {}: {reason}", path.display()));
+    let file = input::open(path).map_err(|error| unusable(error.to_string()))?;
+    let bytes = input::read_limited(file, path, MAX_SECRET_BYTES)?;
+    let text = str::from_utf8(&bytes).map_err(|error| unusable(error.to_string()))?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
