@@ -6,7 +6,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from . import _json, _native
-from ._types import Change, DeadLetter, Event, IndexProgress, Expiry, Key, Payload, QueryItem, Record, Value
+from ._types import Change, DeadLetter, Event, Expiry, IndexProgress, Key, Payload, QueryItem, Record, Value
 
 
 def wrong_type(name: str, expected: str, actual: object) -> TypeError:
@@ -46,12 +46,12 @@ def strings(data: str | Iterable[str]) -> list[str]:
     return [data] if isinstance(data, str) else list(data)
 
 
-def expiry(lease: int | None, ttl: float | timedelta | None, when: Expiry | None) -> tuple[bool, int] | None:
+def expiry(lease: int | None, ttl_s: float | None, when: Expiry | None) -> tuple[bool, int] | None:
     """Returns whether the expiry is a fixed time, and its milliseconds."""
-    if sum(given is not None for given in (lease, ttl, when)) > 1:
-        raise ValueError("a key can have only one of lease, ttl and expiry")
-    if ttl is not None:
-        when = ttl if isinstance(ttl, timedelta) else timedelta(milliseconds=milliseconds("ttl", ttl))
+    if sum(given is not None for given in (lease, ttl_s, when)) > 1:
+        raise ValueError("a key can have only one of lease, ttl_s and expiry")
+    if ttl_s is not None:
+        when = timedelta(milliseconds=milliseconds("ttl_s", ttl_s))
     if when is None:
         return None
     if not isinstance(when, (datetime, timedelta)):

@@ -4,7 +4,6 @@
 import os
 from collections.abc import Callable, Iterable
 from os import PathLike
-from datetime import timedelta
 from typing import Any, Literal, TypeVar
 
 from .. import _convert, _native
@@ -250,7 +249,15 @@ class Client:
         """
         return finish(self._native.count(_convert.key_range(prefix, start, end)))
 
-    def put(self, key: Key, value: Value, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> int:
+    def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        lease: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> int:
         """Writes a key, and returns the commit timestamp.
 
         Args:
@@ -258,21 +265,31 @@ class Client:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease. The key is deleted when the lease ends. Any write without a lease detaches the key
                 from its lease.
-            ttl: The time to live in seconds, at least 0.001. This long after the commit, the key expires. It is usually
+            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is usually
                 deleted within two seconds, and can be read until then. `add` keeps the time; other writes replace it.
             expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
-            ValueError: More than one of `lease`, `ttl` and `expiry` is given, or `expiry` has no time zone.
+            ValueError: More than one of `lease`, `ttl_s` and `expiry` is given, or `expiry` has no time zone.
             UndeterminedError: The write may have taken effect, or may still do so. Read the key before you write again:
                 repeating the call could overwrite another client's later write.
             UnavailableError, ConflictError: The shard was unavailable, or the key stayed locked. Nothing was written.
             DuplicateError: The write would violate a unique index.
             InvalidError: The key or the value is outside the limits, or the lease doesn't exist.
         """
-        return finish(self._native.put(_convert.key(key), _convert.value(value), lease, _convert.expiry(lease, ttl, expiry)))
+        return finish(
+            self._native.put(_convert.key(key), _convert.value(value), lease, _convert.expiry(lease, ttl_s, expiry))
+        )
 
-    def put_json(self, key: Key, value: object, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> int:
+    def put_json(
+        self,
+        key: Key,
+        value: object,
+        *,
+        lease: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> int:
         """Like `put`, but writes the value as JSON of at most 2 MiB.
 
         A dataclass becomes an object, a `Decimal` a number with all its digits, and an enum its value. `UUID`, `date`
@@ -284,7 +301,7 @@ class Client:
             TypeError, ValueError: The value can't be encoded as JSON, such as a set or NaN.
             Error: As for `put`.
         """
-        return self.put(key, _convert.to_json(value), lease=lease, ttl=ttl, expiry=expiry)
+        return self.put(key, _convert.to_json(value), lease=lease, ttl_s=ttl_s, expiry=expiry)
 
     def delete(self, key: Key) -> bool:
         """Deletes a key, and returns whether it existed.

@@ -2,7 +2,6 @@
 """Transactions."""
 
 from collections.abc import Callable, Iterable, Mapping
-from datetime import timedelta
 from typing import Any, TypeVar
 
 from .. import _convert, _native
@@ -122,7 +121,13 @@ class Txn:
         return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), Record)
 
     def scan_skip_locked(
-        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, reverse: bool = False, limit: int = 1
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int = 1,
     ) -> list[Record]:
         """Locks and returns the first rows that no other transaction has locked, so that workers get different jobs.
 
@@ -140,7 +145,15 @@ class Txn:
         rows = finish(self._native.scan_skip_locked(_convert.key_range(prefix, start, end), reverse, limit))
         return [Record(*row) for row in rows]
 
-    def put(self, key: Key, value: Value, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> None:
+    def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        lease: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> None:
         """Writes a key when the transaction commits.
 
         Args:
@@ -148,24 +161,32 @@ class Txn:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease that was granted before the transaction's first read. The key is deleted when the
                 lease ends. The commit raises `InvalidError` if the lease doesn't exist.
-            ttl: The time to live in seconds, at least 0.001. This long after the commit, the key expires. It is usually
+            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is usually
                 deleted within two seconds, and can be read until then. `add` keeps the time; other writes replace it.
             expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
-            ValueError: More than one of `lease`, `ttl` and `expiry` is given, or `expiry` has no time zone.
+            ValueError: More than one of `lease`, `ttl_s` and `expiry` is given, or `expiry` has no time zone.
             InvalidError: The key or the value is outside the limits, or the transaction is read-only or too large.
         """
-        self._native.put(_convert.key(key), _convert.value(value), lease, _convert.expiry(lease, ttl, expiry))
+        self._native.put(_convert.key(key), _convert.value(value), lease, _convert.expiry(lease, ttl_s, expiry))
 
-    def put_json(self, key: Key, value: object, *, lease: int | None = None, ttl: float | timedelta | None = None, expiry: Expiry | None = None) -> None:
+    def put_json(
+        self,
+        key: Key,
+        value: object,
+        *,
+        lease: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> None:
         """Like `put`, but writes the value as JSON of at most 2 MiB. Dataclasses become objects.
 
         Raises:
             TypeError, ValueError: The value can't be encoded as JSON, such as a set or NaN.
             InvalidError: As for `put`.
         """
-        self.put(key, _convert.to_json(value), lease=lease, ttl=ttl, expiry=expiry)
+        self.put(key, _convert.to_json(value), lease=lease, ttl_s=ttl_s, expiry=expiry)
 
     def delete(self, key: Key) -> None:
         """Deletes a key when the transaction commits. The key need not exist.
