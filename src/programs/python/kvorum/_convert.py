@@ -1,11 +1,12 @@
 """Conversions between the public types and those of the native module."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Mapping, Iterable
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from . import _json, _native
+from ._json import Scalar
 from ._types import Change, DeadLetter, Event, Expiry, IndexProgress, Key, Payload, QueryItem, Record, Value
 
 
@@ -100,6 +101,15 @@ def index_progress(fields: dict[str, Any]) -> IndexProgress:
 
 def event(kind: Any, ts: int, changes: list[Any], cursor: bytes) -> Event:
     return Event(kind, ts, [Change(*change) for change in changes], cursor)
+
+
+def parameter(given: Scalar | Collection[Scalar]) -> Scalar | list[Scalar]:
+    if isinstance(given, Scalar):
+        return given
+    is_list = isinstance(given, Collection) and not isinstance(given, bytes | bytearray | memoryview | Mapping)
+    if is_list and all(isinstance(element, Scalar) for element in given):
+        return list(given)
+    raise wrong_type("a parameter", "str, a number, bool, UUID, datetime, None or a list of these", given)
 
 
 def query_item(key: bytes | None, value: bytes | None, text: str) -> QueryItem:

@@ -67,6 +67,13 @@ class CorruptError(Error):
     kind = "corrupt"
 
 
+class IncompleteResultsWarning(UserWarning):
+    """The index of a query lacks rows that can't be indexed. `Indexes.dead_letters` lists them.
+
+    To fail such queries, call `warnings.simplefilter("error", kvorum.IncompleteResultsWarning)`.
+    """
+
+
 class StepFailure(Exception):
     """Raised by the handler of a saga step, to describe its failure.
 

@@ -1,7 +1,6 @@
 //! Definitions of indexes, and queries.
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use kvorum::client::{
     Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem,
     RowErrorPolicy, SortOrder, Timestamp,
@@ -21,6 +20,7 @@ pub struct IndexKeywords {
     kind: String,
     prefix: Vec<u8>,
     on: Vec<String>,
+    filter: String,
     measure: Option<String>,
     covering: Vec<String>,
     missing: String,
@@ -35,7 +35,7 @@ impl IndexKeywords {
         if let Some(policy) = self.on_error {
             spec = spec.on_error(variant(&policy, &RowErrorPolicy::ALL, RowErrorPolicy::name)?);
         }
-        Ok(spec.prefix(self.prefix))
+        Ok(spec.prefix(self.prefix).filter(self.filter))
     }
 }
 
@@ -86,13 +86,24 @@ fn item(item: QueryItem) -> (Option<Bytes>, Option<Bytes>, String) {
     (item.key, item.value, JsonValue::Object(item.json).to_string())
 }
 
+#[derive(IntoPyObject)]
+enum StreamedResult {
+    Warning(String),
+    Item((Option<Bytes>, Option<Bytes>, String)),
+}
+
+fn streamed(warning: Option<String>, items: Vec<QueryItem>) -> Vec<StreamedResult> {
+    let items = items.into_iter().map(item).map(StreamedResult::Item);
+    warning.map(StreamedResult::Warning).into_iter().chain(items).collect()
+}
+
 #[pyclass(frozen, name = "Query", module = "kvorum._native")]
 pub struct NativeQuery(pub InRuntime<IndexQuery>);
 
 #[pymethods]
 impl NativeQuery {
     fn stream(&self) -> PyResult<NativeStream> {
-        self.0.with(|query| Ok(NativeStream::new(query.stream().map_ok(item))))
+        self.0.with(|query| Ok(NativeStream::new(query.stream_with(streamed))))
     }
 
     fn page(&self, token: Option<&[u8]>) -> PyResult<NativeCall> {

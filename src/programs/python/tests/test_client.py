@@ -72,6 +72,20 @@ def test_queries(client):
     assert client.indexes.delete("mottos")
 
 
+def test_lists_in_indexes_and_parameters(client):
+    client.indexes.ensure("tags", "value", prefix="post/", on="$.tags[*] nocase", filter="draft != true")
+    client.put_json("post/1", {"tags": ["T1", "t2"]})
+    client.put_json("post/2", {"tags": ["t1"], "draft": True})
+    ts = client.put_json("post/3", {"tags": []})
+    [found] = client.query("tags", "tags in ?", {f"t{n}" for n in range(1000)}, at_least=ts)
+    assert (found.key, found.fields) == (b"post/1", {"tags": ["T1", "t2"]})
+    assert [item.key for item in client.query("tags", "tags in ? or not tags = ?", [], "T2")] == [b"post/3"]
+    ts = client.put_json("post/4", {"tags": "t3"})
+    for tag, count in [("t1", 1), ("t3", 0)]:
+        with pytest.warns(kvorum.IncompleteResultsWarning, match="post/4.*must be a list"):
+            assert len(client.query("tags", "tags = ?", tag, at_least=ts).all()) == count
+
+
 def test_a_duplicate_is_rejected(client):
     client.indexes.ensure("emails", "unique", prefix="user/", on="$.email")
     client.put_json("user/1", {"email": "ada@example.com"})

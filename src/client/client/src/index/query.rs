@@ -299,14 +299,40 @@ impl IndexQuery {
     /// size of the pages.
     ///
     /// The stream yields the errors of [`page`](Self::page). It also yields `Invalid` if the index has
-    /// [halted](QueryPage::halted), because the results could be arbitrarily old.
+    /// [halted](QueryPage::halted), because the results could be arbitrarily old. If the index has
+    /// [dead letters](QueryPage::dead_letters), the stream logs a warning with `tracing`.
     pub fn stream(&self) -> Listing<QueryItem> {
-        Listing::paged(self.clone(), |query| async move {
+        self.stream_with(|warning, items| {
+            if let Some(warning) = warning {
+                tracing::warn!("{warning}");
+            }
+            items
+        })
+    }
+
+    /// Like `stream`, for bindings to other languages. `convert` receives the warning and the results of each page.
+    #[doc(hidden)]
+    pub fn stream_with<T: Send + 'static>(
+        &self,
+        convert: fn(Option<String>, Vec<QueryItem>) -> Vec<T>,
+    ) -> Listing<T> {
+        Listing::paged(self.clone(), move |query| async move {
             let page = query.page().await?;
             if let Some(halted) = page.halted {
                 return Err(Error::invalid(format!("index {}: {halted}", query.name)));
             }
-            Ok((page.items, page.next.map(|next| query.page_token(next).at_least(Timestamp::ZERO))))
+            let warning = page.first_dead_letter.filter(|_| query.request.page_token.is_empty()).map(|first| {
+                let (name, key) = (&query.name, kvorum_types::quoted_key(&first.key));
+                format!(
+                    "index {name} lacks rows that can't be indexed ({} in total), such as {key}: {}. To list them, run \
+                     `kvorum index dead-letters {name}`",
+                    page.dead_letters, first.reason
+                )
+            });
+            Ok((
+                convert(warning, page.items),
+                page.next.map(|next| query.page_token(next).at_least(Timestamp::ZERO)),
+            ))
         })
     }
 }

@@ -19,6 +19,7 @@ Examples:
   kvorum query by_team --where 'team = \"blue\" and name prefix \"A\"' --order 'name' --limit 10
   kvorum query items --search 'red \"desk lamp\" dim*'         a word, a phrase and a prefix in a text index
   kvorum query items --search 'lamp -red' --weights name=10 --highlight 20
+  kvorum query by_tag --where '(tags = \"rust\" or tags = \"go\") and not tags = \"draft\"'
   kvorum query per_team                                      all groups with their counts
   kvorum query spent --group-by '' --aggregates sum          the sum over all rows
   kvorum query by_mail --duplicates                          values that occur in several rows
@@ -26,8 +27,8 @@ Examples:
   kvorum query by_team --where 'team = \"blue\"' --rows        also return the rows
   kvorum query by_team --where 'team = \"blue\"' --explain     also show how the query is executed
 
-The comparison operators are =, !=, <, <=, >, >=, `prefix` and `in (...)`. Combine conditions with `and`. \
-Values are written as in JSON.
+The comparison operators are =, !=, <, <=, >, >=, `prefix` and `in (...)`. Combine conditions with `and`, \
+`or`, `not` and parentheses. Values are written as in JSON. A condition on a list holds if one element meets it.
 
 Each line of output is a row's key with its indexed fields, or a group. With --output json, each line is an \
 object. The last object contains the timestamp of the results (watermark) and, if there are more results, \

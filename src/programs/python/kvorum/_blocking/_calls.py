@@ -2,12 +2,13 @@
 """Calls and streams of the native module."""
 
 import threading
+import warnings
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from .. import _native
-from ..errors import Error
+from ..errors import Error, IncompleteResultsWarning
 from ._driver import wait
 
 T = TypeVar("T")
@@ -51,12 +52,15 @@ class Stream(Generic[T]):
         if not self._fetching.acquire(blocking=False):
             raise RuntimeError("another task or thread is already reading from this stream")
         try:
-            if not self._items:
+            while not self._items:
                 self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
                 self._items.extend(wait(self._fetch))
                 self._fetch = None
-            if not self._items:
-                raise StopIteration
+                if not self._items:
+                    raise StopIteration
+                # A query can send a warning before its first item.
+                if isinstance(self._items[0], str):
+                    warnings.warn(self._items.popleft(), IncompleteResultsWarning, stacklevel=2)
             return self._convert(*self._items.popleft())
         except Error as error:
             self._error = error

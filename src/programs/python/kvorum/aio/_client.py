@@ -1,7 +1,7 @@
 """The client."""
 
 import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from os import PathLike
 from typing import Any, Literal, TypeVar
 
@@ -391,7 +391,7 @@ class Client:
         self,
         index: str,
         filter: str = "",
-        *parameters: Scalar,
+        *parameters: Scalar | Collection[Scalar],
         search: str | None = None,
         order_by: str | Iterable[str] = (),
         group_by: str | Iterable[str] | None = None,
@@ -406,8 +406,10 @@ class Client:
 
         Args:
             index: The name of the index.
-            filter: Up to 32 conditions in the syntax of `kvorum query --where`. At most 2 KiB with the parameters.
-            *parameters: A value for each `?` in the filter, which is converted as in `put_json`.
+            filter: Up to 32 conditions in the syntax of `kvorum query --where`, with `and`, `or` and `not`. At most
+                2,000 values and 256 KiB with the parameters.
+            *parameters: A value for each `?` in the filter, which is converted as in `put_json`. For `id in ?`, it is a
+                list, a set or another collection.
             search: The words, `prefixes*` and `"phrases"` that a row of a `text` index must all contain.
             order_by: The fields to sort by; `"-score"` is descending. Must match the index's order or its reverse.
             group_by: The fields to group by. With an empty list, all rows form one group.
@@ -419,12 +421,9 @@ class Client:
         Raises:
             ValueError: An aggregate is unknown, or a parameter is NaN or infinite.
         """
-        for parameter in parameters:
-            if not isinstance(parameter, Scalar):
-                raise _convert.wrong_type("a parameter", "str, a number, bool, UUID, datetime or None", parameter)
         options = {
             "filter": filter,
-            "parameters": _convert.to_json(parameters),
+            "parameters": _convert.to_json([_convert.parameter(value) for value in parameters]),
             "search": search,
             "order_by": _convert.strings(order_by),
             "group_by": None if group_by is None else _convert.strings(group_by),

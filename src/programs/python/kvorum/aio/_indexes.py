@@ -25,10 +25,11 @@ class Indexes:
         *,
         prefix: Key,
         on: str | Iterable[str],
+        filter: str = "",
         measure: str | None = None,
         covering: str | Iterable[str] = (),
-        missing: Literal["skip", "null"] = "skip",
-        on_error: Literal["dead-letter", "halt", "skip"] | None = None,
+        missing: Literal["skip", "null"] = "null",
+        on_error: Literal["dead-letter", "halt"] | None = None,
         progress: Callable[[IndexProgress], object] | None = None,
     ) -> None:
         """Creates an index, or rebuilds it if its definition differs, and waits until it is ready.
@@ -41,11 +42,14 @@ class Indexes:
             kind: `value` finds rows by their fields, `unique` also rejects duplicates, and `text` finds words. The
                 other kinds aggregate the rows that have the same fields.
             prefix: The prefix of the keys to index.
-            on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, such as `$.email` or `$.score:number desc`.
+            on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, such as `$.email nocase` or
+                `$.score:number desc`. One of them can be a list of up to 1,000 elements, such as `$.tags[*]`.
+            filter: Makes the index partial: it contains only the rows that match, such as `deleted_at = null`. Besides
+                the index's fields, the filter can use other top-level members and JSON paths. At most 2 KiB.
             measure: The field to aggregate. Required for `sum`, `min` and `max`, and not allowed otherwise.
             covering: Up to 16 more fields to store in the index. Not allowed for `count` and `sum`.
             missing: Whether a row that lacks a field of `on` is skipped, or indexed with null.
-            on_error: Whether a row that can't be indexed is recorded as a dead letter, halts the index, or is skipped.
+            on_error: Whether a row that can't be indexed is recorded as a dead letter, or halts the index.
                 `None` matches any policy of an existing index, and means `dead-letter` for a new one.
             progress: A plain function that is called up to ten times per second during the build. Its exception ends
                 the wait. By default, the logger `kvorum` receives a warning with the progress every 10 seconds.
@@ -64,6 +68,7 @@ class Indexes:
             "kind": kind,
             "prefix": _convert.key(prefix),
             "on": _convert.strings(on),
+            "filter": filter,
             "measure": measure,
             "covering": _convert.strings(covering),
             "missing": missing,
@@ -132,7 +137,7 @@ class Query:
     """A query of an index, from `Client.query`.
 
     Each iteration executes the query, and returns the items of all pages at one timestamp. It raises the errors of
-    `all`.
+    `all`. If the index has dead letters, it issues an `IncompleteResultsWarning`.
     """
 
     def __init__(self, prepare: Callable[[], _native.Query]) -> None:
