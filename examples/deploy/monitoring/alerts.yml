@@ -245,6 +245,24 @@ groups:
           summary: "Consumer {{ $labels.consumer }} is more than 30 minutes behind"
           description: "It misses changes if it falls behind by more than the changelog retention."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/consumer-lags.md
+      - alert: KvorumSinkDown
+        expr: kvorum_sink_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Sink {{ $labels.consumer }} is not writing to its target"
+          description: "Run kvorum consumer list to see its state and its last error."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md
+      - alert: KvorumSinkDeadLetters
+        expr: kvorum_sink_dead_letters > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Sink {{ $labels.consumer }} has dead letters"
+          description: "Its target has refused rows, and may differ from the source."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md
       - alert: KvorumIndexLags
         expr: kvorum_index_lag_seconds > 300 unless kvorum_index_lag_entries == 0
         for: 5m

@@ -495,3 +495,31 @@ tests:
               summary: More than 1 % of the timers in shop are over five seconds late
               description: More timers are due than the cluster can process.
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/workflows-stall.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_sink_up{instance="db1", consumer="orders"}
+        values: 1x20 0x60
+    alert_rule_test:
+      - {alertname: KvorumSinkDown, eval_time: 25m}
+      - alertname: KvorumSinkDown
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, consumer: orders}
+            exp_annotations:
+              summary: Sink orders is not writing to its target
+              description: Run kvorum consumer list to see its state and its last error.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_sink_dead_letters{instance="db1", consumer="orders"}
+        values: 0x20 2x60
+    alert_rule_test:
+      - {alertname: KvorumSinkDeadLetters, eval_time: 25m}
+      - alertname: KvorumSinkDeadLetters
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, consumer: orders}
+            exp_annotations:
+              summary: Sink orders has dead letters
+              description: Its target has refused rows, and may differ from the source.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md

@@ -20,7 +20,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 #[derive(Clone)]
 #[must_use]
 pub struct ClientBuilder {
-    endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     deadline: Duration,
     cluster: Option<ClusterId>,
     dialer: Option<Arc<dyn Dialer>>,

@@ -42,6 +42,7 @@
 //! - Store your own types in typed tables: [`Table`].
 //! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers).
 //! - Maintain a read model: [`projection`](Client::projection).
+//! - Copy keys to another system: [`sink`](Client::sink).
 //! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query).
 //! - Run sagas: [`sagas`](Client::sagas).
 //! - Let keys expire: [`leases`](Client::leases).
@@ -79,6 +80,7 @@ mod lease;
 mod listing;
 mod projection;
 mod saga;
+pub mod sink;
 mod table;
 mod transact;
 mod workflows;

@@ -2052,6 +2052,10 @@ pub struct OpenConsumer {
     /// retry counts as a new call.
     #[prost(bytes = "bytes", tag = "5")]
     pub opening: ::prost::bytes::Bytes,
+    /// Set to open the consumer of a sink. While another process has the lease, the call changes nothing unless `reset` is
+    /// set, and returns the report of that process.
+    #[prost(message, optional, tag = "6")]
+    pub sink: ::core::option::Option<SinkReport>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Acknowledge {
@@ -2063,6 +2067,47 @@ pub struct Acknowledge {
     /// The cursor of the last event that the consumer has processed. This also acknowledges all earlier events.
     #[prost(bytes = "bytes", tag = "3")]
     pub cursor: ::prost::bytes::Bytes,
+    /// Required for the consumer of a sink, whose cursor may also be empty or move backwards. Renews the lease.
+    #[prost(message, optional, tag = "4")]
+    pub sink: ::core::option::Option<SinkReport>,
+}
+/// The status of a sink, as its active process reports it. At most 16 KiB.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SinkReport {
+    /// The target's address, without secrets.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// One of starting, clearing, scanning, streaming, retrying, failed and stopped. Lists show unreachable if the lease has
+    /// expired.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// The message of the last error. Empty if a later write has succeeded.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// The kind of this error, such as unavailable.
+    #[prost(string, tag = "4")]
+    pub error_kind: ::prost::alloc::string::String,
+    /// The number of rows of the snapshot that have been copied.
+    #[prost(uint64, tag = "5")]
+    pub snapshot_rows: u64,
+    /// The length of the dead-letter list.
+    #[prost(uint64, tag = "6")]
+    pub dead_letters: u64,
+    /// A random id of the process.
+    #[prost(fixed64, tag = "7")]
+    pub process: u64,
+    /// How long after this report other processes can't take over. 0 in the last report of a process.
+    #[prost(uint32, tag = "8")]
+    pub lease_ms: u32,
+    /// Increases with each report of an epoch. A report that arrives after a later one is ignored.
+    #[prost(uint64, tag = "9")]
+    pub sequence: u64,
+    /// The checkpoint of a target that can't store it. Opening the consumer keeps it, unless `reset` is set.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub checkpoint: ::prost::bytes::Bytes,
+    /// The state of such a target at the checkpoint. It is kept in the same way.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub receipt: ::prost::bytes::Bytes,
 }
 /// The stored state of a named consumer.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2088,6 +2133,9 @@ pub struct ConsumerRecord {
     /// The keys that the consumer requested when it was last opened. Empty means all keys.
     #[prost(message, repeated, tag = "7")]
     pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    /// Set if the consumer belongs to a sink.
+    #[prost(message, optional, tag = "8")]
+    pub sink: ::core::option::Option<SinkReport>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumerReply {

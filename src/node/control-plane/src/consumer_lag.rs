@@ -1,4 +1,4 @@
-//! Metrics for the lag of the changelog's named consumers, reported by the leader of the system shard.
+//! Metrics for the changelog's named consumers and sinks, reported by the leader of the system shard.
 
 use std::collections::HashSet;
 use std::sync::Weak;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::NodeLifecycle;
+use kvorum_client::sink::SinkReport;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
 use kvorum_platform::AlignedTimer;
@@ -34,7 +35,7 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
                 report(&member.lag, consumer);
             }
         }
-        reported.difference(&names).for_each(|name| set(name, f64::NAN, f64::NAN));
+        for name in reported.difference(&names) { set(name, f64::NAN, f64::NAN); set_sink(name, None); }
         reported = names;
     }
 }
@@ -64,10 +65,21 @@ fn report(history: &LagHistory, consumer: &LaggingConsumer) {
         consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64)
     };
     set(&consumer.record.name, seconds, entries);
+set_sink(&consumer.record.name, consumer.record.sink.as_ref().map(SinkReport::from_proto));
     history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);
 }
 
 fn set(name: &str, seconds: f64, entries: f64) {
     metrics::gauge!("kvorum_consumer_lag_seconds", "consumer" => name.to_owned()).set(seconds);
     metrics::gauge!("kvorum_consumer_lag_entries", "consumer" => name.to_owned()).set(entries);
+}
+
+fn set_sink(name: &str, sink: Option<SinkReport>) {
+    let [up, error_code, dead_letters] = sink.map_or([f64::NAN; 3], |sink| {
+        let error_code = sink.error.as_ref().map_or(0, |error| error.kind.exit_code());
+        [f64::from(sink.is_up()), f64::from(error_code), sink.dead_letters as f64]
+    });
+    metrics::gauge!("kvorum_sink_up", "consumer" => name.to_owned()).set(up);
+    metrics::gauge!("kvorum_sink_error_code", "consumer" => name.to_owned()).set(error_code);
+    metrics::gauge!("kvorum_sink_dead_letters", "consumer" => name.to_owned()).set(dead_letters);
 }

@@ -9,6 +9,7 @@ use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
 use crate::Client;
 use crate::decode::if_set;
 use crate::listing::Listing;
+use crate::sink::SinkReport;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::{convert, v1};
@@ -49,6 +50,8 @@ pub struct ConsumerStatus {
     /// Whether the changelog no longer contains all changes after the consumer's position. If so, the
     /// consumer must start over with [`Since::Scan`].
     pub truncated: bool,
+    /// The status of the [sink](crate::sink), if the consumer belongs to one.
+    pub sink: Option<SinkReport>,
 }
 
 /// The calls for named consumers of the changelog. Created by [`Client::consumers`].
@@ -76,7 +79,14 @@ impl Client {
             key_ranges.into_iter().map(convert::range_to_proto).collect()
         };
         let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
-        let open = v1::OpenConsumer { name: name.to_owned(), ranges, reset, start: start.clone(), opening };
+        let open = v1::OpenConsumer {
+            name: name.to_owned(),
+            ranges,
+            reset,
+            start: start.clone(),
+            opening,
+            sink: None,
+        };
         let record = self.change_consumer(What::Open(open)).await?;
         let resumed = record.cursor != start;
         if resumed && options.since != Since::Now {
@@ -101,7 +111,7 @@ impl Client {
         })
     }
 
-    async fn change_consumer(&self, what: What) -> Result<v1::ConsumerRecord> {
+    pub(crate) async fn change_consumer(&self, what: What) -> Result<v1::ConsumerRecord> {
         let record = self.connection.consumer_request(what).await?.into_iter().next();
         record
             .ok_or_else(|| Error::corrupt("a node replied to a request about one consumer without its state"))
@@ -168,7 +178,8 @@ impl NamedConsumers<'_> {
     ///
     /// As for [`Consumer::acknowledge`].
     pub async fn acknowledge(self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
-        let acknowledge = v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode() };
+        let acknowledge =
+            v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode(), sink: None };
         self.client.change_consumer(What::Acknowledge(acknowledge)).await.map(drop)
     }
 
@@ -191,6 +202,7 @@ impl NamedConsumers<'_> {
             lag_ms,
             lag_entries,
             truncated,
+            sink: record.sink.as_ref().map(SinkReport::from_proto),
         };
         Listing::whole(async move { Ok(connection.consumers().await?.into_iter().map(status).collect()) })
     }

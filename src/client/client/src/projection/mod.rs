@@ -4,37 +4,30 @@
 //! A projection is the read side of [CQRS]. Its events come from change data capture, not from event
 //! sourcing: the keys remain the source of truth.
 //!
-//! `writer` applies events and moves the checkpoint in the same transaction. `task` reads the events from the
-//! changelog and passes them to `writer`. `handle` is the interface for the application.
-//!
-//! Events are applied exactly once because every transaction first reads the checkpoint, and continues only
-//! if the checkpoint has the expected value. Of all transactions that start at the same checkpoint, only one
-//! can be committed. This also holds for transactions of other processes, and for transactions whose reply
-//! was lost.
+//! A projection is a target of the driver that also runs [sinks](crate::sink). `writer` applies events and replaces the
+//! checkpoint in the same transaction.
 //!
 //! [CQRS]: https://martinfowler.com/bliki/CQRS.html
 
-mod checkpoint;
-mod handle;
-mod task;
 mod writer;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
-
-pub use handle::{ProjectionHandle, ProjectionStatus};
 
 use crate::changes::{ChangeEvent, SubscribeOptions};
+use crate::sink::driver::{Driver, DriverOptions};
+use crate::sink::{SinkHandle, SinkInfo, SinkStatus, TargetOptions};
 use crate::{Client, ScanOptions, Txn};
-use checkpoint::{ProjectionCheckpoint, ProjectionPosition};
+use kvorum_pacing::Backoff;
 use kvorum_protocol::{convert, validate};
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-use task::{BatchLimits, ProjectionTask};
+use kvorum_types::{Error, ErrorKind, Result};
 use writer::ProjectionWriter;
+
+/// A running projection. Created by [`ProjectionBuilder::start`].
+pub type ProjectionHandle = SinkHandle;
+/// The status of a running projection.
+pub type ProjectionStatus = SinkStatus;
 
 /// The default maximum number of events in a transaction.
 const BATCH_EVENTS: usize = 256;
@@ -153,7 +146,8 @@ pub struct ProjectionBuilder<P> {
     name: String,
     projection: P,
     checkpoint: Bytes,
-    limits: BatchLimits,
+    limits: TargetOptions,
+    idle: Duration,
     restart: bool,
 }
 
@@ -169,7 +163,12 @@ impl Client {
             name: name.to_owned(),
             projection,
             checkpoint: format!("projection/{name}").into(),
-            limits: BatchLimits { events: BATCH_EVENTS, bytes: BATCH_BYTES, idle: IDLE_INTERVAL },
+            limits: TargetOptions {
+                batch_events: BATCH_EVENTS,
+                batch_bytes: BATCH_BYTES,
+                before_images: false,
+            },
+            idle: IDLE_INTERVAL,
             restart: false,
         }
     }
@@ -186,14 +185,14 @@ impl<P: Projection> ProjectionBuilder<P> {
     /// transaction fails because it is too large, too slow or in conflict with others, the next ones
     /// temporarily contain fewer events.
     pub fn batch_events(mut self, events: usize) -> Self {
-        self.limits.events = events.max(1);
+        self.limits.batch_events = events.max(1);
         self
     }
 
     /// Sets the size at which a transaction is full, in bytes. When its events have this total size, no more
     /// events are added to it. The default is 1 MiB.
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
-        self.limits.bytes = bytes;
+        self.limits.batch_bytes = bytes;
         self
     }
 
@@ -201,7 +200,7 @@ impl<P: Projection> ProjectionBuilder<P> {
     /// time that is much shorter than the retention of the changelog. Otherwise, a projection that was idle
     /// may be unable to continue after a restart, because its checkpoint is too old.
     pub fn idle_checkpoint(mut self, every: Duration) -> Self {
-        self.limits.idle = every;
+        self.idle = every;
         self
     }
 
@@ -228,7 +227,7 @@ impl<P: Projection> ProjectionBuilder<P> {
     /// - `Unavailable` or `Undetermined` if the cluster doesn't reply. It is safe to start the projection
     ///   again.
     ///
-    /// Later errors are returned by [`ProjectionHandle::ended`]:
+    /// Later errors are returned by [`SinkHandle::ended`]:
     ///
     /// - the error of [`Projection::apply`],
     /// - `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated beyond the checkpoint:
@@ -239,31 +238,16 @@ impl<P: Projection> ProjectionBuilder<P> {
     ///
     /// If a shard is unavailable, the projection retries.
     pub async fn start(self) -> Result<ProjectionHandle> {
-        let (mut writer, restart, limits) = self.writer(TRANSACTION_DEADLINE)?;
-        for attempt in 1.. {
-            match writer.open(restart).await {
-                Ok(()) => break,
-                // The transaction can safely be repeated, even if this attempt was committed.
-                Err(error) if error.kind == ErrorKind::Undetermined && attempt < MAX_OPEN_ATTEMPTS => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let (client, name) = (writer.client.clone(), writer.name.clone());
-        let shared = Arc::default();
-        let (watermark, watermark_receiver) = watch::channel(Timestamp::ZERO);
-        let (target, target_receiver) = watch::channel(Timestamp::ZERO);
-        let task = ProjectionTask::new(writer, limits, Arc::clone(&shared), watermark, target_receiver);
-        let task = AbortOnDropHandle::new(tokio::spawn(task.run()));
-        Ok(ProjectionHandle { client, name, shared, watermark: watermark_receiver, target, task })
+        Ok(SinkHandle::spawn(self.take_over(TRANSACTION_DEADLINE).await?))
     }
 
-    /// Validates the options. Returns the writer of a new run, which doesn't know the stored checkpoint yet.
-    fn writer(self, deadline: Duration) -> Result<(ProjectionWriter<P>, bool, BatchLimits)> {
+    /// Validates the options, and makes a new run the owner of the checkpoint.
+    async fn take_over(self, deadline: Duration) -> Result<Driver> {
         validate::name("a projection", &self.name)?;
         validate::key(&self.checkpoint)?;
         let options = self.projection.subscription();
-        let key_ranges = options.key_ranges()?;
-        if key_ranges.iter().any(|range| range.contains(&self.checkpoint)) {
+        let sink = SinkInfo::new(&self.client, &self.name, &options)?;
+        if sink.ranges.iter().any(|range| range.contains(&self.checkpoint)) {
             return Err(Error::invalid(format!(
                 "the checkpoint of the projection {:?} is the key {}, which is in a subscribed range, so \
                  each update of the checkpoint would cause another one: subscribe to fewer keys, or choose \
@@ -272,18 +256,31 @@ impl<P: Projection> ProjectionBuilder<P> {
                 convert::printable(&self.checkpoint)
             )));
         }
+        let owner = rand::random();
         let writer = ProjectionWriter {
-            cluster: self.client.connection.cluster()?,
-            client: self.client,
+            client: self.client.clone(),
             projection: self.projection,
             name: self.name,
             key: self.checkpoint,
-            options,
-            key_ranges,
-            expected: ProjectionCheckpoint { owner: rand::random(), position: ProjectionPosition::Clearing },
+            options: TargetOptions { before_images: options.before_images, ..self.limits },
+            owner,
             deadline,
         };
-        Ok((writer, self.restart, self.limits))
+        for attempt in 1.. {
+            match writer.take_over(&sink, &options.since, self.restart).await {
+                Ok(()) => break,
+                // The transaction can safely be repeated, even if this attempt was committed.
+                Err(error) if error.kind == ErrorKind::Undetermined && attempt < MAX_OPEN_ATTEMPTS => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let options = DriverOptions {
+            since: options.since,
+            idle: self.idle,
+            max_changes: None,
+            backoff: Backoff::BACKGROUND,
+        };
+        Ok(Driver::new(self.client, sink, Box::new(writer), owner, options))
     }
 }
 

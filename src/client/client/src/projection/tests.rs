@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::task::BatchStatus;
-use super::writer::BatchError;
 use super::*;
 use crate::fake::{CLUSTER, FakeCluster, FakeState, NodeFault};
+use crate::sink::checkpoint::{Checkpoint, Position};
+use crate::sink::driver::{BatchError, BatchStatus};
 use crate::{Delivery, Since};
 use kvorum_changelog::{Cursor, CursorState};
-use kvorum_types::{BeforeImage, Change, Changes, Expiry, KeyRange, NodeId};
+use kvorum_types::{BeforeImage, Change, Changes, Expiry, KeyRange, NodeId, Timestamp};
 
 const SHORT: Duration = Duration::from_millis(400);
 
@@ -107,31 +107,25 @@ fn wrote(ts: u64, value: i64) -> Delivery {
     queued_event(ts, ChangeEvent::Changes(Changes { commit_ts: Timestamp(ts), changes: vec![change] }))
 }
 
-async fn open_writer(client: &Client, sum: Sum) -> ProjectionWriter<Sum> {
+async fn open_writer(client: &Client, sum: Sum) -> Driver {
     // A timeout also makes batches smaller, so it must not happen by chance in the test of conflicts.
     let deadline = if sum.client.is_some() { Duration::from_secs(60) } else { SHORT };
-    let mut writer = client.projection("sum", sum).writer(deadline).expect("options").0;
-    writer.open(false).await.expect("opens");
-    writer
+    open(client.projection("sum", sum).batch_events(8), deadline).await
 }
 
-fn new_task(
-    writer: ProjectionWriter<Sum>,
-    events: usize,
-) -> (ProjectionTask<Sum>, watch::Receiver<Timestamp>) {
-    let (watermark, watermark_receiver) = watch::channel(Timestamp::ZERO);
-    let limits = BatchLimits { events, bytes: 1024, idle: Duration::from_secs(60) };
-    let target = watch::channel(Timestamp::ZERO).1;
-    (ProjectionTask::new(writer, limits, Arc::default(), watermark, target), watermark_receiver)
+async fn open(builder: ProjectionBuilder<Sum>, deadline: Duration) -> Driver {
+    let mut driver = builder.take_over(deadline).await.expect("takes over");
+    driver.open().await.expect("opens");
+    driver
 }
 
 async fn value(client: &Client, key: &str) -> Option<i64> {
     client.get(key).await.expect("get").map(|record| number(&record.value))
 }
 
-async fn checkpoint(client: &Client) -> ProjectionCheckpoint {
+async fn checkpoint(client: &Client) -> Checkpoint {
     let record = client.get("projection/sum").await.expect("get").expect("there");
-    ProjectionCheckpoint::decode(b"projection/sum", &record.value).expect("a checkpoint")
+    Checkpoint::decode(&record.value).expect("a checkpoint")
 }
 
 #[tokio::test]
@@ -158,7 +152,7 @@ async fn invalid_options_are_rejected_without_a_write() {
         &[KeyRange::prefix("other/")],
         CursorState::Streaming { after: Timestamp(1) },
     );
-    let other = ProjectionCheckpoint { owner: 1, position: ProjectionPosition::At(other) };
+    let other = Checkpoint { owner: 1, rows: 0, position: Position::At(other) };
     client.put("place", other.encode()).await.expect("put");
     let error = start("sum", "place").await.err().expect("refused");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("other keys"), "{error}");
@@ -172,18 +166,18 @@ async fn events_and_their_checkpoint_are_committed_together() {
     let mut writer = open_writer(&client, Sum::default()).await;
     assert_eq!(
         checkpoint(&client).await.position.watermark(),
-        Timestamp(1),
+        Some(Timestamp(1)),
         "the start is stored immediately"
     );
     let before = cluster.state.lock().effects;
-    writer.apply_batch(&[wrote(10, 1), wrote(11, 2), wrote(12, 4)]).await.expect("written");
+    writer.apply(&[wrote(10, 1), wrote(11, 2), wrote(12, 4)]).await.expect("written");
     assert_eq!(cluster.state.lock().effects, before + 1);
     assert_eq!(value(&client, "view/sum").await, Some(7));
-    assert_eq!(checkpoint(&client).await, writer.expected);
-    assert_eq!(writer.expected.position.watermark(), Timestamp(12));
+    assert_eq!(checkpoint(&client).await, writer.checkpoint);
+    assert_eq!(writer.checkpoint.position.watermark(), Some(Timestamp(12)));
     // The next run continues at the checkpoint.
     let writer = open_writer(&client, Sum::default()).await;
-    assert_eq!(writer.expected.position.watermark(), Timestamp(12));
+    assert_eq!(writer.checkpoint.position.watermark(), Some(Timestamp(12)));
 }
 
 #[tokio::test]
@@ -191,23 +185,23 @@ async fn the_last_run_owns_the_projection() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let mut first = open_writer(&client, Sum::default()).await;
-    first.apply_batch(&[wrote(10, 1)]).await.expect("written");
+    first.apply(&[wrote(10, 1)]).await.expect("written");
     let mut second = open_writer(&client, Sum::default()).await;
     let events = [wrote(11, 2)];
     for _ in 0..2 {
-        match first.apply_batch(&events).await {
-            Err(BatchError::Error(error)) => {
+        match first.apply(&events).await {
+            Err(BatchError::Other(error)) => {
                 assert!(error.kind == ErrorKind::Denied && error.message.contains("\"sum\""), "{error}");
             }
             other => panic!("{other:?}"),
         }
-        assert_eq!(first.reload_checkpoint().await.expect_err("another owner").kind, ErrorKind::Denied);
+        assert_eq!(first.open().await.expect_err("another owner").kind, ErrorKind::Denied);
     }
     assert_eq!(value(&client, "view/sum").await, Some(1));
-    second.apply_batch(&events).await.expect("written");
+    second.apply(&events).await.expect("written");
     assert_eq!(value(&client, "view/sum").await, Some(3));
     client.delete("projection/sum").await.expect("deleted");
-    let (mut run, _) = new_task(second, 8);
+    let mut run = second;
     let error = run.process_queue(&[wrote(12, 4)]).await.expect_err("the checkpoint was deleted");
     assert_eq!(error.kind, ErrorKind::Denied, "{error}");
     assert_eq!(value(&client, "view/sum").await, Some(3));
@@ -225,26 +219,26 @@ async fn commits_with_an_unknown_outcome_take_effect_once() {
             ..Sum::default()
         };
         let mut writer = open_writer(&client, sum).await;
-        let began = writer.expected.clone();
+        let began = writer.checkpoint.clone();
         let events = [wrote(10, 1), wrote(11, 2)];
-        match writer.apply_batch(&events).await {
-            Err(BatchError::Error(error)) => assert_eq!(error.kind, ErrorKind::Undetermined, "{error}"),
+        match writer.apply(&events).await {
+            Err(BatchError::Other(error)) => assert_eq!(error.kind, ErrorKind::Undetermined, "{error}"),
             other => panic!("{other:?}"),
         }
-        assert_eq!(writer.expected, began);
+        assert_eq!(writer.checkpoint, began);
         cluster.state.lock().always.clear();
         if reloads {
-            writer.reload_checkpoint().await.expect("read");
-            assert_eq!(writer.expected.position.watermark(), Timestamp(11));
-            writer.apply_batch(&[wrote(12, 4)]).await.expect("goes on");
+            writer.open().await.expect("read");
+            assert_eq!(writer.checkpoint.position.watermark(), Some(Timestamp(11)));
+            writer.apply(&[wrote(12, 4)]).await.expect("goes on");
             assert_eq!(value(&client, "view/sum").await, Some(7));
             continue;
         }
         // The writer doesn't know yet that the commit has succeeded. The next transaction finds the new
         // position.
-        let (mut run, _) = new_task(writer, 8);
+        let mut run = writer;
         assert_eq!(run.process_queue(&events).await, Ok(BatchStatus::PositionChanged));
-        assert_eq!(run.writer.expected.position.watermark(), Timestamp(11));
+        assert_eq!(run.checkpoint.position.watermark(), Some(Timestamp(11)));
         assert_eq!(value(&client, "view/sum").await, Some(3));
     }
 }
@@ -254,15 +248,14 @@ async fn batches_over_the_limits_are_split() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 1)).collect();
-    let (mut wide, _) = new_task(open_writer(&client, Sum { extra_keys: 3000, ..Sum::default() }).await, 8);
+    let mut wide = open_writer(&client, Sum { extra_keys: 3000, ..Sum::default() }).await;
     assert_eq!(wide.process_queue(&queue).await, Ok(BatchStatus::Retry));
     assert_eq!(wide.process_queue(&queue).await, Ok(BatchStatus::Retry));
     assert_eq!(wide.process_queue(&queue).await, Ok(BatchStatus::Committed(2)));
     assert_eq!(value(&client, "view/sum").await, Some(2));
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(11));
+    assert_eq!(checkpoint(&client).await.position.watermark(), Some(Timestamp(11)));
     // A single event can't be split. If it exceeds the limits, the projection therefore fails.
-    let (mut wider, _) =
-        new_task(open_writer(&client, Sum { extra_keys: max_written_keys(), ..Sum::default() }).await, 8);
+    let mut wider = open_writer(&client, Sum { extra_keys: max_written_keys(), ..Sum::default() }).await;
     let error = loop {
         match wider.process_queue(&queue[2..]).await {
             Ok(done) => assert_eq!(done, BatchStatus::Retry),
@@ -289,7 +282,7 @@ async fn conflicts_make_batches_smaller() {
     let client = cluster.client().await;
     let conflicts = Arc::new(AtomicUsize::new(45));
     let sum = Sum { conflicts: Arc::clone(&conflicts), client: Some(client.clone()), ..Sum::default() };
-    let (mut run, watermark_receiver) = new_task(open_writer(&client, sum).await, 8);
+    let mut run = open_writer(&client, sum).await;
     let mut queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 100)).collect();
     let mut first = 0;
     while !queue.is_empty() {
@@ -300,7 +293,7 @@ async fn conflicts_make_batches_smaller() {
     }
     assert_eq!(first, 4, "after five attempts with eight events");
     assert_eq!(value(&client, "view/sum").await, Some(845), "each event once, plus the other writes");
-    assert_eq!(*watermark_receiver.borrow(), Timestamp(17));
+    assert_eq!(*run.progress.watermark.borrow(), Timestamp(17));
 }
 
 #[tokio::test]
@@ -308,7 +301,7 @@ async fn timeouts_make_batches_smaller() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let slow = Sum { slow: SHORT / 6, ..Sum::default() };
-    let (mut run, _) = new_task(open_writer(&client, slow).await, 8);
+    let mut run = open_writer(&client, slow).await;
     let queue: Vec<Delivery> = (10..18).map(|ts| wrote(ts, 1)).collect();
     assert_eq!(
         run.process_queue(&queue).await,
@@ -328,19 +321,17 @@ async fn timeouts_make_batches_smaller() {
 async fn errors_of_apply_stop_the_projection_without_skipping_events() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    let (mut fails, _) =
-        new_task(open_writer(&client, Sum { fails: Some(ErrorKind::Corrupt), ..Sum::default() }).await, 8);
+    let mut fails = open_writer(&client, Sum { fails: Some(ErrorKind::Corrupt), ..Sum::default() }).await;
     let error = fails.process_queue(&[wrote(10, 1), wrote(11, 1)]).await.expect_err("an injected error");
     assert!(error.kind == ErrorKind::Corrupt && error.message.contains("the transaction at 10"), "{error}");
     let passes = Sum { fails: Some(ErrorKind::Unavailable), ..Sum::default() };
-    let (mut passes, _) = new_task(open_writer(&client, passes).await, 8);
+    let mut passes = open_writer(&client, passes).await;
     assert_eq!(passes.process_queue(&[wrote(10, 1)]).await, Ok(BatchStatus::Retry));
-    let (mut itself, _) =
-        new_task(open_writer(&client, Sum { writes_source_keys: true, ..Sum::default() }).await, 8);
+    let mut itself = open_writer(&client, Sum { writes_source_keys: true, ..Sum::default() }).await;
     let error = itself.process_queue(&[wrote(10, 1)]).await.expect_err("a write to a source key");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("\"order/total\""), "{error}");
     assert_eq!(value(&client, "view/sum").await, None);
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(1));
+    assert_eq!(checkpoint(&client).await.position.watermark(), Some(Timestamp(1)));
 }
 
 #[tokio::test]
@@ -349,23 +340,36 @@ async fn progress_is_reported_immediately_and_stored_occasionally() {
     let client = cluster.client().await;
     let mut writer = open_writer(&client, Sum::default()).await;
     let scanning = cursor(CursorState::Scanning { at: Timestamp(5), next: "order/3".into() });
-    writer.expected.position = ProjectionPosition::At(scanning);
-    client.put("projection/sum", writer.expected.encode()).await.expect("put");
-    let (mut run, watermark_receiver) = new_task(writer, 8);
+    let stored = Checkpoint { position: Position::At(scanning), ..writer.checkpoint };
+    client.put("projection/sum", stored.encode()).await.expect("put");
+    writer.open().await.expect("opens");
+    let mut run = writer;
     let progress = |ts| queued_event(ts, ChangeEvent::Progress(Timestamp(ts)));
     assert_eq!(run.process_queue(&[progress(5)]).await, Ok(BatchStatus::Committed(1)));
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(5), "the end of the scan is stored");
+    assert_eq!(
+        checkpoint(&client).await.position.watermark(),
+        Some(Timestamp(5)),
+        "the end of the scan is stored"
+    );
     assert_eq!(run.process_queue(&[progress(8), progress(9)]).await, Ok(BatchStatus::Committed(2)));
-    assert_eq!(*watermark_receiver.borrow(), Timestamp(9));
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(5), "position 9 is not stored yet");
+    assert_eq!(*run.progress.watermark.borrow(), Timestamp(9));
+    assert_eq!(
+        checkpoint(&client).await.position.watermark(),
+        Some(Timestamp(5)),
+        "position 9 is not stored yet"
+    );
     assert_eq!(
         run.process_queue(&[progress(10), wrote(11, 1), progress(12)]).await,
         Ok(BatchStatus::Committed(3))
     );
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(12));
-    run.limits.idle = Duration::ZERO;
+    assert_eq!(checkpoint(&client).await.position.watermark(), Some(Timestamp(12)));
+    run.options.idle = Duration::ZERO;
     assert_eq!(run.process_queue(&[progress(20)]).await, Ok(BatchStatus::Committed(1)));
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(20), "stored after the interval");
+    assert_eq!(
+        checkpoint(&client).await.position.watermark(),
+        Some(Timestamp(20)),
+        "stored after the interval"
+    );
 }
 
 #[tokio::test]
@@ -374,19 +378,16 @@ async fn a_restart_deletes_the_read_model_and_starts_over() {
     cluster.state.lock().page_rows = 1000;
     let client = cluster.client().await;
     let mut writer = open_writer(&client, Sum { extra_keys: 1500, ..Sum::default() }).await;
-    writer.apply_batch(&[wrote(10, 1)]).await.expect("written");
-    writer.open(true).await.expect("opens");
-    assert_eq!(writer.expected.position, ProjectionPosition::Clearing);
-    writer.clear().await.expect("cleared");
-    assert_eq!(writer.expected.position, ProjectionPosition::Clearing, "there are more rows to delete");
+    writer.apply(&[wrote(10, 1)]).await.expect("written");
+    open(client.projection("sum", Sum::default()).restart(), SHORT).await;
     // After a crash at this point, the next start continues with the deletion, even without `restart`.
     let mut writer = open_writer(&client, Sum::default()).await;
-    assert_eq!(checkpoint(&client).await.position, ProjectionPosition::Clearing);
+    assert!(matches!(checkpoint(&client).await.position, Position::Clearing(_)));
     writer.clear().await.expect("cleared");
-    assert_eq!(checkpoint(&client).await.position.watermark(), Timestamp(1), "the configured start");
+    assert_eq!(checkpoint(&client).await.position.watermark(), Some(Timestamp(1)), "the configured start");
     let left = client.scan(ScanOptions::prefix("view/")).collect_rows().await.expect("scans");
     assert!(left.is_empty(), "{} rows are left", left.len());
-    writer.apply_batch(&[wrote(10, 1)]).await.expect("written");
+    writer.apply(&[wrote(10, 1)]).await.expect("written");
     assert_eq!(value(&client, "view/sum").await, Some(1));
 }
 
@@ -411,6 +412,7 @@ async fn the_number_of_events_in_a_batch_can_be_unlimited() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let sum = Sum { client: Some(client.clone()), ..Sum::default() };
-    let (mut task, _watermark) = new_task(open_writer(&client, sum).await, usize::MAX);
+    let mut task =
+        open(client.projection("sum", sum).batch_events(usize::MAX), Duration::from_secs(60)).await;
     assert_eq!(task.process_queue(&[wrote(10, 1), wrote(11, 2)]).await, Ok(BatchStatus::Committed(2)));
 }

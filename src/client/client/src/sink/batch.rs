@@ -51,9 +51,7 @@ pub struct SinkBatch<'a> {
 }
 
 /// The position of [`SinkBatch::next_events`].
-#[derive(Default)]
 pub(super) enum Reader {
-    #[default]
     Start,
     /// In a transaction that is read in parts. One change is held back until it is known whether it is the last one.
     Parts {

@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{Comparison, SinkBatch};
+use crate::{Client, SubscribeOptions};
 use kvorum_types::{ClusterId, Error, KeyRange, Result};
 
 /// A system that a sink writes to. Implement it with [`async_trait`](macro@async_trait).
@@ -49,6 +50,9 @@ pub trait Target: Send {
 
     /// Deletes all rows of this sink, or tells the receivers to do so, before a rebuild sends a new snapshot.
     ///
+    /// An untracked target is also cleared before its first snapshot, because a new sink can't be distinguished from one
+    /// whose source was restored.
+    ///
     /// The batch has no events, and the checkpoint stays as it is. Each transaction must lock the checkpoint and call
     /// [`SinkBatch::check`]. After an interruption, the call is repeated with the same [`SinkBatch::id`].
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()>;
@@ -74,7 +78,7 @@ pub trait Target: Send {
 pub struct TargetOptions {
     /// The number of rows and transactions at which a batch is full. The default is 4,096.
     pub batch_events: usize,
-    /// The size of keys and values at which a batch is full. The default is 4 MiB.
+    /// The size of keys and values, plus 128 bytes for each change, at which a batch is full. The default is 4 MiB.
     pub batch_bytes: usize,
     /// Whether changes contain the previous values of their keys. The default is false.
     pub before_images: bool,
@@ -100,6 +104,13 @@ pub struct SinkInfo {
     pub rebuild: bool,
     /// The [`Target::receipt`] that was stored last. Empty for a new sink, and for a rebuild.
     pub receipt: Bytes,
+}
+
+impl SinkInfo {
+    pub(crate) fn new(client: &Client, name: &str, keys: &SubscribeOptions) -> Result<Self> {
+        let (cluster, ranges) = (client.connection.cluster()?, keys.key_ranges()?);
+        Ok(Self { name: name.to_owned(), cluster, ranges, rebuild: false, receipt: Bytes::new() })
+    }
 }
 
 /// The result of [`Target::open`].

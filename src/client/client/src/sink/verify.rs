@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::checkpoint::Checkpoint;
 use super::SinkInfo;
+use super::checkpoint::Checkpoint;
 use crate::{ChangeEvent, ChangeStream, Client, Cursor, CursorState, Row, Since, SubscribeOptions};
 use kvorum_protocol::convert;
 use kvorum_types::{Error, Result, Timestamp};
@@ -117,7 +117,10 @@ impl Comparison {
     async fn advance(&mut self) -> Result<()> {
         let Some(source) = &mut self.source else { return Ok(()) };
         let delivery = tokio::time::timeout_at(self.client.connection.deadline.until()?, source.recv()).await;
-        match delivery.map_err(|_| Error::unavailable("the source sent no rows before the deadline: retry"))??.event {
+        match delivery
+            .map_err(|_| Error::unavailable("the source sent no rows before the deadline: retry"))??
+            .event
+        {
             ChangeEvent::Row(row) => self.next = Some(row),
             ChangeEvent::Changes(_) | ChangeEvent::Progress(_) => self.source = None,
         }

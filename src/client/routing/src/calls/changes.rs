@@ -119,10 +119,14 @@ fn check_same_keys(record: &v1::ConsumerRecord, open: &v1::OpenConsumer) -> Resu
     if key_ranges == requested {
         return Ok(());
     }
+    let restart = if record.sink.is_some() {
+        "`kvorum sink run --rebuild`"
+    } else {
+        "`reset` (`kvorum watch --restart --since scan`)"
+    };
     Err(Error::invalid(format!(
         "consumer {} subscribes to {}, not to {}. Earlier changes to other keys would be missing, so nothing \
-         was done. Use the same keys, choose another consumer name, or start over with `reset` \
-         (`kvorum watch --restart --since scan`)",
+         was done. Use the same keys, choose another consumer name, or start over with {restart}",
         record.name,
         describe(&key_ranges),
         describe(&requested)

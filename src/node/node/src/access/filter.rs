@@ -16,8 +16,8 @@ pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Rep
         reply.consumers.retain(|consumer| may_read(&consumer.name) && may_read_keys(consumer));
     }
     for consumer in reply.consumers.iter_mut().filter(|consumer| !may_read_keys(consumer)) {
-        // During a scan, the cursor contains a key.
-        (consumer.cursor, consumer.ranges) = Default::default();
+        // During a scan, the cursor contains a key. So can the error of a sink.
+        (consumer.cursor, consumer.ranges, consumer.sink) = Default::default();
     }
 }
 

@@ -9,6 +9,8 @@
 //! process B                                       open: epoch 6, cursor 100
 //! ```
 
+mod sinks;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +41,8 @@ struct ConsumerState {
     /// The ID of the last request that opened the consumer. Another request with this ID has no effect,
     /// because it is a retry.
     opening: Bytes,
+    /// The encoded [`v1::SinkReport`], if the consumer belongs to a sink.
+    sink: Option<Bytes>,
 }
 
 kvorum_types::stored!(ConsumerState);
@@ -70,13 +74,7 @@ impl ConsumerState {
         (cursor, bytes): (&Cursor, Bytes),
         now: Timestamp,
     ) -> Result<Self> {
-        if epoch != self.epoch {
-            return Err(Error::denied(format!(
-                "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
-                 with epoch {epoch} is rejected: stop this process, or open the consumer again",
-                self.epoch
-            )));
-        }
+        self.check_epoch(name, epoch)?;
         if !self.cursor.is_empty() {
             let current = Cursor::decode(&self.cursor)?;
             if position(cursor.state()) < position(current.state()) {
@@ -89,6 +87,17 @@ impl ConsumerState {
         self.cursor = bytes;
         self.acknowledged = now;
         Ok(self)
+    }
+
+    fn check_epoch(&self, name: &str, epoch: u64) -> Result<()> {
+        if epoch != self.epoch {
+            return Err(Error::denied(format!(
+                "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
+                 with epoch {epoch} is rejected: stop this process, or open the consumer again",
+                self.epoch
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the timestamp up to which all changes are acknowledged, or zero while the initial scan is
@@ -112,6 +121,7 @@ impl ConsumerState {
             created_ts: self.created.0,
             acknowledged_ts: self.acknowledged.0,
             ranges: self.ranges.iter().cloned().map(convert::range_to_proto).collect(),
+            sink: self.sink_report()?,
         })
     }
 }
@@ -180,6 +190,7 @@ impl Consumers<'_> {
             )));
         }
         let change = |old: Option<ConsumerState>, now| {
+            old.iter().try_for_each(|old| old.check_kind(name, open.sink.is_some()))?;
             // The client library checks this too, but another process may have created the consumer since
             // then.
             if let Some(old) = &old
@@ -191,19 +202,27 @@ impl Consumers<'_> {
                      the same keys, choose another consumer name, or reset the consumer"
                 )));
             }
-            Ok(ConsumerState::open(old, &open, &ranges, now))
+            match &open.sink {
+                Some(report) => ConsumerState::open_sink(old, &open, report, &ranges, now),
+                None => Ok(ConsumerState::open(old, &open, &ranges, now)),
+            }
         };
         self.change(name, change).await
     }
 
     async fn acknowledge(&self, acknowledge: v1::Acknowledge) -> Result<v1::ConsumerRecord> {
-        let v1::Acknowledge { name, epoch, cursor: bytes } = acknowledge;
+        let v1::Acknowledge { name, epoch, cursor: bytes, sink } = acknowledge;
         validate::name("a consumer", &name)?;
-        let cursor = Cursor::decode(&bytes)?;
         let change = |old: Option<ConsumerState>, now| {
             let consumer = old.ok_or_else(|| {
                 Error::invalid(format!("consumer {name} does not exist: open it before acknowledging events"))
             })?;
+            consumer.check_kind(&name, sink.is_some())?;
+            if let Some(report) = &sink {
+                consumer.check_epoch(&name, epoch)?;
+                return consumer.report(report, &bytes, now);
+            }
+            let cursor = Cursor::decode(&bytes)?;
             cursor.check(self.cluster, &validate::subscribed_ranges(&consumer.ranges)?)?;
             check_not_future(&cursor, now)?;
             consumer.acknowledge(&name, epoch, (&cursor, bytes.clone()), now)
@@ -235,7 +254,11 @@ impl Consumers<'_> {
             self.records.list::<ConsumerState>(&keyspace::consumers(), "the record of a consumer").await?;
         let to_proto =
             |(name, consumer): (Bytes, ConsumerState)| consumer.to_proto(&String::from_utf8_lossy(&name));
-        consumers.into_iter().map(to_proto).collect()
+        let mut records = consumers.into_iter().map(to_proto).collect::<Result<Vec<_>>>()?;
+        if records.iter().any(|record| record.sink.is_some()) {
+            sinks::mark_unreachable(&mut records, self.records.now().await?);
+        }
+        Ok(records)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::request::ApiRequest;
-use crate::text::{key_text, non_zero};
+use crate::text::{key_text, non_empty, non_zero};
 use kvorum_client::Client;
 use kvorum_node::measurements::{HISTORY_S, LagPoint, LagSource};
 use kvorum_protocol::v1;
@@ -30,10 +30,21 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             "name": record.name,
             "ranges": record.ranges.iter().map(range).collect::<Value>(),
             "done_ts": non_zero(record.done_ts),
+            "sink": record.sink.as_ref().map(sink_json),
             "lag": lag_json(&lag, &LagSource::Consumer(record.name.clone())),
         })
     };
     Ok(json!({ "consumers": records.iter().map(consumer).collect::<Value>() }))
+}
+
+fn sink_json(sink: &v1::SinkReport) -> Value {
+    json!({
+        "target": sink.target,
+        "state": sink.state,
+        "error": non_empty(&sink.error),
+        "snapshot_rows": sink.snapshot_rows,
+        "dead_letters": sink.dead_letters,
+    })
 }
 
 pub fn lag_json(lag: &BTreeMap<LagSource, Vec<LagPoint>>, source: &LagSource) -> Value {

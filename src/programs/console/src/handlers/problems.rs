@@ -12,6 +12,7 @@ use crate::handlers::sagas::NewestSagas;
 use crate::request::ApiRequest;
 use crate::text::non_empty;
 use kvorum_access::{AccessLevel, GrantScope};
+use kvorum_client::sink::{SinkReport, SinkState};
 use kvorum_health::ProblemKind;
 use kvorum_node::measurements::{LagPoint, LagSource, TrafficClass};
 use kvorum_protocol::v1;
@@ -25,6 +26,7 @@ const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
 const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
 const SHARDS: &str = "docs/guides/operations.md#shards";
 const CONSUMERS: &str = "docs/guides/retention.md#consumers";
+const SINKS: &str = "docs/guides/sinks.md#monitoring";
 const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
 const BAD_ROWS: &str = "docs/guides/indexes.md#rows-that-cant-be-indexed";
 const INDEX_LAG: &str = "docs/guides/indexes.md#freshness";
@@ -142,6 +144,17 @@ fn of_consumer(name: &str, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
     is_behind(last, MAX_CONSUMER_LAG_MS).then(|| warning("consumers", message, "consumer list", CONSUMERS))
 }
 
+fn of_sink(name: &str, sink: &SinkReport) -> Option<ConsoleProblem> {
+ let error = sink.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+ let message = match sink.state {
+  SinkState::Failed => return Some(critical("consumers", format!("Sink {name} has failed{error}."), "consumer list", SINKS)),
+  SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => format!("Sink {name} is {}{error}.", sink.state.name()),
+  _ if sink.dead_letters > 0 => format!("Sink {name} has dead letters: {}.", sink.dead_letters),
+  _ => return None,
+ };
+ Some(warning("consumers", message, "consumer list", SINKS))
+}
+
 fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
     let (name, progress) = (&index.spec.name, &index.progress);
     let status = format!("index status {name}");
@@ -184,6 +197,7 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     let mut problems = Vec::new();
     if can_read(GrantScope::Consumer) {
         for record in consumers::records(&client).await? {
+problems.extend(record.sink.as_ref().and_then(|sink| of_sink(&record.name, &SinkReport::from_proto(sink))));
             problems.extend(of_consumer(&record.name, last(LagSource::Consumer(record.name.clone()))));
         }
     }
@@ -254,7 +268,7 @@ mod tests {
     #[test]
     fn the_documents_have_the_linked_sections() {
         for link in
-            [HEALTH_CHECKS, REPLACE_NODE, SHARDS, CONSUMERS, OVERLOAD, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS]
+            [HEALTH_CHECKS, REPLACE_NODE, SHARDS, CONSUMERS, SINKS, OVERLOAD, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS]
         {
             let (file, anchor) = link.split_once('#').unwrap();
             let text = std::fs::read_to_string(format!("../../../{file}")).unwrap();

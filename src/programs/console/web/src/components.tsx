@@ -82,8 +82,19 @@ export function Show<T>({
 export type Tone = "good" | "busy" | "warn" | "bad" | "plain";
 
 const STATES: Record<Exclude<Tone, "plain">, string[]> = {
-  good: ["serving", "ok", "ready", "done", "completed", "fired", "signaled", "put"],
-  busy: ["running", "building", "scanning", "joining", "changing", "waiting", "scheduled", "started"],
+  good: ["serving", "streaming", "ok", "ready", "done", "completed", "fired", "signaled", "put"],
+  busy: [
+    "running",
+    "building",
+    "starting",
+    "clearing",
+    "scanning",
+    "joining",
+    "changing",
+    "waiting",
+    "scheduled",
+    "started",
+  ],
   warn: [
     "warning",
     "not ready",

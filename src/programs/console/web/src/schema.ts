@@ -337,7 +337,19 @@ export interface Consumer {
   ranges: { start: Key; end: Key | null }[];
   /** The consumer has acknowledged all changes up to this timestamp. */
   done_ts: number | null;
+  /** Null unless the consumer belongs to a sink. */
+  sink: Sink | null;
   lag: LagPoint[];
+}
+
+export interface Sink {
+  /** The target's address, without secrets. */
+  target: string;
+  state: string;
+  /** The last error, unless a later write has succeeded. */
+  error: string | null;
+  snapshot_rows: number;
+  dead_letters: number;
 }
 
 export interface Index {

@@ -5,7 +5,7 @@ import { LagCharts } from "../chart";
 import { Badge, Card, type Column, Page, Show, Table } from "../components";
 import { count, duration, time, timestampToUnixMs } from "../format";
 import { type Route, extendHistory, link, missingSeconds, useData } from "../hooks";
-import type { Consumer, LagPoint } from "../schema";
+import type { Consumer, LagPoint, Sink } from "../schema";
 
 /** Nodes measure the lag at this interval. */
 const POLL_MS = 5000;
@@ -37,8 +37,8 @@ function keysOf({ ranges }: Consumer): string {
   return ranges.map(describe).join(", ") || "all";
 }
 
-function stateOf({ done_ts, lag }: Consumer): string {
-  return lag.at(-1)?.is_truncated ? "truncated" : done_ts === null ? "scanning" : "ok";
+function stateOf({ done_ts, lag, sink }: Consumer): string {
+  return lag.at(-1)?.is_truncated ? "truncated" : (sink?.state ?? (done_ts === null ? "scanning" : "ok"));
 }
 
 const COLUMNS: Column<Consumer>[] = [
@@ -52,11 +52,20 @@ const COLUMNS: Column<Consumer>[] = [
   ...LAG_COLUMNS,
 ];
 
+const SINK_COLUMNS: Column<Sink & { name: string }>[] = [
+  { title: "Sink", cell: ({ name }) => name },
+  { title: "Target", cell: ({ target }) => <code>{target}</code> },
+  { title: "Snapshot rows", kind: "number", cell: (sink) => count(sink.snapshot_rows) },
+  { title: "Dead letters", kind: "number", cell: (sink) => count(sink.dead_letters) },
+  { title: "Last error", kind: "wide", cell: ({ error }) => error ?? "–" },
+];
+
 export function ConsumersPage({ query }: { query: Route["query"] }) {
   const loaded = useLagHistories(
     async (seconds, signal) => (await call("GET consumers", { seconds }, signal)).consumers,
   );
   const consumers = loaded.data?.items ?? [];
+  const sinks = consumers.flatMap(({ name, sink }) => (sink ? [{ name, ...sink }] : []));
   const selected = consumers.find(({ name }) => name === query.name) ?? consumers[0];
   return (
     <Page title="Consumers">
@@ -72,6 +81,11 @@ export function ConsumersPage({ query }: { query: Route["query"] }) {
           )}
         </Show>
       </Card>
+      {sinks.length > 0 && (
+        <Card title="Sinks">
+          <Table label="Sinks" columns={SINK_COLUMNS} rows={sinks} empty="There are no sinks." />
+        </Card>
+      )}
       {selected && (
         <Card title={`Lag of ${selected.name}`}>
           <LagCharts name={selected.name} points={selected.lag} />

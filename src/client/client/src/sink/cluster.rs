@@ -1,0 +1,215 @@
+//! Another kvorum cluster as a target. A batch is one transaction, which also replaces the checkpoint.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::batch::oversized;
+use super::deleted_ranges::DeletedRanges;
+use super::{Comparison, SinkBatch, SinkEvent, SinkInfo, Target, TargetOptions, TargetState};
+use crate::{Client, ClientBuilder, ScanOptions};
+use kvorum_protocol::{convert, v1, validate};
+use kvorum_types::{Error, ErrorKind, KeyRange, RequestId, Result, Timestamp, limits};
+
+/// A [`Target`] that copies keys and values to another cluster, exactly once. Its readers see only whole transactions.
+///
+/// The checkpoint is the key `kvorum-sink/NAME` of that cluster. Timestamps, version numbers and leases are not copied.
+pub struct ClusterTarget {
+    builder: ClientBuilder,
+    client: Option<Client>,
+}
+
+impl ClusterTarget {
+    /// Returns a target that connects with `builder` when it is first used.
+    pub fn new(builder: ClientBuilder) -> Self {
+        Self { builder, client: None }
+    }
+
+    async fn begin(&mut self, sink: &SinkInfo) -> Result<TargetTxn> {
+        let client = match &self.client {
+            Some(client) => client.clone(),
+            None => self.builder.clone().connect().await.map_err(of_target)?,
+        };
+        if client.connection.cluster()? == sink.cluster {
+            return Err(Error::invalid(
+                "the target is the source cluster itself: give the address of another cluster",
+            ));
+        }
+        self.client = Some(client.clone());
+        let key = Bytes::from(format!("kvorum-sink/{}", sink.name));
+        let ts = client.timestamp().await.map_err(of_target)?;
+        let checkpoint = client.get_at(&key, ts).await.map_err(of_target)?.map(|record| record.value);
+        Ok(TargetTxn { client, ts, key, checkpoint })
+    }
+}
+
+#[async_trait]
+impl Target for ClusterTarget {
+    fn describe(&self) -> String {
+        format!("kvorum://{}", self.builder.endpoints.join(","))
+    }
+
+    fn options(&self) -> TargetOptions {
+        // With the overhead of each change, this size keeps a batch below the number of keys that a transaction may have.
+        TargetOptions { batch_bytes: 1024 * 1024, ..TargetOptions::default() }
+    }
+
+    async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
+        let txn = self.begin(sink).await?;
+        if let Some(checkpoint) = txn.checkpoint {
+            return Ok(TargetState::Checkpoint(checkpoint));
+        }
+        for range in txn.ranges(sink) {
+            let first = ScanOptions::within(range).at(txn.ts).keys_only().limit_rows(1);
+            if !txn.client.scan(first).collect_rows().await.map_err(of_target)?.is_empty() {
+                return Ok(TargetState::Occupied);
+            }
+        }
+        Ok(TargetState::Empty)
+    }
+
+    async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
+        let txn = self.begin(batch.sink()).await?;
+        batch.check(txn.checkpoint.as_deref())?;
+        let (mut events, ranges) = txn.collect(batch).await?;
+        loop {
+            let writes = events.values().map(|event| write(&event.change.key, event.change.value.clone()));
+            let Err(error) = txn.commit(writes.collect(), &ranges, batch).await else { return Ok(()) };
+            if error.kind != ErrorKind::Invalid {
+                return Err(error);
+            }
+            if batch.deliveries.len() > 1 {
+                return Err(batch.too_large(error));
+            }
+            // A unique index of the target can refuse a row.
+            let key = error.conflict.as_ref().filter(|_| error.is_duplicate()).and_then(|it| it.key.as_ref());
+            let Some(event) = key.and_then(|key| events.remove(key)) else { return Err(error) };
+            batch.refuse(&event, &error.message).await?;
+        }
+    }
+
+    async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
+        let txn = self.begin(batch.sink()).await?;
+        batch.check(txn.checkpoint.as_deref())?;
+        txn.commit(Vec::new(), &txn.ranges(batch.sink()), batch).await
+    }
+
+    async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
+        let txn = self.begin(sink).await?;
+        comparison.start(txn.checkpoint.as_deref()).await?;
+        for range in txn.ranges(sink) {
+            let mut rows = txn.client.scan(ScanOptions::within(range).at(txn.ts));
+            while let Some(row) = rows.next().await.transpose().map_err(of_target)? {
+                comparison.row(&row.key, |value| row.record.value == value).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A transaction of the target that has read the checkpoint. Unlike [`crate::Txn`], it can delete ranges.
+struct TargetTxn {
+    client: Client,
+    ts: Timestamp,
+    key: Bytes,
+    checkpoint: Option<Bytes>,
+}
+
+impl TargetTxn {
+    /// Returns the sink's ranges without the key of the checkpoint.
+    fn ranges(&self, sink: &SinkInfo) -> Vec<KeyRange> {
+        let checkpoint = [KeyRange::single(self.key.clone())];
+        sink.ranges.iter().flat_map(|range| range.without(range.overlapping(&checkpoint))).collect()
+    }
+
+    /// Returns the last event of each key, except for deletions that the returned ranges cover.
+    async fn collect(
+        &self,
+        batch: &mut SinkBatch<'_>,
+    ) -> Result<(BTreeMap<Bytes, SinkEvent>, Vec<KeyRange>)> {
+        let is_oversized = batch.deliveries.first().and_then(oversized).is_some();
+        let mut deleted = DeletedRanges::new(self.client.snapshot(self.ts), self.ranges(batch.sink()));
+        let mut events = BTreeMap::new();
+        while let Some(part) = batch.next_events().await? {
+            for event in part {
+                if event.change.key == self.key {
+                    if event.change.value.is_some() {
+                        batch
+                            .refuse(&event, "the target stores this sink's checkpoint under that key")
+                            .await?;
+                    }
+                } else if !(is_oversized && deleted.covers(&event.change).await.map_err(of_target)?) {
+                    events.insert(event.change.key.clone(), event);
+                }
+            }
+            if is_oversized && events.len() > limits::MAX_INTERNAL_TXN_KEYS {
+                return Err(does_not_fit(
+                    batch,
+                    &format!("it has more than {} separate keys", limits::MAX_TXN_KEYS),
+                ));
+            }
+        }
+        let ranges = deleted.into_ranges();
+        events.retain(|key, _| {
+            ranges.is_empty() || KeyRange::single(key.clone()).overlapping(&ranges).is_empty()
+        });
+        Ok((events, ranges))
+    }
+
+    /// Commits the writes and the batch's checkpoint, unless the stored checkpoint has changed.
+    async fn commit(
+        &self,
+        mut writes: Vec<v1::Write>,
+        deleted: &[KeyRange],
+        batch: &SinkBatch<'_>,
+    ) -> Result<()> {
+        let guarded = v1::CommitRequest {
+            start_ts: self.ts.0,
+            read_keys: vec![self.key.clone()],
+            ..Default::default()
+        };
+        writes.push(write(&self.key, Some(batch.checkpoint())));
+        let delete_ranges = deleted.iter().cloned().map(convert::range_to_proto).collect();
+        let mut commit = v1::CommitRequest { writes, delete_ranges, ..guarded.clone() };
+        match validate::commit(&commit) {
+            Ok(()) => return self.send(commit).await,
+            Err(error) if batch.deliveries.len() != 1 => return Err(error),
+            Err(_) => {}
+        }
+        // A transaction with the maximum number of keys has no room for the checkpoint, which therefore follows in a
+        // second one. After a crash between the two, the same values are written again. Ranges have their own limit.
+        let writes = commit.writes.pop().into_iter().collect();
+        commit.read_keys.clear();
+        commit.read_ranges.push(convert::range_to_proto(KeyRange::single(self.key.clone())));
+        validate::commit(&commit).map_err(|error| does_not_fit(batch, &error.message))?;
+        self.send(commit).await?;
+        self.send(v1::CommitRequest { writes, ..guarded }).await
+    }
+
+    async fn send(&self, commit: v1::CommitRequest) -> Result<()> {
+        let (connection, id) =
+            (&self.client.connection, RequestId { seen_ts: self.ts, unique: rand::random() });
+        connection.shared.commit(commit, id, connection.deadline.until()?).await.map(drop).map_err(of_target)
+    }
+}
+
+fn write(key: &Bytes, value: Option<Bytes>) -> v1::Write {
+    let write = match value {
+        Some(value) => v1::write::Write::Put(v1::PutStep { key: key.clone(), value }),
+        None => v1::write::Write::Delete(key.clone()),
+    };
+    v1::Write { write: Some(write) }
+}
+
+fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
+    let message =
+        format!("the transaction at {} doesn't fit into a transaction of the target ({reason})", batch.ts());
+    Error::new(ErrorKind::TooOld, message)
+}
+
+/// Names the cluster that an error came from. An outdated timestamp of the target only requires another attempt.
+fn of_target(error: Error) -> Error {
+    let kind = if error.kind == ErrorKind::TooOld { ErrorKind::Unavailable } else { error.kind };
+    Error { kind, message: format!("the target cluster: {}", error.message), ..error }
+}

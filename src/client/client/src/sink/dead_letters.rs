@@ -1,0 +1,84 @@
+//! The events that a target has refused, as JSON values in the source cluster.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::driver::Driver;
+use super::{SinkEvent, SinkStatus};
+use crate::{Client, ScanOptions};
+use kvorum_protocol::convert;
+use kvorum_routing::retry::is_transient;
+use kvorum_types::{Error, KeyRange, Result};
+
+/// The maximum number of dead letters of a sink.
+const MAX_DEAD_LETTERS: u64 = 10_000;
+/// The maximum size of a value that a dead letter includes.
+const MAX_VALUE_BYTES: usize = 64 * 1024;
+const MAX_REASON_CHARS: usize = 2048;
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct DeadLetters {
+    client: Client,
+    /// The user's prefix, followed by the sink's name and a slash.
+    prefix: Bytes,
+    status: Arc<Mutex<SinkStatus>>,
+}
+
+impl DeadLetters {
+    pub(super) fn new(driver: &Driver, prefix: &[u8]) -> Result<Self> {
+        let prefix = Bytes::from([prefix, driver.sink.name.as_bytes(), b"/"].concat());
+        if !KeyRange::prefix(prefix.clone()).overlapping(&driver.sink.ranges).is_empty() {
+            return Err(Error::invalid(format!(
+                "the sink would copy its own dead letters at {}: choose a prefix outside of the copied keys",
+                convert::printable(&prefix)
+            )));
+        }
+        Ok(Self { client: driver.client.clone(), prefix, status: Arc::clone(&driver.progress.status) })
+    }
+
+    /// Stores an event. A repeated call writes the same key.
+    pub(super) async fn add(&self, event: &SinkEvent, reason: &str) -> Result<()> {
+        let (key, change) = ([&self.prefix[..], event.id().as_bytes()].concat(), &event.change);
+        let refused = convert::printable(&change.key);
+        if self.count().await? >= MAX_DEAD_LETTERS && self.client.get(&key).await?.is_none() {
+            return Err(Error::invalid(format!(
+                "the target refuses the key {refused}: {reason}. The sink has {MAX_DEAD_LETTERS} dead letters, which is \
+                 the limit: process and delete the keys with the prefix {}, and run the sink again",
+                convert::printable(&self.prefix)
+            )));
+        }
+        let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+        let mut letter = json!({ "ts": event.ts.0, "reason": reason, "deleted": change.value.is_none() });
+        let value = change.value.as_ref().filter(|value| value.len() <= MAX_VALUE_BYTES);
+        for (field, bytes) in [("key", &change.key)].into_iter().chain(value.map(|value| ("value", value))) {
+            match std::str::from_utf8(bytes) {
+                Ok(text) => letter[field] = text.into(),
+                Err(_) => letter[format!("{field}_hex")] = hex::encode(bytes).into(),
+            }
+        }
+        self.client.put(key, letter.to_string()).await?;
+        tracing::warn!(key = %refused, reason, "the target has refused a row, which is now a dead letter");
+        self.count().await.map(drop)
+    }
+
+    /// Keeps the number in the status up to date, because users delete the dead letters that they have processed.
+    pub(super) async fn keep_counting(&self) -> Result<Infallible> {
+        loop {
+            match self.count().await {
+                Err(error) if !is_transient(&error) => return Err(error),
+                _ => tokio::time::sleep(COUNT_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn count(&self) -> Result<u64> {
+        let count = self.client.count(ScanOptions::prefix(&self.prefix)).await?;
+        self.status.lock().dead_letters = count;
+        Ok(count)
+    }
+}

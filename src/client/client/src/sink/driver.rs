@@ -1,0 +1,321 @@
+//! The driver of sinks and projections: takes events from the changelog, and writes them to a target in batches.
+//!
+//! Each write is a compare-and-swap of the checkpoint. Of all writes that start at the same checkpoint, only one can
+//! succeed, whether they come from retries or from other processes:
+//!
+//! ```text
+//! checkpoint 10 --- write the events at 11, 12, 13 ---> checkpoint 13
+//!      |
+//!      +--- the same write again, after a lost reply ---> rejected: the checkpoint is not 10
+//! ```
+//!
+//! After any temporary failure, the driver reads the checkpoint again and continues there. This one rule covers lost
+//! replies, takeovers and restored targets. A failure also halves the size of batches, and a success doubles it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::batch::{Reader, count_rows, oversized};
+use super::checkpoint::{Checkpoint, Position};
+use super::dead_letters::DeadLetters;
+use super::handle::Progress;
+use super::read_ahead::ReadAhead;
+use super::registration::Registration;
+use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
+use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
+use kvorum_pacing::Backoff;
+use kvorum_routing::retry::is_transient;
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+/// The interval between warnings about a persistent error.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The settings in which sinks and projections differ.
+pub(crate) struct DriverOptions {
+    /// The position at which an empty target starts.
+    pub(crate) since: Since,
+    /// The interval of checkpoints if there are no changes.
+    pub(crate) idle: Duration,
+    /// Transactions with more changes are read in parts.
+    pub(crate) max_changes: Option<usize>,
+    pub(crate) backoff: Backoff,
+}
+
+pub(crate) struct Driver {
+    pub(super) client: Client,
+    pub(super) sink: SinkInfo,
+    pub(crate) options: DriverOptions,
+    pub(crate) progress: Progress,
+    pub(super) registration: Option<Arc<Registration>>,
+    pub(super) dead_letters: Option<Arc<DeadLetters>>,
+    target: Box<dyn Target>,
+    limits: TargetOptions,
+    /// The checkpoint that this run has last read or written.
+    pub(crate) checkpoint: Checkpoint,
+    /// The bytes that the next write expects in the target.
+    expected: Option<Bytes>,
+    is_untracked: bool,
+    /// The current maximum number of events in a batch.
+    batch_events: usize,
+    last_write: Instant,
+    warned: Option<Instant>,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum BatchStatus {
+    /// This number of events was applied.
+    Committed(usize),
+    /// Nothing was applied. Try the same events again.
+    Retry,
+    /// The stored checkpoint has another position: subscribe again from there.
+    PositionChanged,
+}
+
+#[derive(Debug, derive_more::From)]
+pub(crate) enum BatchError {
+    /// The batch exceeds a limit of the target.
+    TooLarge(Error),
+    #[from]
+    Other(Error),
+}
+
+impl From<BatchError> for Error {
+    fn from((BatchError::TooLarge(error) | BatchError::Other(error)): BatchError) -> Self {
+        error
+    }
+}
+
+impl Driver {
+    pub(crate) fn new(
+        client: Client,
+        sink: SinkInfo,
+        target: Box<dyn Target>,
+        owner: u128,
+        options: DriverOptions,
+    ) -> Self {
+        let limits = target.options();
+        Self {
+            client,
+            sink,
+            options,
+            progress: Progress::default(),
+            registration: None,
+            dead_letters: None,
+            target,
+            limits,
+            checkpoint: Checkpoint { owner, rows: 0, position: Position::Clearing(Timestamp::ZERO) },
+            expected: None,
+            is_untracked: false,
+            batch_events: limits.batch_events,
+            last_write: Instant::now(),
+            warned: None,
+        }
+    }
+
+    /// Runs until there is a permanent error. May be dropped at any time, and called again.
+    pub(super) async fn run(&mut self) -> Result<Infallible> {
+        let mut result = self.open().await;
+        loop {
+            if let Err(error) = result {
+                self.recover(error).await?;
+            }
+            result = match self.checkpoint.position.clone() {
+                Position::Clearing(_) => self.clear().await,
+                Position::At(cursor) => self.follow(cursor).await,
+            };
+        }
+    }
+
+    /// Reads the checkpoint, and makes this run its owner.
+    pub(crate) async fn open(&mut self) -> Result<()> {
+        let (saved, receipt) = self.registration.as_deref().map(Registration::saved).unwrap_or_default();
+        self.sink.receipt = if self.sink.rebuild { Bytes::new() } else { receipt };
+        let state = self.target.open(&self.sink).await?;
+        self.is_untracked = state == TargetState::Untracked;
+        self.expected = match &state {
+            TargetState::Checkpoint(stored) => Some(stored.clone()),
+            TargetState::Untracked => saved,
+            TargetState::Empty | TargetState::Occupied => None,
+        };
+        let (position, rows) = match self.expected.as_deref().map(Checkpoint::decode) {
+            Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => (found.position, 0),
+            Some(found) if !self.sink.rebuild => found.map(|found| (found.position, found.rows))?,
+            // An untracked target may have rows, because a restore of the source loses the checkpoint.
+            _ if self.sink.rebuild || self.is_untracked => {
+                (Position::Clearing(self.client.timestamp().await?), 0)
+            }
+            _ if state == TargetState::Empty => (self.start_position().await?, 0),
+            _ => {
+                return Err(Error::new(
+                    ErrorKind::TooOld,
+                    "the target has rows, but no checkpoint of this sink",
+                ));
+            }
+        };
+        position.check(&self.sink)?;
+        let checkpoint = Checkpoint { owner: self.checkpoint.owner, rows, position };
+        if self.expected == Some(checkpoint.encode()) {
+            return self.adopt(checkpoint).await;
+        }
+        if let Some(registration) = &self.registration {
+            registration.confirm().await?;
+        }
+        Ok(self.write(&[], checkpoint).await?)
+    }
+
+    async fn start_position(&mut self) -> Result<Position> {
+        let state = self.client.resolve_start(&self.sink.ranges, &self.options.since).await?;
+        Ok(Position::new(&self.sink, state))
+    }
+
+    /// Returns a permanent error. After a temporary one, waits until the target can be opened again.
+    async fn recover(&mut self, mut error: Error) -> Result<()> {
+        while is_transient(&error) {
+            if self.warned.is_none_or(|warned| warned.elapsed() >= WARN_INTERVAL) {
+                tracing::warn!(name = self.sink.name, %error, "changes can't be applied; retrying");
+                self.warned = Some(Instant::now());
+            }
+            let delay =
+                self.options.backoff.next_delay().max(Duration::from_millis(error.retry_after_ms.into()));
+            self.progress.status.lock().retry_error = Some(error);
+            tokio::time::sleep(delay).await;
+            let Err(next) = self.open().await else { return Ok(()) };
+            error = next;
+        }
+        Err(error)
+    }
+
+    pub(crate) async fn clear(&mut self) -> Result<()> {
+        let checkpoint = self.checkpoint.clone();
+        let (target, batch) = self.batch(&[], &checkpoint);
+        target.clear(&batch).await?;
+        let position = self.start_position().await?;
+        self.sink.rebuild = false;
+        Ok(self.write(&[], Checkpoint { position, ..checkpoint }).await?)
+    }
+
+    /// Applies the events after a cursor. Returns `Ok` if the checkpoint has changed unexpectedly.
+    async fn follow(&mut self, cursor: Cursor) -> Result<()> {
+        let mut options = SubscribeOptions::ranges(self.sink.ranges.clone()).since(Since::Cursor(cursor));
+        options.before_images = self.limits.before_images;
+        let stream = match self.options.max_changes {
+            Some(max_changes) => self.client.subscribe_bounded(options, max_changes, Oversized::Omit)?,
+            None => self.client.subscribe(options)?,
+        };
+        let mut ahead = ReadAhead::new(stream, self.progress.requested.subscribe(), self.limits);
+        loop {
+            let (queue, mut done) = (ahead.take().await?, 0);
+            while done < queue.len() {
+                let status = tokio::select! {
+                    biased;
+                    status = self.process_queue(&queue[done..]) => status?,
+                    never = ahead.fill() => match never {},
+                };
+                match status {
+                    BatchStatus::Committed(count) => done += count,
+                    BatchStatus::Retry => {}
+                    BatchStatus::PositionChanged => return Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Writes the first events of a queue that is not empty. Mere progress is written only from time to time.
+    pub(crate) async fn process_queue(&mut self, queue: &[Delivery]) -> Result<BatchStatus> {
+        let before = self.checkpoint.position.clone();
+        if queue.iter().all(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
+            && before.watermark().is_some()
+            && self.last_write.elapsed() < self.options.idle
+            && let Some(last) = queue.last()
+        {
+            crate::changes::advance(&self.progress.watermark, Position::At(last.cursor()).ts());
+            return Ok(BatchStatus::Committed(queue.len()));
+        }
+        let count =
+            queue.iter().take(self.batch_events).take_while(|next| oversized(next).is_none()).count().max(1);
+        let Err(error) = self.apply(&queue[..count]).await else {
+            self.batch_events = self.batch_events.saturating_mul(2).min(self.limits.batch_events);
+            return Ok(BatchStatus::Committed(count));
+        };
+        // A smaller batch also has fewer conflicts, and takes less time.
+        self.batch_events = (count / 2).max(1);
+        if count == 1 || matches!(error, BatchError::Other(_)) {
+            self.recover(error.into()).await?;
+        }
+        Ok(if self.checkpoint.position == before { BatchStatus::Retry } else { BatchStatus::PositionChanged })
+    }
+
+    pub(crate) async fn apply(&mut self, deliveries: &[Delivery]) -> Result<(), BatchError> {
+        let Some(last) = deliveries.last() else { return Ok(()) };
+        let rows = self.checkpoint.rows + count_rows(deliveries);
+        let next = Checkpoint { owner: self.checkpoint.owner, rows, position: Position::At(last.cursor()) };
+        self.write(deliveries, next).await?;
+        self.options.backoff.reset();
+        let mut status = self.progress.status.lock();
+        status.events += deliveries.len() as u64;
+        status.commits += 1;
+        status.retry_error = None;
+        Ok(())
+    }
+
+    async fn write(&mut self, deliveries: &[Delivery], next: Checkpoint) -> Result<(), BatchError> {
+        let (target, mut batch) = self.batch(deliveries, &next);
+        match target.write(&mut batch).await {
+            Err(error) if batch.is_too_large => return Err(BatchError::TooLarge(error)),
+            written => written?,
+        }
+        self.last_write = Instant::now();
+        if let Some(registration) = &self.registration {
+            registration.save(self.is_untracked.then(|| (next.encode(), self.target.receipt())));
+        }
+        Ok(self.adopt(next).await?)
+    }
+
+    /// Continues at a checkpoint that the target has reached.
+    async fn adopt(&mut self, checkpoint: Checkpoint) -> Result<()> {
+        if let Some(registration) = &self.registration {
+            registration.set_position(&self.sink, &checkpoint.position);
+            if self.is_untracked {
+                registration.confirm().await?;
+            }
+        }
+        let watermark = checkpoint.position.watermark();
+        let mut status = self.progress.status.lock();
+        status.snapshot_rows = checkpoint.rows;
+        status.state = match (&checkpoint.position, watermark) {
+            (Position::Clearing(_), _) => SinkState::Clearing,
+            (Position::At(_), None) => SinkState::Scanning,
+            (Position::At(_), Some(_)) => SinkState::Streaming,
+        };
+        drop(status);
+        if checkpoint.position != self.checkpoint.position {
+            // The watermark decreases if the target was restored.
+            self.progress.watermark.send_replace(watermark.unwrap_or_default());
+        }
+        (self.expected, self.checkpoint) = (Some(checkpoint.encode()), checkpoint);
+        Ok(())
+    }
+
+    fn batch<'a>(
+        &'a mut self,
+        deliveries: &'a [Delivery],
+        next: &'a Checkpoint,
+    ) -> (&'a mut dyn Target, SinkBatch<'a>) {
+        let batch = SinkBatch {
+            source: &self.client,
+            sink: &self.sink,
+            dead_letters: self.dead_letters.as_deref(),
+            before_images: self.limits.before_images,
+            expected: self.expected.as_deref(),
+            next,
+            deliveries,
+            reader: Reader::Start,
+            is_too_large: false,
+        };
+        (&mut *self.target, batch)
+    }
+}

@@ -1,0 +1,138 @@
+//! The consumers of sinks. Each stores the last report of the sink's active process, which also serves as a lease.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::ConsumerState;
+use kvorum_changelog::Cursor;
+use kvorum_client::sink::SinkState;
+use kvorum_protocol::v1;
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+const MAX_REPORT_BYTES: usize = 16 * 1024;
+
+impl ConsumerState {
+    pub(super) fn sink_report(&self) -> Result<Option<v1::SinkReport>> {
+        let decoded = self.sink.clone().map(v1::SinkReport::decode).transpose();
+        decoded.map_err(|error| Error::corrupt(format!("the stored report of a sink is damaged: {error}")))
+    }
+
+    /// Keeps sinks and other consumers from moving each other's positions.
+    pub(super) fn check_kind(&self, name: &str, is_sink: bool) -> Result<()> {
+        if self.sink.is_some() == is_sink {
+            return Ok(());
+        }
+        let belongs = if is_sink { "doesn't belong" } else { "belongs" };
+        Err(Error::invalid(format!(
+            "consumer {name} {belongs} to a sink, so nothing was done: choose another name"
+        )))
+    }
+
+    pub(super) fn open_sink(
+        old: Option<Self>,
+        open: &v1::OpenConsumer,
+        report: &v1::SinkReport,
+        ranges: &[KeyRange],
+        now: Timestamp,
+    ) -> Result<Self> {
+        let mut report = report.clone();
+        if let Some(old) = &old
+            && let Some(last) = old.sink_report()?
+        {
+            let is_retry = !open.opening.is_empty() && old.opening == open.opening;
+            let is_held = last.process != report.process && has_lease(&last, old.acknowledged, now);
+            if is_retry || (is_held && !open.reset) {
+                return Ok(old.clone());
+            }
+            if !open.reset {
+                (report.checkpoint, report.receipt) = (last.checkpoint, last.receipt);
+                (report.snapshot_rows, report.dead_letters) = (last.snapshot_rows, last.dead_letters);
+            }
+        }
+        Self::open(old, open, ranges, now).with_report(&report, now)
+    }
+
+    /// Stores a report of the current epoch. The cursor only determines the lag, and moves back if the target was restored.
+    pub(super) fn report(self, report: &v1::SinkReport, cursor: &Bytes, now: Timestamp) -> Result<Self> {
+        if !cursor.is_empty() {
+            super::check_not_future(&Cursor::decode(cursor)?, now)?;
+        }
+        if self.sink_report()?.is_some_and(|last| last.sequence >= report.sequence) {
+            return Ok(self);
+        }
+        Self { cursor: cursor.clone(), ..self }.with_report(report, now)
+    }
+
+    fn with_report(self, report: &v1::SinkReport, now: Timestamp) -> Result<Self> {
+if SinkState::from_name(&report.state).is_none() {
+ let known = SinkState::ALL.map(SinkState::name).join(", ");
+ return Err(Error::invalid(format!("unknown state {:?} of a sink; expected one of: {known}", report.state)));
+}
+        match report.encoded_len() {
+            0..=MAX_REPORT_BYTES => {
+                Ok(Self { sink: Some(report.encode_to_vec().into()), acknowledged: now, ..self })
+            }
+            size_bytes => Err(Error::invalid(format!(
+                "the report of the sink has {size_bytes} bytes, but the limit is {MAX_REPORT_BYTES}: shorten its texts and its receipt"
+            ))),
+        }
+    }
+}
+
+fn has_lease(report: &v1::SinkReport, reported: Timestamp, now: Timestamp) -> bool {
+    now.ms() < reported.ms() + u64::from(report.lease_ms)
+}
+
+/// Replaces the states of sinks whose processes have disappeared without a final report.
+pub(super) fn mark_unreachable(records: &mut [v1::ConsumerRecord], now: Timestamp) {
+    for record in records {
+        if let Some(report) = &mut record.sink
+            && report.lease_ms > 0
+            && !has_lease(report, Timestamp(record.acknowledged_ts), now)
+        {
+            report.state = SinkState::Unreachable.name().to_owned();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Timestamp {
+        Timestamp(ms << Timestamp::LOGICAL_BITS)
+    }
+
+    fn open(old: Option<&ConsumerState>, process: u64, reset: bool, ms: u64) -> ConsumerState {
+        let report = v1::SinkReport { process, lease_ms: 100, state: "starting".into(), ..Default::default() };
+        let open = v1::OpenConsumer { reset, ..Default::default() };
+        ConsumerState::open_sink(old.cloned(), &open, &report, &[], at(ms)).unwrap()
+    }
+
+    fn report(old: ConsumerState, sequence: u64, lease_ms: u32, ms: u64) -> ConsumerState {
+        let checkpoint = sequence.to_string().into();
+        let report = v1::SinkReport { process: 1, state: "retrying".into(), sequence, lease_ms, checkpoint, ..Default::default() };
+        old.report(&report, &Bytes::new(), at(ms)).unwrap()
+    }
+
+    #[test]
+    fn a_sink_changes_its_process_only_after_an_expiry_a_release_or_a_reset() {
+        let held = report(open(None, 1, false, 10), 2, 100, 50);
+        assert_eq!(report(held.clone(), 1, 100, 60), held, "a delayed report is ignored");
+        assert_eq!(open(Some(&held), 2, false, 149), held);
+        let released = report(held.clone(), 3, 0, 60);
+        for (old, reset, ms, checkpoint) in
+            [(&held, false, 150, "2"), (&released, false, 60, "3"), (&held, true, 60, "")]
+        {
+            let new = open(Some(old), 2, reset, ms);
+            let report = new.sink_report().unwrap().unwrap();
+            assert_eq!((report.process, report.checkpoint), (2, Bytes::from(checkpoint)));
+            assert!(new.check_epoch("s", old.epoch).is_err());
+        }
+        for (state, ms, shown) in [(&held, 149, "retrying"), (&held, 150, "unreachable"), (&released, 999, "retrying")] {
+            let mut records = [state.to_proto("s").unwrap()];
+            mark_unreachable(&mut records, at(ms));
+            assert_eq!(records[0].sink.as_ref().unwrap().state, shown);
+        }
+    }
+}
