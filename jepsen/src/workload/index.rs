@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions};
 use kvorum::{Client, Error};
-use kvorum_index_core::{IndexDefinition, from_scan};
+use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
 use kvorum_protocol::convert::index_spec_from_proto;
 use kvorum_types::codec::keyspace;
 use rand::RngExt;
@@ -234,7 +234,10 @@ async fn dump(client: &Client, name: &str) -> RequestResult {
         })?;
     // Remove the keyspace byte from the computed keys, because the client returns the stored keys without it.
     let computed = computed.iter().map(|(key, value)| (hex(&key[1..]), hex(value))).collect();
-    let stored_rows = stored.rows.iter().map(|(key, value)| (hex(key), hex(value))).collect();
+    let stored_rows = normalise_dump(&definition, &stored.rows)?
+        .iter()
+        .map(|(key, value)| (hex(key), hex(value)))
+        .collect();
     let dump = IndexContents { rows: values(&rows)?, stored: stored_rows, computed };
     Ok((OpValue::Dump(dump), Some(stored.watermark.0)))
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, Row, ScanOptions, Timestamp};
-use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
+use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan, normalise_dump};
 use kvorum_protocol::convert::index_spec_from_proto;
 
 use crate::support::eventually;
@@ -58,7 +58,7 @@ async fn wait_ready(client: &Client, name: &str) -> IndexStatus {
 /// Computes an index from the rows at its watermark, and checks that the stored index is equal, byte by byte.
 /// Returns the watermark and the number of rows in the index.
 async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
-    let stored = client.connection().dump_index(name).await.expect("dumped");
+    let mut stored = client.connection().dump_index(name).await.expect("dumped");
     let scan = ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark);
     let rows = client.scan(scan).collect_rows().await.expect("scanned");
     let mut spec = index_spec_from_proto(stored.spec.clone()).expect("a definition");
@@ -66,6 +66,7 @@ async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
     // `dead-letter`, it omits the row, as the stored index does.
     spec.on_error = RowErrorPolicy::DeadLetter;
     let definition = IndexDefinition::new(stored.id, stored.version, spec).expect("a definition");
+    stored.rows = normalise_dump(&definition, &stored.rows).expect("consistent segments");
     let computed = from_scan(&definition, rows.iter().map(key_and_value)).expect("computed");
     let computed: BTreeMap<Bytes, Bytes> =
         computed.into_iter().map(|(key, value)| (key.slice(1..), value)).collect();

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::extract::{self, RowContribution, RowError};
 use super::layout::GroupValue;
-use super::text::posting_writes;
-use super::{FixedDecimal, IndexDefinition, RowErrorPolicy};
+use super::text::TextChanges;
+use super::{FixedDecimal, IndexDefinition, IndexKind, RowErrorPolicy};
 use kvorum_types::{Error, Result};
 
 /// The change of an index that results from one changed user row.
@@ -44,19 +44,14 @@ pub(super) struct ContributionChange {
 impl ContributionChange {
     /// Returns an upper bound for the number of index rows to write.
     pub(super) fn max_writes(&self) -> usize {
-        self.before.parts().len()
-            + self.after.parts().len()
-            + self.before.postings().len()
-            + self.after.postings().len()
+        self.before.parts().len() + self.after.parts().len()
     }
 
     fn size_bytes(&self) -> usize {
         let size = |row: &RowContribution| match row {
             RowContribution::Nothing | RowContribution::Several(_) => 0,
             RowContribution::Entry { key, value } => key.len() + value.len(),
-            RowContribution::Document { key, value, postings } => {
-                key.len() + value.len() + postings.iter().map(|posting| posting.key.len() + 1).sum::<usize>()
-            }
+            RowContribution::Document(document) => document.size_bytes(),
             RowContribution::Group { key, .. } => key.len() + GroupValue::MAX_BYTES,
         };
         self.before.parts().iter().chain(self.after.parts()).map(size).sum()
@@ -214,11 +209,25 @@ impl CombinedDeltas {
         Ok(groups.into_iter().map(|(key, change)| (key.clone(), change)).collect())
     }
 
+    /// Returns the changed documents of a `text` index, if there are any.
+    pub(super) fn text_changes<'b>(
+        &'b self,
+        definition: &'b IndexDefinition,
+        halvings: u32,
+    ) -> Option<TextChanges<'b>> {
+        if definition.spec().kind != IndexKind::Text || self.rows.is_empty() {
+            return None;
+        }
+        let rows = self.rows.iter().sorted_unstable_by_key(|(key, _)| *key);
+        let removed = rows.clone().filter_map(|(_, row)| row.before.document()).collect();
+        let added = rows.filter_map(|(_, row)| row.after.document()).collect();
+        Some(TextChanges { definition, removed, added, halvings })
+    }
+
     /// Returns the changed entries in the order of their internal keys. `None` deletes the entry.
     pub fn into_entries(self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut entries = Vec::new();
         for ContributionChange { before, after } in self.rows.into_values() {
-            entries.extend(posting_writes(before.postings(), after.postings()));
             if before.parts().len() > 1 || after.parts().len() > 1 {
                 entries.extend(changed_entries(&before, &after));
                 continue;
@@ -249,7 +258,8 @@ fn changed_entries(before: &RowContribution, after: &RowContribution) -> Vec<(By
 }
 
 /// Computes the whole index from all user rows, given as pairs of a user key and a value. Returns the index
-/// rows by their internal keys. Updating an index with deltas must lead to the same index rows.
+/// rows by their internal keys. Updating an index with deltas must lead to the same index rows, after
+/// [`normalise_dump`](crate::normalise_dump).
 ///
 /// # Errors
 ///
@@ -265,8 +275,7 @@ pub fn from_scan<'r>(
         let (key, summand) = match part {
             Ok(RowContribution::Group { key, summand }) => (key, summand),
             Ok(row) => {
-                let postings = posting_writes(&[], row.postings());
-                index.extend(postings.filter_map(|(key, value)| Some((key, value?))));
+                index.extend(row.document().map(|document| document.normalised_entry(definition)));
                 index.extend(row.into_entry());
                 continue;
             }

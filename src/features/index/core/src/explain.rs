@@ -29,6 +29,7 @@ impl QueryPlan {
         let residual = self.filter.conjuncts().iter().filter(|part| !self.served.contains(part));
         lines.push(format!("conditions checked on each index row: {}", conjunction(residual)));
         lines.push(match self.direction {
+            _ if self.search.is_some() => "order: by BM25 score".into(),
             Direction::Forward => "order: as in the index".into(),
             Direction::Reverse => "order: reversed".into(),
         });

@@ -9,10 +9,10 @@ use super::fixed_decimal::SUMMAND;
 use super::layout;
 use super::lists;
 use super::lookup::RowFields;
-use super::text::{self, TextPosting};
+use super::text::{Analyser, MAX_TEXT_BYTES, TextDocument};
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
 use kvorum_types::Error;
-use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
+use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, INDEX_HEADER_BYTES};
 use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 
 /// The reason why a row can't be indexed.
@@ -53,12 +53,7 @@ pub(super) enum RowContribution {
         key: Bytes,
         value: Bytes,
     },
-    /// The entry of a `text` index, and the sorted postings that lead to it.
-    Document {
-        key: Bytes,
-        value: Bytes,
-        postings: Box<[TextPosting]>,
-    },
+    Document(Box<TextDocument>),
     /// The row counts towards a group, and adds `summand` to its sum.
     Group {
         key: Bytes,
@@ -75,16 +70,13 @@ impl RowContribution {
 
     pub(super) fn into_entry(self) -> Option<(Bytes, Bytes)> {
         match self {
-            Self::Entry { key, value } | Self::Document { key, value, .. } => Some((key, value)),
+            Self::Entry { key, value } => Some((key, value)),
             _ => None,
         }
     }
 
-    pub(super) fn postings(&self) -> &[TextPosting] {
-        match self {
-            Self::Document { postings, .. } => postings,
-            _ => &[],
-        }
+    pub(super) fn document(&self) -> Option<&TextDocument> {
+        if let Self::Document(document) = self { Some(document) } else { None }
     }
 }
 
@@ -165,6 +157,16 @@ pub(super) fn unique_fields(
     keys.map(checked).filter_ok(|fields| !fields.contains(&Datum::Null)).collect()
 }
 
+/// Returns the strings in each field of a `text` index, for a row with the index's prefix.
+pub(super) fn texts(
+    definition: &IndexDefinition,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Vec<Vec<String>>, RowError> {
+    let key_suffix = key.get(definition.spec().prefix.len()..).unwrap_or_default();
+    UserRow { definition, key, fields: RowFields::new(key_suffix, value) }.texts()
+}
+
 impl UserRow<'_> {
     /// Whether the row matches the filter of a partial index.
     fn is_selected(&self) -> Result<bool, RowError> {
@@ -210,29 +212,38 @@ impl UserRow<'_> {
         }
     }
 
+    fn texts(&self) -> Result<Vec<Vec<String>>, RowError> {
+        let strings = |field: &Field| -> Result<Vec<String>, RowError> {
+            let string = |element: &Datum| match element {
+                Datum::Null => Ok(String::new()),
+                Datum::String(text) => Ok(text.clone()),
+                other => Err(self.error(field, other.describe(), "a string".into())),
+            };
+            self.extract(field)?.iter().flat_map(Datum::elements).map(string).collect()
+        };
+        self.definition.spec().on.iter().map(strings).collect()
+    }
+
     /// Returns what a `text` index stores. Missing fields count as empty, and rows without words are left out.
     fn document(&self) -> Result<RowContribution, RowError> {
-        let on = &self.definition.spec().on;
-        let text_of = |field: &Field| match self.extract(field)? {
-            None | Some(Datum::Null) => Ok(String::new()),
-            Some(Datum::String(text)) => Ok(text),
-            Some(other) => Err(self.error(field, other.describe(), "a string".into())),
+        let (on, texts) = (&self.definition.spec().on, self.texts()?);
+        let Some(words) = Analyser::of(self.definition).row_words(&texts) else {
+            let sizes = texts.iter().map(|texts| texts.iter().map(String::len).sum::<usize>());
+            return Err(self.error(
+                &on[sizes.clone().position_max().unwrap_or_default()],
+                format!("in a row with {} bytes of text", sizes.sum::<usize>()),
+                format!("short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"),
+            ));
         };
-        let texts = on.iter().map(text_of).collect::<Result<Vec<_>, RowError>>()?;
-        let (words, postings) =
-            text::encode_document(self.definition, self.key, &texts).map_err(|(found, expected)| {
-                let longest = (0..on.len()).max_by_key(|at| texts[*at].len()).unwrap_or_default();
-                self.error(&on[longest], found, expected)
-            })?;
-        if postings.is_empty() {
+        if !words.contains(' ') {
             return Ok(RowContribution::Nothing);
         }
-        let value = self.entry_value()?;
-        Ok(RowContribution::Document {
-            key: [&text::document_prefix(self.definition)[..], self.key].concat().into(),
-            value: [&value[..], words.as_bytes()].concat().into(),
-            postings: postings.into(),
-        })
+        let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;
+        if self.key.len() > max_key_bytes {
+            let found = format!("in a row with {} bytes in its key", self.key.len());
+            return Err(self.error(&on[0], found, format!("in a row with at most {max_key_bytes}")));
+        }
+        Ok(RowContribution::Document(Box::new(TextDocument::new(self.key, self.entry_value()?, words))))
     }
 
     /// Returns the number that the row adds to its group's sum.

@@ -5,6 +5,7 @@
 //! | entry of a `value` or `unique` index | fields, user key | format, covering fields |
 //! | entry of a `min` or `max` index | fields, measure, user key | format, covering fields |
 //! | shared value of the entries for a list | user key | format, covering fields |
+//! | entry of a `text` index | user key | format, covering fields, id of the document |
 //! | group of a `count` index | fields | format, count (8 bytes) |
 //! | group of a `sum` index | fields | format, count (8 bytes), sum (32 bytes) |
 //!
@@ -13,11 +14,11 @@
 //! as the index's definition specifies. Covering fields are always encoded for ascending order.
 //! A key has only one element of a list, and the folded form of a `nocase` field. The original values of these fields
 //! follow the covering fields. The module `lists` describes shared values.
-//! The module `text` describes the entries of a `text` index.
+//! The module `text` describes the segments of a `text` index, which take the place of groups.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, SortOrder, text};
+use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, SortOrder};
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
@@ -44,13 +45,10 @@ pub(super) struct GroupValue {
     pub sum: Option<FixedDecimal>,
 }
 
-/// Returns the prefix of the keys of an index's entries, groups or documents, depending on its kind.
+/// Returns the prefix of the keys of an index's entries or groups, depending on its kind.
 pub(super) fn header(definition: &IndexDefinition) -> Bytes {
-    match definition.spec().kind {
-        IndexKind::Text => text::document_prefix(definition),
-        kind if kind.has_entries() => encode_key(definition, INDEX_ENTRY, &[], b""),
-        _ => encode_key(definition, INDEX_GROUP, &[], b""),
-    }
+    let rows = if definition.spec().kind.has_entries() { INDEX_ENTRY } else { INDEX_GROUP };
+    encode_key(definition, rows, &[], b"")
 }
 
 /// Decodes the fields that follow the [`header`] in a key. In an entry's key, the user key follows the last field.
@@ -105,21 +103,18 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
     value.freeze()
 }
 
-/// Decodes the [`value_fields`] of an entry. Also returns the words that follow them in a `text` index.
+/// Decodes the [`value_fields`] of an entry.
 ///
 /// # Errors
 ///
 /// `Corrupt` if the value is malformed or has an unknown format.
-pub(super) fn read_entry_value<'v>(
-    definition: &IndexDefinition,
-    value: &'v [u8],
-) -> Result<(Vec<Datum>, &'v [u8])> {
+pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Result<Vec<Datum>> {
     let corrupt = || malformed(&format!("an entry of index {}", definition.name()), value.len());
     let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
     let take = |_| Datum::take(SortOrder::Asc, &mut input);
     let covering: Option<Vec<_>> = value_fields(definition).map(take).collect();
-    let has_words = definition.spec().kind == IndexKind::Text;
-    Ok((covering.filter(|_| has_words || input.is_empty()).ok_or_else(corrupt)?, input))
+    let has_id = definition.spec().kind == IndexKind::Text;
+    covering.filter(|_| has_id || input.is_empty()).ok_or_else(corrupt)
 }
 
 impl GroupValue {

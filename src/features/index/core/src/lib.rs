@@ -43,7 +43,6 @@ mod projection;
 mod query;
 mod ranges;
 mod reader;
-mod search;
 mod text;
 mod unique;
 
@@ -62,7 +61,7 @@ pub use projection::{
 };
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
-pub use search::{SearchAction, SearchReader};
+pub use text::{SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch};
 pub use unique::{
     DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, ValuesByKey, unique_constraint,
 };

@@ -25,6 +25,8 @@ impl Query {
         let group_by = |fields| comma_list(fields, "list of fields to group by", name);
         Ok(Self {
             search: text.search.to_owned(),
+            weights: text.weights.to_owned(),
+            highlight_words: text.highlight_words,
             filter,
             order: comma_list(text.order, "order", order_by)?,
             group_by: text.group_by.map(group_by).transpose()?,

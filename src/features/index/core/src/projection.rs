@@ -6,7 +6,7 @@
 //! the same time, the transaction of one of them fails.
 //!
 //! ```text
-//! checkpoint ──> new ──> add_row, add_staged, advance_watermark ───> group_keys ──> into_writes
+//! checkpoint ──> new ──> add_row, add_staged, advance_watermark ──> needed_keys ──> into_writes
 //!     ^                                                                                 │
 //!     └────────────── one transaction: index rows and the next checkpoint ──────────────┘
 //! ```
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{CombinedDeltas, Delta, IndexDefinition, IndexVersionId, RowError, RowErrorPolicy};
+use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Error, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -325,7 +325,7 @@ impl ProjectionBatch {
         matches!(self.checkpoint.state, IndexState::Halted { .. })
     }
 
-    /// Returns an upper bound for the number of rows to write, including the checkpoint.
+    /// Returns an upper bound for the number of rows to write, with the checkpoint, but without segments.
     pub fn max_writes(&self) -> usize {
         self.combined.max_writes + self.dead_letters.len() + 1
     }
@@ -337,16 +337,27 @@ impl ProjectionBatch {
 
     /// Whether the batch should be written before more is added.
     pub fn is_full(&self) -> bool {
-        let max_writes = if self.is_coalescing() { MAX_COALESCING_WRITES } else { MAX_BATCH_WRITES };
+        let (max_writes, max_bytes) = match self.definition.spec().kind {
+            // Each batch becomes a segment, and large segments needn't be merged.
+            IndexKind::Text => (MAX_PART_WRITES, MAX_PART_BYTES),
+            _ if self.is_coalescing() => (MAX_COALESCING_WRITES, MAX_BATCH_BYTES),
+            _ => (MAX_BATCH_WRITES, MAX_BATCH_BYTES),
+        };
         self.max_writes() > max_writes >> self.halvings
             || self.added_changes > MAX_BATCH_CHANGES
-            || self.size_bytes() + self.combined.user_key_bytes > MAX_BATCH_BYTES >> self.halvings
+            || self.size_bytes() + self.combined.user_key_bytes > max_bytes >> self.halvings
     }
 
     /// Whether many rows have changed, with at least one repeated change per 100 rows. A longer batch then writes less
     /// per change.
     pub fn is_coalescing(&self) -> bool {
         (MIN_COALESCING_ROWS..=100 * self.combined.repeats).contains(&self.combined.user_rows())
+    }
+
+    /// Whether waiting for more events saves work: rows change repeatedly, or the initial scan fills a segment.
+    pub fn prefers_waiting(&self) -> bool {
+        self.is_coalescing()
+            || self.definition.spec().kind == IndexKind::Text && self.checkpoint.state == IndexState::Building
     }
 
     /// Returns the approximate size of the keys and values to write.
@@ -359,18 +370,31 @@ impl ProjectionBatch {
         &self.checkpoint
     }
 
-    /// Returns the keys of the group rows that [`into_writes`](Self::into_writes) needs.
+    /// Returns the keys of the stored rows that [`into_writes`](Self::into_writes) needs.
     ///
     /// # Errors
     ///
     /// As for [`CombinedDeltas::groups`].
-    pub fn group_keys(&self) -> Result<Vec<Bytes>> {
-        Ok(self.combined.groups()?.into_keys().collect())
+    pub fn needed_keys(&self) -> Result<Vec<Bytes>> {
+        match self.combined.text_changes(&self.definition, self.halvings) {
+            Some(text) => Ok(text.first_keys()),
+            None => Ok(self.combined.groups()?.into_keys().collect()),
+        }
+    }
+
+    /// Returns the further keys that a `text` index needs, given the rows at [`needed_keys`](Self::needed_keys).
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if these rows don't match the checkpoint.
+    pub fn segment_keys(&self, stored: &BTreeMap<Bytes, Bytes>) -> Result<Vec<Bytes>> {
+        let text = self.combined.text_changes(&self.definition, self.halvings);
+        text.map_or(Ok(Vec::new()), |text| text.segment_keys(stored))
     }
 
     /// Returns the rows to write in one transaction, and the new checkpoint. The rows include the checkpoint.
-    /// `stored` must contain the current values of all existing group rows in
-    /// [`group_keys`](Self::group_keys).
+    /// `stored` must contain the current values of all existing rows in
+    /// [`needed_keys`](Self::needed_keys) and [`segment_keys`](Self::segment_keys).
     ///
     /// # Errors
     ///
@@ -382,8 +406,11 @@ impl ProjectionBatch {
             None => TxnWrite::Delete { key },
         };
         let groups = self.combined.groups()?;
-        let mut writes: Vec<TxnWrite> =
-            self.combined.into_entries().into_iter().map(|(key, value)| write(key, value)).collect();
+        let rows = match self.combined.text_changes(&self.definition, self.halvings) {
+            Some(text) => text.writes(stored)?.into_iter().collect(),
+            None => self.combined.into_entries(),
+        };
+        let mut writes: Vec<TxnWrite> = rows.into_iter().map(|(key, value)| write(key, value)).collect();
         for (key, change) in groups {
             let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
             writes.push(write(key, value));

@@ -26,6 +26,10 @@ pub struct OrderBy {
 pub struct QueryText<'t> {
     /// The words, prefixes (`lam*`) and quoted phrases that rows of a `text` index must contain; empty for all rows.
     pub search: &'t str,
+    /// The weights of the fields in a search, such as `title=10, body=0.5`.
+    pub weights: &'t str,
+    /// The maximum number of words in the excerpts of a search; 0 for no excerpts.
+    pub highlight_words: usize,
     /// Conditions, such as `country = "FR" and score >= 10 and name prefix "Al"`. The operators are `=`,
     /// `!=`, `<`, `<=`, `>`, `>=`, `prefix` and `in (…)`, with values as in JSON. `and`, `or`, `not` and parentheses combine them.
     pub filter: &'t str,
@@ -51,6 +55,10 @@ pub struct QueryText<'t> {
 pub struct Query {
     /// The words, prefixes (`lam*`) and quoted phrases that rows of a `text` index must contain; empty for all rows.
     pub search: String,
+    /// The weights of the fields in a search, such as `title=10, body=0.5`.
+    pub weights: String,
+    /// The maximum number of words in the excerpts of a search; 0 for no excerpts.
+    pub highlight_words: usize,
     /// The conditions that all results meet.
     pub filter: FilterExpr,
     /// The order of the results; empty for any order.
@@ -83,7 +91,7 @@ impl fmt::Display for Query {
         write!(f, "filter {}", self.filter)?;
         write!(f, "; order {}", self.order.iter().join(", "))?;
         if !self.search.is_empty() {
-            write!(f, "; search {:?}", self.search)?;
+            write!(f, "; search {:?}; weights {:?}", self.search, self.weights)?;
         }
         if let Some(group_by) = &self.group_by {
             write!(f, "; group by {}", group_by.join(", "))?;

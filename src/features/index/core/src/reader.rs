@@ -286,7 +286,7 @@ impl IndexReader {
     }
 
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
-        let (covering, _) = layout::read_entry_value(&self.plan.definition, value)?;
+        let covering = layout::read_entry_value(&self.plan.definition, value)?;
         if !(self.plan.is_first_entry(&row.fields, &covering) && self.plan.matches(&row.fields, &covering)) {
             return Ok(ScanAction::Continue);
         }
@@ -323,7 +323,7 @@ impl IndexReader {
         let on = self.plan.definition.spec().on.len();
         let kind = self.plan.definition.spec().kind;
         let (group, covering) = if kind.has_entries() {
-            (GroupValue { count: 1, sum: None }, layout::read_entry_value(&self.plan.definition, value)?.0)
+            (GroupValue { count: 1, sum: None }, layout::read_entry_value(&self.plan.definition, value)?)
         } else {
             (GroupValue::decode(value, kind == IndexKind::Sum)?, Vec::new())
         };

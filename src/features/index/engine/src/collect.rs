@@ -14,7 +14,7 @@ use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_index_core::{IndexCheckpoint, ProjectionBatch};
 use kvorum_types::{BeforeImage, Change, Changes, Result, Timestamp};
 
-/// How much longer a batch collects changes if it [is coalescing](ProjectionBatch::is_coalescing) and no caller waits.
+/// How much longer a batch collects changes if it [prefers waiting](ProjectionBatch::prefers_waiting) and no caller waits.
 const COALESCING_WAIT: Duration = Duration::from_millis(900);
 /// The size of the values of a large transaction that are in memory at a time.
 const LOADED_BYTES: usize = 128 * 1024;
@@ -79,8 +79,11 @@ impl BatchCollector<'_> {
         loop {
             let target = *self.target.borrow_and_update();
             let is_awaited = target > self.from.watermark;
-            let until =
-                if batch.is_coalescing() && !is_awaited { self.until + COALESCING_WAIT } else { self.until };
+            let until = if batch.prefers_waiting() && !is_awaited {
+                self.until + COALESCING_WAIT
+            } else {
+                self.until
+            };
             if Instant::now() >= until || is_awaited && target <= batch.checkpoint().watermark {
                 return None;
             }

@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use crate::feed::{ProjectorStream, event_bytes};
 use crate::store::IndexStore;
 use kvorum_client::{ChangeEvent, Delivery};
-use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition};
+use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, text_format};
 use kvorum_memory::ComputeLimiter;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
-use kvorum_types::{BeforeImage, Change, NodeId, Result};
+use kvorum_types::{BeforeImage, Change, Error, NodeId, Result};
 
 /// The size of the events that are divided at a time. The projector keeps any single event that is larger.
 const WINDOW_BYTES: usize = 1024 * 1024;
@@ -41,17 +41,20 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 type EventRows = Vec<(Bytes, Option<Bytes>, Option<Bytes>)>;
 /// Deltas for some or all rows of one event, by user key.
 type EventDeltas = HashMap<Bytes, Delta>;
-/// An encoded definition, and events.
-type ExtractionRequest = (Bytes, Vec<EventRows>);
+/// An encoded definition, the projector's [`text_format`], and events.
+type ExtractionRequest = (Bytes, String, Vec<EventRows>);
 
 pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> = PeerCall::new(CallKind::IndexExtract);
 
 /// Computes deltas for the projector on another node.
 pub(super) async fn answer(
     parsing: Arc<ComputeLimiter>,
-    (definition, events): ExtractionRequest,
+    (definition, format, events): ExtractionRequest,
 ) -> Result<Vec<EventDeltas>> {
     let definition = IndexDefinition::decode(&definition)?;
+    if format != text_format(&definition) {
+        return Err(Error::unavailable("this node has other rules for words than the projector"));
+    }
     let deltas = parsing.run(|| compute(&definition, events)).await;
     let rows: usize = deltas.iter().map(HashMap::len).sum();
     metrics::counter!("kvorum_index_helper_rows_total").increment(rows as u64);
@@ -164,13 +167,14 @@ impl DistributedExtraction {
             self.window.push_back((event.clone(), result));
         }
         for (helper, share) in shares {
-            task::spawn(send(self.store.clone(), helper, self.definition.encode().into(), share));
+            task::spawn(send(self.store.clone(), helper, self.definition.clone(), share));
         }
     }
 }
 
-async fn send(store: IndexStore, helper: NodeId, definition: Bytes, share: ExtractionBatch) {
-    match CALL.send(store.multiraft(), helper, &(definition, share.events), HELPER_TIMEOUT).await {
+async fn send(store: IndexStore, helper: NodeId, definition: IndexDefinition, share: ExtractionBatch) {
+    let request = (definition.encode().into(), text_format(&definition), share.events);
+    match CALL.send(store.multiraft(), helper, &request, HELPER_TIMEOUT).await {
         Ok(deltas) => {
             for (result, deltas) in share.results.into_iter().zip(deltas) {
                 // The projector may have stopped.

@@ -20,6 +20,7 @@
 //! | `unique` | rejecting duplicates |
 //! | `clear` | deleting the rows of a version |
 //! | `query` | queries and dumps |
+//! | `search` | full-text searches |
 //! | `store` | access to the rows, and a cache of definitions |
 //! | `wire` | conversions to protobuf |
 
@@ -36,6 +37,7 @@ mod permissions;
 mod projector;
 mod projectors;
 mod query;
+mod search;
 mod service;
 mod store;
 mod unique;

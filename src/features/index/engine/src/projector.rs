@@ -36,7 +36,7 @@ use kvorum_changelog::{Cursor, CursorState};
 use kvorum_client::{Client, Delivery, Since, SubscribeOptions};
 use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, ProjectionBatch, checkpoint_key,
-    dead_letter_range, definition_key,
+    dead_letter_range, definition_key, manifest_key, text_format_mismatch,
 };
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
@@ -65,6 +65,8 @@ const TRUNCATED: &str = "the changelog no longer contains the changes that the i
                          deletion has too many: the index is rebuilt \
                          as soon as no other version of it is being built or held; until then, queries return the \
                          data as of its watermark";
+const OTHER_TEXT_FORMAT: &str = "the index was built with other rules for words: it is rebuilt as soon as no other \
+                                 version of it is being built or held; until then, searches fail";
 /// How long the batches stay smaller after one of them was rolled back.
 const SMALL_BATCHES_TIME: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
@@ -156,7 +158,9 @@ impl Projector {
             match end {
                 ProjectorStopReason::CheckpointChanged => sleep(MIN_BACKOFF).await,
                 ProjectorStopReason::Dropped => return,
-                ProjectorStopReason::ChangelogTruncated(error) => self.restart(&error.message).await,
+                ProjectorStopReason::ChangelogTruncated(error) => {
+                    self.restart(&error.message, TRUNCATED).await
+                }
                 ProjectorStopReason::Failed(error) => {
                     tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
                     self.status.send_modify(|status| status.failing = Some(error.message.clone()));
@@ -171,10 +175,10 @@ impl Projector {
     }
 
     /// Requests a rebuild of the index as a new version, because this version can't continue.
-    async fn restart(&mut self, reason: &str) {
+    async fn restart(&mut self, reason: &str, failing: &str) {
         let (index, version) = (self.definition.name(), self.definition.version());
         tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
-        self.status.send_modify(|status| status.failing = Some(TRUNCATED.to_owned()));
+        self.status.send_modify(|status| status.failing = Some(failing.to_owned()));
         let restart = |version| What::Restart(v1::IndexVersionRef { reason: reason.to_owned(), ..version });
         if let Err(error) = self.ask_catalogue(restart).await {
             tracing::warn!(index, version, %error, "can't start the rebuild of an index; retrying");
@@ -201,6 +205,10 @@ impl Projector {
     async fn project(&mut self) -> Result<(), ProjectorStopReason> {
         let mut current = self.load_checkpoint().await?;
         self.publish_status(&current);
+        if let Some(mismatch) = self.text_format_mismatch().await? {
+            self.restart(&mismatch, OTHER_TEXT_FORMAT).await;
+            return Ok(());
+        }
         while let IndexState::Halted { .. } = current.checkpoint.state {
             match tokio::time::timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
                 Ok(Some(command)) => self.handle_command(&mut current, command).await?,
@@ -213,6 +221,15 @@ impl Projector {
             self.report_built().await?;
         }
         self.consume_changes(current).await
+    }
+
+    async fn text_format_mismatch(&self) -> Result<Option<String>> {
+        if self.definition.spec().kind != IndexKind::Text {
+            return Ok(None);
+        }
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (_, manifest) = self.store.get(manifest_key(&self.definition), ReadAt::Latest, deadline).await?;
+        manifest.map_or(Ok(None), |manifest| text_format_mismatch(&self.definition, &manifest.value))
     }
 
     async fn load_checkpoint(&self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
@@ -360,8 +377,7 @@ impl Projector {
             }
         }
         let start = self.start(current, deadline).await?;
-        let stored = self.store.values(&batch.group_keys()?, start, deadline).await?;
-        let (writes, checkpoint) = batch.into_writes(&stored)?;
+        let (writes, checkpoint) = self.writes(batch, start, deadline).await?;
         let mut reads = vec![self.checkpoint_key()];
         if bugs::on(Bug::IndexIgnoresCheckpoint) {
             reads.clear();
@@ -379,6 +395,22 @@ impl Projector {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Reads the index rows that a batch depends on, and returns its writes.
+    async fn writes(
+        &self,
+        batch: ProjectionBatch,
+        start: Timestamp,
+        deadline: Instant,
+    ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
+        let mut stored = self.store.values(&batch.needed_keys()?, start, deadline).await?;
+        if self.definition.spec().kind != IndexKind::Text {
+            return batch.into_writes(&stored);
+        }
+        stored.extend(self.store.values(&batch.segment_keys(&stored)?, start, deadline).await?);
+        let size_bytes = batch.size_bytes() + stored.values().map(Bytes::len).sum::<usize>();
+        self.store.parse(size_bytes, || batch.into_writes(&stored)).await
     }
 
     /// Returns the start timestamp of the next transaction. Fails with `CheckpointChanged` if the stored

@@ -8,15 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::search::SearchDriver;
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan, QueryText,
-    ResultItem, ScanAction, ScannedRows, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
+    ResultItem, ScanAction, ScannedRows, SearchReader, checkpoint_key, dead_letter_range, plan,
 };
 use kvorum_protocol::{v1, validate};
 use kvorum_shard::ScanPage;
 use kvorum_types::codec::keyspace;
+use kvorum_types::json::JsonValue;
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits};
 
 /// A page ends after this number of index rows has been read, even if the page has fewer results than
@@ -30,8 +32,6 @@ const MAX_ITEM_BYTES: usize = 1024 * 1024;
 const INITIAL_ROWS: usize = 128;
 /// The time after which a page ends, even if it has fewer results than requested.
 const MAX_DURATION: Duration = Duration::from_millis(500);
-
-type ItemsAndToken = (Vec<v1::IndexItem>, Option<Bytes>);
 
 /// Reads one version of an index for a request.
 pub struct VersionReader<'a> {
@@ -60,10 +60,8 @@ impl VersionReader<'_> {
         let watermark = checkpoint.watermark.max(watermark_hint);
         let explain = if request.explain { plan.explain() } else { Vec::new() };
         let first_dead_letter = self.first_dead_letter(&checkpoint, ReadAt::Snapshot(read_ts)).await?;
-        let (items, page_token) = self.page(plan, read_ts, watermark).await?;
+        let page = self.page(plan, read_ts, watermark).await?;
         Ok(v1::IndexPage {
-            items,
-            page_token: page_token.unwrap_or_default(),
             watermark: watermark.0,
             read_ts: read_ts.0,
             version: self.id.1,
@@ -71,7 +69,7 @@ impl VersionReader<'_> {
             halted: wire::halted(definition.name(), &checkpoint.state).unwrap_or_default(),
             dead_letters: checkpoint.dead_letters,
             first_dead_letter,
-            ..Default::default()
+            ..page
         })
     }
 
@@ -166,9 +164,11 @@ impl VersionReader<'_> {
         Ok(dump)
     }
 
-    async fn page(&self, plan: QueryPlan, read_ts: Timestamp, watermark: Timestamp) -> Result<ItemsAndToken> {
+    async fn page(&self, plan: QueryPlan, read_ts: Timestamp, watermark: Timestamp) -> Result<v1::IndexPage> {
         if let Some(reader) = SearchReader::start(&plan) {
-            return self.search(reader, read_ts, watermark).await;
+            let driver =
+                SearchDriver { store: self.store, reader, read_ts, watermark, deadline: self.deadline };
+            return Box::pin(driver.page()).await;
         }
         let (direction, mut results) = (plan.direction(), PageResults::new());
         let (mut reader, mut next) = IndexReader::start(plan);
@@ -192,41 +192,12 @@ impl VersionReader<'_> {
             // Let other tasks run.
             tokio::task::yield_now().await;
         }
-        Ok((results.items, reader.page_token(read_ts, watermark)))
-    }
-
-    async fn search(
-        &self,
-        mut reader: SearchReader<'_>,
-        read_ts: Timestamp,
-        watermark: Timestamp,
-    ) -> Result<ItemsAndToken> {
-        let (at, mut results) = (ReadAt::Snapshot(read_ts), PageResults::new());
-        while !(results.is_enough() && reader.has_progress()) {
-            match reader.action() {
-                SearchAction::Scan(range, max_rows) => {
-                    let page =
-                        self.store.page(range, Direction::Forward, at, max_rows, self.deadline).await?;
-                    results.rows_read += page.rows.len();
-                    let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
-                    reader.push_postings(rows.collect(), page.next)?;
-                }
-                SearchAction::Get(keys) => {
-                    let (_, records) = self.store.read_first(&keys, at, self.deadline).await?;
-                    results.rows_read += records.len();
-                    results
-                        .add(reader.push_documents(records.into_iter().map(|record| Some(record?.value)))?);
-                }
-                SearchAction::Done => break,
-            }
-            tokio::task::yield_now().await;
-        }
-        Ok((results.items, reader.page_token(read_ts, watermark)))
+        Ok(results.into_page(reader.page_token(read_ts, watermark)))
     }
 }
 
 /// The results of a page, and the work that they have cost.
-struct PageResults {
+pub struct PageResults {
     items: Vec<v1::IndexItem>,
     size_bytes: usize,
     rows_read: usize,
@@ -234,27 +205,43 @@ struct PageResults {
 }
 
 impl PageResults {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { items: Vec::new(), size_bytes: 0, rows_read: 0, began: Instant::now() }
     }
 
     fn add(&mut self, items: Vec<ResultItem>) {
-        for item in items.into_iter().map(item_to_proto) {
-            self.size_bytes += item.key.as_ref().map_or(0, Bytes::len) + item.json.len();
-            self.items.push(item);
+        for item in items {
+            match item {
+                ResultItem::Entry(entry) => self.push(Some(entry.key.clone()), &entry.to_json()),
+                ResultItem::Group(group) => self.push(None, &group.to_json()),
+            }
         }
     }
 
-    fn is_enough(&self) -> bool {
-        self.rows_read >= MAX_ROWS_READ
-            || self.size_bytes >= MAX_ITEM_BYTES
-            || self.began.elapsed() >= MAX_DURATION
+    pub fn push(&mut self, key: Option<Bytes>, json: &JsonValue) {
+        let json = json.to_string();
+        self.size_bytes += key.as_ref().map_or(0, Bytes::len) + json.len();
+        self.items.push(v1::IndexItem { key, json, value: None });
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.size_bytes >= MAX_ITEM_BYTES
+    }
+
+    pub fn is_enough(&self) -> bool {
+        self.is_full() || self.rows_read >= MAX_ROWS_READ || self.began.elapsed() >= MAX_DURATION
+    }
+
+    pub fn into_page(self, token: Option<Bytes>) -> v1::IndexPage {
+        v1::IndexPage { items: self.items, page_token: token.unwrap_or_default(), ..Default::default() }
     }
 }
 
 fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
     QueryText {
         search: &request.search,
+        weights: &request.weights,
+        highlight_words: request.highlight_words as usize,
         filter: &request.filter,
         order: &request.order,
         group_by: request.group_by.as_deref(),
@@ -264,12 +251,4 @@ fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
         page_token: (!request.page_token.is_empty()).then(|| request.page_token.clone()),
         with_rows: request.with_rows,
     }
-}
-
-fn item_to_proto(item: ResultItem) -> v1::IndexItem {
-    let (json, key) = match item {
-        ResultItem::Entry(entry) => (entry.to_json(), Some(entry.key)),
-        ResultItem::Group(group) => (group.to_json(), None),
-    };
-    v1::IndexItem { key, json: json.to_string(), value: None }
 }

@@ -11,8 +11,10 @@ use bytes::Bytes;
 use itertools::Itertools;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
+use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
 use kvorum_memory::ComputeLimiter;
 use kvorum_multiraft::MultiRaft;
@@ -33,6 +35,7 @@ const MAX_MAP_AGE: Duration = Duration::from_secs(2);
 /// The time after which a read tries the next replica.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_KEYS_PER_CALL: usize = 500;
+const MAX_LARGE_SEARCHES: usize = 2;
 /// Values of up to this total size are parsed on a thread of the async runtime.
 pub const MAX_INLINE_BYTES: usize = 32 * 1024;
 
@@ -53,6 +56,8 @@ pub struct IndexStore {
     shards: Arc<Mutex<CachedIndexShards>>,
     /// Large values are parsed one at a time on each node, because a parsed value can need 64 MiB.
     pub parsing: Arc<ComputeLimiter>,
+    /// Limits the memory for the postings and matches of searches.
+    pub large_searches: Arc<Semaphore>,
 }
 
 impl Deref for IndexStore {
@@ -65,12 +70,23 @@ impl Deref for IndexStore {
 
 impl IndexStore {
     pub fn new(node: Arc<FeatureContext>) -> Self {
-        Self { node, definitions: Arc::default(), shards: Arc::default(), parsing: Arc::default() }
+        Self {
+            node,
+            definitions: Arc::default(),
+            shards: Arc::default(),
+            parsing: Arc::default(),
+            large_searches: Arc::new(Semaphore::new(MAX_LARGE_SEARCHES)),
+        }
     }
 
     /// Runs `work`, which parses values of `size_bytes` in total.
     pub async fn parse<T>(&self, size_bytes: usize, work: impl FnOnce() -> T) -> T {
         if size_bytes <= MAX_INLINE_BYTES { work() } else { self.parsing.run(work).await }
+    }
+
+    /// Returns a client with the permissions of the node.
+    pub async fn client(&self) -> Result<Client> {
+        self.node.client.get().await
     }
 
     pub fn multiraft(&self) -> &MultiRaft {

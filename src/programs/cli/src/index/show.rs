@@ -17,7 +17,7 @@ pub(super) fn record(record: &IndexRecord) -> Value {
 }
 
 fn spec(spec: &IndexSpec) -> Value {
-    fields!(spec => kind, on, measure, covering, filter, missing, on_error).with_key(
+    fields!(spec => kind, on, measure, covering, stemming, filter, missing, on_error).with_key(
         "prefix",
         &spec.prefix,
         false,
@@ -146,6 +146,9 @@ fn definition(spec: &IndexSpec) -> String {
     }
     if !spec.measure.is_empty() {
         text.push_str(&format!(", measure {}", spec.measure));
+    }
+    if !spec.stemming.is_empty() {
+        text.push_str(&format!(", stemming {}", spec.stemming));
     }
     if !spec.covering.is_empty() {
         text.push_str(&format!(", covering {}", spec.covering.join(", ")));

@@ -11,7 +11,7 @@ use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::line_bytes;
 use kvorum_client::{Client, ScanOptions};
-use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
+use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
 use kvorum_protocol::convert;
 use kvorum_routing::calls::index::IndexDump;
 use kvorum_types::Result;
@@ -20,8 +20,13 @@ use kvorum_types::Result;
 const MAX_LISTED: usize = 20;
 
 pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Result<Exit, CliError> {
-    let stored = client.connection().dump_index(name).await?;
-    let computed = compute(client, &stored).await?;
+    let mut stored = client.connection().dump_index(name).await?;
+    let spec = convert::index_spec_from_proto(stored.spec.clone())?;
+    // Omit rows that can't be indexed, because the stored index omits them too. With the policy `halt`, an
+    // operator has told the index to skip them, but `from_scan` would return an error.
+    let definition = IndexDefinition::new(stored.id, stored.version, spec)?.with_dead_letters();
+    stored.rows = normalise_dump(&definition, &stored.rows)?;
+    let computed = compute(client, &definition, &stored).await?;
     let differences = differences(&stored.rows, &computed);
     let (watermark, rows, count) = (stored.watermark, stored.rows.len(), differences.len());
     let listed = &differences[..count.min(MAX_LISTED)];
@@ -34,15 +39,14 @@ pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Re
 }
 
 /// Computes the entries of the index from the rows at the index's watermark.
-async fn compute(client: &Client, stored: &IndexDump) -> Result<BTreeMap<Bytes, Bytes>> {
-    let mut spec = convert::index_spec_from_proto(stored.spec.clone())?;
-    // Omit rows that can't be indexed, because the stored index omits them too. With the policy `halt`, an
-    // operator has told the index to skip them, but `from_scan` would return an error.
-    spec.on_error = RowErrorPolicy::DeadLetter;
-    let definition = IndexDefinition::new(stored.id, stored.version, spec)?;
+async fn compute(
+    client: &Client,
+    definition: &IndexDefinition,
+    stored: &IndexDump,
+) -> Result<BTreeMap<Bytes, Bytes>> {
     let scan = ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark);
     let rows = client.scan(scan).collect_rows().await?;
-    let computed = from_scan(&definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..])))?;
+    let computed = from_scan(definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..])))?;
     Ok(computed.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
 }
 

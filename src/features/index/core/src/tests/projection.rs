@@ -132,7 +132,7 @@ impl World {
     fn write(&mut self, batch: ProjectionBatch) -> Result<()> {
         let max_writes = batch.max_writes();
         let known = batch
-            .group_keys()?
+            .needed_keys()?
             .into_iter()
             .filter_map(|key| Some((key.clone(), self.stored.get(&key)?.clone())));
         let known = known.collect();
@@ -395,7 +395,7 @@ fn repeated_changes_of_a_row_are_written_once() {
         }
     }
     assert_eq!(states, [(false, true), (true, false), (true, false)]);
-    assert_eq!(batch.group_keys(), Ok(Vec::new()), "nothing has to be read");
+    assert_eq!(batch.needed_keys(), Ok(Vec::new()), "nothing has to be read");
     assert_eq!(batch.into_writes(&BTreeMap::new()).expect("writes").0.len(), 2 * 3_000 + 1);
 }
 

@@ -311,6 +311,8 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
     }
     Query {
         search: String::new(),
+        weights: String::new(),
+        highlight_words: 0,
         filter,
         order,
         group_by,

@@ -159,6 +159,8 @@ impl Script {
     fn query(&mut self, args: &mut ArgumentConsumer<'_>, is_explain: bool) -> ScriptResult<String> {
         let text = QueryText {
             search: "",
+            weights: "",
+            highlight_words: 0,
             filter: args.next_pos().unwrap_or_default(),
             order: args.take_key("order").unwrap_or_default(),
             group_by: args.take_key("group"),

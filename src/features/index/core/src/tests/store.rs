@@ -20,6 +20,9 @@ pub(super) struct Store {
     pub index: BTreeMap<Bytes, Bytes>,
     /// The errors of the rows in the current batch.
     pub rejected: Vec<RowError>,
+    /// How often to halve the size of merged segments.
+    pub halvings: u32,
+    pub written_text_bytes: usize,
 }
 
 pub(super) struct Page {
@@ -31,7 +34,14 @@ pub(super) struct Page {
 
 impl Store {
     pub(super) fn new(definition: IndexDefinition) -> Self {
-        Self { definition, users: BTreeMap::new(), index: BTreeMap::new(), rejected: Vec::new() }
+        Self {
+            definition,
+            users: BTreeMap::new(),
+            index: BTreeMap::new(),
+            rejected: Vec::new(),
+            halvings: 0,
+            written_text_bytes: 0,
+        }
     }
 
     /// Writes a user row and adds the resulting changes of the index to the batch.
@@ -55,6 +65,14 @@ impl Store {
     pub(super) fn apply(&mut self, batch: CombinedDeltas) -> Result<()> {
         let groups = batch.groups()?;
         self.rejected.clear();
+        if let Some(text) = batch.text_changes(&self.definition, self.halvings) {
+            let mut stored = self.values(&text.first_keys());
+            stored.extend(self.values(&text.segment_keys(&stored)?));
+            for (key, value) in text.writes(&stored)? {
+                self.written_text_bytes += value.as_ref().map_or(0, Bytes::len);
+                put(&mut self.index, key, value);
+            }
+        }
         for (key, value) in batch.into_entries() {
             put(&mut self.index, key, value);
         }
@@ -63,6 +81,10 @@ impl Store {
             put(&mut self.index, key, value);
         }
         Ok(())
+    }
+
+    pub(super) fn values(&self, keys: &[Bytes]) -> BTreeMap<Bytes, Bytes> {
+        keys.iter().filter_map(|key| Some((key.clone(), self.index.get(key)?.clone()))).collect()
     }
 
     pub(super) fn scanned(&self) -> Result<BTreeMap<Bytes, Bytes>> {

@@ -1,26 +1,44 @@
 //! Full-text indexes.
 //!
-//! This is an *inverted index* with Boolean retrieval; see [Introduction to Information Retrieval] (Manning,
-//! Raghavan and Schütze, 2008). Postings have no positions, and lists of postings are not intersected.
-//!
-//! The index stores a *document* for each user row, and a *posting* for each distinct word in it:
+//! This is a positional *inverted index* with logarithmic merging; see [Introduction to Information Retrieval] (Manning,
+//! Raghavan and Schütze, 2008). As in Lucene, it consists of immutable *segments*. Unlike there, segments are stored in
+//! ordinary rows, and change in the projector's transactions. So all replicas have the same segments at each timestamp.
 //!
 //! ```text
 //! item/7 = {"name": "Red desk lamp", "price": 30}
 //!
-//! document   "", item/7       price 30, " red desk lamp "
-//! postings   "desk", item/7
-//!            "lamp", item/7
-//!            "red", item/7
+//! entry       item/7         price 30, document id 502
+//! manifest                   segment 3 starts at id 0, segment 4 at id 500
+//! segment 4   terms          "desk": offset 2, position 1; "lamp": offset 2, position 2; …
+//!             documents      offset 2: item/7, price 30
+//!             lengths        offset 2: 3 words
+//!             deletions      offset 0
 //! ```
 //!
-//! A search scans the postings of its rarest word, and checks the whole query on their documents.
+//! A *document* is one state of a user row, and its *offset* is its id minus the first id of its segment. Each batch
+//! writes one new segment, records the replaced documents as deleted, and merges adjacent segments. A search reads the
+//! postings of its words in each segment, and ranks the matches by BM25.
 //!
 //! [Introduction to Information Retrieval]: https://nlp.stanford.edu/IR-book/
 
+mod encoding;
+mod highlight;
+mod manifest;
+mod matching;
 mod plan;
-mod rows;
+mod search;
+mod segment;
+mod update;
+mod verify;
 mod words;
 
+pub use manifest::{manifest_key, text_format_mismatch};
 pub(crate) use plan::SearchPlan;
-pub(crate) use rows::{TextPosting, document_prefix, encode_document, posting_writes, user_key};
+pub use search::{SearchHit, SearchReader};
+pub(crate) use update::{TextChanges, TextDocument};
+pub use verify::normalise_dump;
+pub use words::text_format;
+pub(crate) use words::{Analyser, MAX_TEXT_BYTES};
+
+/// Index rows by their internal keys.
+type StoredRows = std::collections::BTreeMap<bytes::Bytes, bytes::Bytes>;

@@ -1,57 +1,156 @@
-//! Plans a search: what a row must contain, and which postings lead to such rows.
+//! Parses and validates a search: its phrases, and the weights of the fields.
 
-use std::cmp::Reverse;
+use std::fmt;
 
 use bytes::Bytes;
+use itertools::Itertools;
 
-use super::{rows, words};
+use super::words::Analyser;
 use crate::query::Query;
 use kvorum_definitions::index::{IndexDefinition, IndexKind, check_limit};
-use kvorum_types::limits::{MAX_QUERY_BYTES, MAX_QUERY_CONDITIONS};
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{Error, Result};
 
-/// The rarest word of a search is chosen among this many of its longest words.
-const MAX_COMPARED_WORDS: usize = 8;
+const MAX_SEARCH_BYTES: usize = 2 * 1024;
+/// Highlighting uses one bit of a `u32` for each phrase.
+const MAX_PHRASES: usize = 32;
+const MAX_WEIGHT: f64 = 1e6;
+const MAX_HIGHLIGHT_WORDS: usize = 1_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct SearchPlan {
-    /// The substrings that the words of a matching row contain.
-    pub patterns: Vec<String>,
-    /// The postings of some words and prefixes. Each range has a posting for every matching row.
-    pub ranges: Vec<KeyRange>,
-    /// From the page token: one byte with the position in `ranges`, followed by the first key to scan.
+    pub(super) required: Vec<Phrase>,
+    pub(super) excluded: Vec<Phrase>,
+    /// One weight for each field in `on`.
+    pub(super) weights: Vec<f64>,
+    pub(super) highlight_words: usize,
+    /// From the page token: the rank of the previous page's last hit.
     pub resume_at: Bytes,
 }
 
+/// One or more adjacent words.
+#[derive(Clone, Debug)]
+pub(super) struct Phrase(pub Vec<SearchWord>);
+
+/// Matches a word of a row that equals `whole`, or begins with `prefix`. With stemming, `running*` needs both, because
+/// the stem `run` lacks the prefix. No word matches both.
+#[derive(Clone, Debug)]
+pub(super) struct SearchWord {
+    whole: Option<String>,
+    prefix: Option<String>,
+}
+
+impl SearchWord {
+    pub(super) fn matches(&self, word: &str) -> bool {
+        self.whole.as_deref() == Some(word)
+            || self.prefix.as_deref().is_some_and(|prefix| word.starts_with(prefix))
+    }
+
+    /// Returns the prefixes of the stored terms that match.
+    pub(super) fn term_prefixes(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.whole.iter().map(|word| format!("{word}\0")).chain(self.prefix.clone()).map(String::into_bytes)
+    }
+}
+
+impl fmt::Display for SearchWord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            &self.prefix.iter().map(|prefix| format!("{prefix}*")).chain(self.whole.clone()).join("|"),
+        )
+    }
+}
+
 impl SearchPlan {
-    /// Returns `None` if the query has no search. Fails with `Invalid` if it doesn't suit the kind of the index.
+    /// Returns `None` if the query has no search. Fails with `Invalid` if it doesn't suit the index, or exceeds a limit.
     pub(crate) fn of(definition: &IndexDefinition, query: &Query) -> Result<Option<Self>> {
         check_kind(definition, query)?;
         if query.search.is_empty() {
             return Ok(None);
         }
-        check_limit("the search", query.search.len(), "bytes", MAX_QUERY_BYTES)?;
-        let patterns = words::patterns(&query.search);
-        check_limit("the search", patterns.len(), "terms and phrases", MAX_QUERY_CONDITIONS)?;
-        let mut words: Vec<&str> =
-            patterns.iter().flat_map(|pattern| pattern.trim_start().split_inclusive(' ')).collect();
-        words.sort_unstable_by_key(|word| (Reverse(word.len()), *word));
-        words.dedup();
-        let ranges =
-            words.iter().take(MAX_COMPARED_WORDS).map(|word| rows::posting_range(definition, word)).collect();
-        Ok(Some(Self { patterns, ranges, resume_at: Bytes::new() }))
+        check_limit("the search", query.search.len(), "bytes", MAX_SEARCH_BYTES)?;
+        check_limit("each highlight", query.highlight_words, "words", MAX_HIGHLIGHT_WORDS)?;
+        let mut plan = Self {
+            required: Vec::new(),
+            excluded: Vec::new(),
+            weights: weights(definition, &query.weights)?,
+            highlight_words: query.highlight_words,
+            resume_at: Bytes::new(),
+        };
+        plan.add_phrases(Analyser::of(definition), &query.search);
+        check_limit("the search", plan.phrases().count(), "terms and phrases", MAX_PHRASES)?;
+        Ok(Some(plan))
+    }
+
+    /// Parses a search. Every text is valid.
+    fn add_phrases(&mut self, analyser: Analyser, search: &str) {
+        let mut add = |text: &str, is_excluded: bool, star_follows: bool| {
+            let phrases = if is_excluded { &mut self.excluded } else { &mut self.required };
+            phrases.extend(phrase(analyser, text, star_follows || text.trim_end().ends_with('*')));
+        };
+        let mut parts = search.split(['"', '“', '”', '„']).peekable();
+        while let Some(unquoted) = parts.next() {
+            for term in unquoted.split_whitespace() {
+                add(term, term.starts_with('-') && !term.starts_with("--"), false);
+            }
+            if let Some(quoted) = parts.next() {
+                let is_excluded = unquoted.rsplit(char::is_whitespace).next() == Some("-");
+                add(quoted, is_excluded, parts.peek().is_some_and(|rest| rest.starts_with('*')));
+            }
+        }
+    }
+
+    pub(super) fn phrases(&self) -> impl Iterator<Item = &Phrase> {
+        self.required.iter().chain(&self.excluded)
     }
 
     pub(crate) fn explain(&self) -> Vec<String> {
-        if self.patterns.is_empty() {
+        if self.phrases().next().is_none() {
             return vec!["range: none, since the search has no words".into()];
         }
-        let show = |pattern: &String| {
-            format!("\"{}{}\"", pattern.trim(), if pattern.ends_with(' ') { "" } else { "*" })
-        };
-        let shown: Vec<String> = self.patterns.iter().map(show).collect();
-        vec![format!("search: {}", shown.join(" and ")), "range: the entries of the rarest word".into()]
+        let show = |phrase: &Phrase| format!("\"{}\"", phrase.0.iter().join(" "));
+        let excluded = self.excluded.iter().map(|phrase| format!("not {}", show(phrase)));
+        vec![
+            format!("search: {}", self.required.iter().map(show).chain(excluded).join(" and ")),
+            format!("weights of the fields: {}", self.weights.iter().join(", ")),
+        ]
     }
+}
+
+fn phrase(analyser: Analyser, text: &str, is_prefix: bool) -> Option<Phrase> {
+    let mut words: Vec<_> = analyser
+        .words(text)
+        .into_iter()
+        .map(|(_, word)| SearchWord { whole: Some(word), prefix: None })
+        .collect();
+    let last = words.last_mut()?;
+    if is_prefix {
+        let (_, prefix) = Analyser::default().words(text).pop()?;
+        last.whole.take_if(|stem| stem.starts_with(&prefix));
+        last.prefix = Some(prefix);
+    }
+    Some(Phrase(words))
+}
+
+/// Parses a list such as `title=10, body=0.5`.
+fn weights(definition: &IndexDefinition, text: &str) -> Result<Vec<f64>> {
+    check_limit("the list of weights", text.len(), "bytes", MAX_SEARCH_BYTES)?;
+    let fields = &definition.spec().on;
+    let mut weights = vec![1.0; fields.len()];
+    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        let parsed = item.split_once('=').and_then(|(name, weight)| {
+            let weight =
+                weight.trim().parse::<f64>().ok().filter(|weight| (0.0..=MAX_WEIGHT).contains(weight));
+            fields.iter().position(|field| field.name == name.trim()).zip(weight)
+        });
+        let Some((at, weight)) = parsed else {
+            return Err(Error::invalid(format!(
+                "invalid weight {item:?}: expected FIELD=NUMBER, with a number from 0 to {MAX_WEIGHT}, and one of \
+                 the fields {}",
+                fields.iter().map(|field| &field.name).join(", ")
+            )));
+        };
+        weights[at] = weight;
+    }
+    Ok(weights)
 }
 
 fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
@@ -62,7 +161,10 @@ fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
     } else if !query.order.is_empty() {
         Some("can't sort its results: remove the order".to_owned())
     } else {
-        let unknown = filtered.find(|name| spec.covering.iter().all(|field| field.name != **name));
+        let unknown = filtered.find(|name| {
+            definition.partial().field(name).is_none()
+                && !spec.covering.iter().any(|field| field.is_called(name))
+        });
         unknown.map(|name| format!("has no covering field {name:?} to filter by: use a search to find words"))
     };
     problem.map_or(Ok(()), |problem| {

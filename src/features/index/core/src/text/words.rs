@@ -1,100 +1,242 @@
 //! Splits the texts of rows and of searches into words.
 //!
-//! Each word is surrounded by spaces. So terms, phrases and prefixes are all found as substrings:
-//!
 //! ```text
-//! row       Crème brûlée, 2 PCS.      " creme brulee 2 pcs "
-//! search    pcs "Creme bru*"          " pcs " and " creme bru"
+//! Java™ CAFÉS, 東京
+//! Java | CAFÉS | 東京        runs of letters, numbers and marks
+//! Java | CAFÉS | 東 | 京     Unicode's word boundaries
+//! java | cafés | 東 | 京     NFKC, and lower case
+//! java | cafe | 東 | 京      stems if requested, and then no accents
 //! ```
 //!
-//! These rules are part of the stored format: existing indexes must be rebuilt if they change.
+//! Splitting comes first, because normalisation turns symbols such as `™` into letters.
 
-use icu_normalizer::DecomposingNormalizerBorrowed;
+use std::borrow::Cow;
+use std::ops::Range;
+
+use frostem::{Algorithm, Stemmer};
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
+use icu_properties::props::{DefaultIgnorableCodePoint, GeneralCategory, GeneralCategoryGroup};
+use icu_properties::{CodePointMapData, CodePointSetData};
+use itertools::Itertools;
 use unicode_segmentation::UnicodeSegmentation;
 
-/// Returns the words of a text, or `None` if the normalised text has more than `max_bytes`.
-pub(super) fn spaced_words(text: &str, max_bytes: usize) -> Option<String> {
-    let mut spaced = String::from(" ");
-    for word in normalise(text, max_bytes)?.unicode_words() {
-        // A combining mark forms a word with the spaces before it.
-        spaced.push_str(word.trim_start());
-        spaced.push(' ');
-    }
-    Some(spaced)
+use kvorum_definitions::index::{IndexDefinition, Language};
+
+/// The limit for the text of a row, before and after normalisation.
+pub(crate) const MAX_TEXT_BYTES: usize = 256 * 1024;
+/// Longer words are not stemmed.
+const MAX_STEMMED_BYTES: usize = 128;
+const SOFT_HYPHEN: char = '\u{ad}';
+
+/// Raise this number when the rules for words or the encoding of segments change.
+const FORMAT: u32 = 1;
+/// The libraries that determine the contents of segments. A test compares their versions with `Cargo.lock`.
+const LIBRARIES: [(&str, &str); 4] = [
+    ("bitpacking", "0.9"),
+    ("icu_normalizer", "2.4"),
+    ("icu_properties", "2.4"),
+    ("unicode-segmentation", "1.13"),
+];
+const STEMMING_LIBRARY: (&str, &str) = ("frostem", "3.20261223");
+
+/// Returns the versions of the rules and libraries with which this node would build a `text` index.
+pub fn text_format(definition: &IndexDefinition) -> String {
+    let libraries = LIBRARIES.into_iter().chain(definition.spec().stemming.map(|_| STEMMING_LIBRARY));
+    let libraries = libraries.map(|(name, version)| format!("{name} {version}")).join(", ");
+    let (major, minor, _) = char::UNICODE_VERSION;
+    format!("format {FORMAT}, Unicode {major}.{minor}, {libraries}")
 }
 
-/// Removes case, accents and typographic variants. This can make a text eleven times as long.
-fn normalise(text: &str, max_bytes: usize) -> Option<String> {
-    if text.len() > max_bytes {
-        return None;
+/// Finds the normalised words of texts. The default has no stemming.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Analyser(Option<Stemmer>);
+
+impl Analyser {
+    pub(crate) fn of(definition: &IndexDefinition) -> Self {
+        Self(definition.spec().stemming.map(|language| Stemmer::new(algorithm(language))))
     }
-    let mut plain = String::with_capacity(text.len());
-    let normaliser = DecomposingNormalizerBorrowed::new_nfkd();
-    for letter in normaliser.normalize_iter(text.chars()).flat_map(char::to_lowercase) {
-        match letter {
-            // Combining accents, and the soft hyphen.
-            '\u{300}'..='\u{36f}' | '\u{ad}' => {}
-            'ß' => plain.push_str("ss"),
-            'ς' => plain.push('σ'),
-            // Unicode keeps these within words, as in "Ada's" and "example.org".
-            '\'' | '‘' | '’' | '.' | ',' | ':' | ';' | '_' => plain.push(' '),
-            _ if letter.is_control() || letter.is_whitespace() => plain.push(' '),
-            _ => plain.push(letter),
-        }
-        if plain.len() > max_bytes {
+
+    /// Returns the words of a row, with one line for each field, and a space after each word. A second space separates
+    /// the elements of a list, so that no phrase spans them. Returns `None` beyond [`MAX_TEXT_BYTES`].
+    pub(crate) fn row_words(self, fields: &[Vec<String>]) -> Option<String> {
+        let text_bytes: usize = fields.iter().flatten().map(String::len).sum();
+        if text_bytes > MAX_TEXT_BYTES {
             return None;
         }
+        let (mut words, mut word_bytes) = (String::with_capacity(text_bytes + 2 * fields.len()), 0);
+        for texts in fields {
+            for text in texts {
+                let mut needs_gap = words.ends_with(' ');
+                self.for_each_word(text, |_, word| {
+                    if std::mem::take(&mut needs_gap) {
+                        words.push(' ');
+                    }
+                    words.push_str(word);
+                    words.push(' ');
+                    word_bytes += word.len();
+                });
+            }
+            words.push('\n');
+        }
+        (word_bytes <= MAX_TEXT_BYTES).then_some(words)
     }
-    Some(plain)
-}
 
-/// Returns the substrings that the words of a row must contain to match a search. Every text is a valid search.
-pub(super) fn patterns(search: &str) -> Vec<String> {
-    let mut patterns = Vec::new();
-    let mut parts = search.split(['"', '“', '”', '„']).peekable();
-    while let Some(unquoted) = parts.next() {
-        patterns.extend(unquoted.split_whitespace().filter_map(|term| pattern(term, false)));
-        if let Some(phrase) = parts.next() {
-            patterns.extend(pattern(phrase, parts.peek().is_some_and(|rest| rest.starts_with('*'))));
+    /// Returns each word with its byte range in `text`. Words that come from one character, such as `½`, share a range.
+    pub(super) fn words(self, text: &str) -> Vec<(Range<usize>, String)> {
+        let mut words = Vec::new();
+        self.for_each_word(text, |range, word| words.push((range, word.to_owned())));
+        words
+    }
+
+    fn for_each_word(self, text: &str, mut found: impl FnMut(Range<usize>, &str)) {
+        let (mut end, mut lower) = (0, String::new());
+        while let Some(skipped) = text[end..].find(is_in_word) {
+            let start = end + skipped;
+            end = text[start..].find(|letter| !is_in_word(letter)).map_or(text.len(), |size| start + size);
+            let run = &text[start..end];
+            if run.is_ascii() {
+                run.clone_into(&mut lower);
+                lower.make_ascii_lowercase();
+                found(start..end, &self.stem(&lower));
+                continue;
+            }
+            for (at, piece) in run.split_word_bound_indices() {
+                let lower = lower_case(piece);
+                let words =
+                    lower.split(|letter| !is_in_word(letter)).map(|word| without_accents(&self.stem(word)));
+                for word in words.filter(|word| !word.is_empty()) {
+                    found(start + at..start + at + piece.len(), &word);
+                }
+            }
         }
     }
-    patterns.sort_unstable();
-    patterns.dedup();
-    patterns
+
+    fn stem(self, word: &str) -> Cow<'_, str> {
+        let stem = self.0.filter(|_| word.len() <= MAX_STEMMED_BYTES).map(|stemmer| stemmer.stem(word));
+        stem.filter(|stem| !stem.is_empty()).unwrap_or(Cow::Borrowed(word))
+    }
 }
 
-fn pattern(phrase: &str, star_follows: bool) -> Option<String> {
-    let mut words = spaced_words(phrase, usize::MAX).filter(|words| words != " ")?;
-    if star_follows || phrase.trim_end().ends_with('*') {
-        words.pop();
+fn is_in_word(letter: char) -> bool {
+    if letter.is_ascii() {
+        return letter.is_ascii_alphanumeric();
     }
-    Some(words)
+    let category = CodePointMapData::<GeneralCategory>::new().get(letter);
+    GeneralCategoryGroup::Letter.contains(category)
+        || GeneralCategoryGroup::Number.contains(category)
+        || matches!(category, GeneralCategory::NonspacingMark | GeneralCategory::SpacingMark)
+        || letter == SOFT_HYPHEN
+}
+
+/// Removes case, typographic variants and invisible characters.
+fn lower_case(word: &str) -> String {
+    let invisible = CodePointSetData::new::<DefaultIgnorableCodePoint>();
+    let visible = word.chars().filter(|letter| !invisible.contains(*letter));
+    ComposingNormalizerBorrowed::new_nfkc().normalize_iter(visible).flat_map(char::to_lowercase).collect()
+}
+
+fn without_accents(word: &str) -> String {
+    let mut plain = String::with_capacity(word.len());
+    for letter in DecomposingNormalizerBorrowed::new_nfkd().normalize_iter(word.chars()) {
+        match letter {
+            // Unicode's blocks of combining diacritical marks.
+            '\u{300}'..='\u{36f}'
+            | '\u{1ab0}'..='\u{1aff}'
+            | '\u{1dc0}'..='\u{1dff}'
+            | '\u{20d0}'..='\u{20ff}'
+            | '\u{fe20}'..='\u{fe2f}' => {}
+            'ß' => plain.push_str("ss"),
+            'ς' => plain.push('σ'),
+            _ => plain.push(letter),
+        }
+    }
+    plain
+}
+
+fn algorithm(language: Language) -> Algorithm {
+    match language {
+        Language::Arabic => Algorithm::Arabic,
+        Language::Czech => Algorithm::Czech,
+        Language::Danish => Algorithm::Danish,
+        Language::Dutch => Algorithm::Dutch,
+        Language::English => Algorithm::English,
+        Language::Finnish => Algorithm::Finnish,
+        Language::French => Algorithm::French,
+        Language::German => Algorithm::German,
+        Language::Greek => Algorithm::Greek,
+        Language::Hindi => Algorithm::Hindi,
+        Language::Hungarian => Algorithm::Hungarian,
+        Language::Indonesian => Algorithm::Indonesian,
+        Language::Italian => Algorithm::Italian,
+        Language::Norwegian => Algorithm::Norwegian,
+        Language::Polish => Algorithm::Polish,
+        Language::Portuguese => Algorithm::Portuguese,
+        Language::Romanian => Algorithm::Romanian,
+        Language::Russian => Algorithm::Russian,
+        Language::Spanish => Algorithm::Spanish,
+        Language::Swedish => Algorithm::Swedish,
+        Language::Turkish => Algorithm::Turkish,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn words_ignore_case_accents_and_punctuation() {
-        for (text, words) in [
-            ("Crème bru\u{302}lée, 2 PCS.", " creme brulee 2 pcs "),
-            ("Ada’s wi-fi: ada@example.org", " ada s wi fi ada example org "),
-            ("STRAẞE İzmir οδός ﬁne ＡＢ", " strasse izmir οδοσ fine ab "),
-            ("東京 a\0b\nc", " 東 京 a b c "),
-            ("\0\u{93e} ?!", " \u{93e} "),
-        ] {
-            assert_eq!(spaced_words(text, 100).as_deref(), Some(words));
-        }
-        assert_eq!(spaced_words("\u{fdfa}", 20), None, "the limit also applies after normalisation");
+    fn words(analyser: Analyser, text: &str) -> String {
+        analyser.words(text).into_iter().map(|(_, word)| word).join(" ")
     }
 
     #[test]
-    fn searches_consist_of_terms_prefixes_and_phrases() {
-        assert_eq!(
-            patterns(r#"A a b* "c d" e-f “g h”* "i j*"#),
-            [" a ", " b", " c d ", " e f ", " g h", " i j"]
-        );
-        assert!(patterns(r#"* "" ?"#).is_empty());
+    fn words_ignore_case_accents_and_punctuation() {
+        for (text, expected) in [
+            ("Crème bru\u{302}lée, 2 PCS.", "creme brulee 2 pcs"),
+            ("Ada’s wi-fi: ada@example.org", "ada s wi fi ada example org"),
+            ("STRAẞE İzmir οδός ﬁne ＡＢ", "strasse izmir οδοσ fine ab"),
+            ("東京 a\0b\nc", "東 京 a b c"),
+            ("Java™ run\u{ad}time\u{200e} note¹ ½ 1\u{fe0f}\u{20e3}", "java runtime note 1 1 2 1"),
+        ] {
+            assert_eq!(words(Analyser::default(), text), expected);
+        }
+    }
+
+    #[test]
+    fn no_symbol_or_invisible_character_hides_an_adjacent_word() {
+        use GeneralCategoryGroup as Group;
+        let categories = CodePointMapData::<GeneralCategory>::new();
+        let groups = [Group::Symbol, Group::Punctuation, Group::Separator, Group::Control, Group::Format];
+        let ranges = groups.into_iter().flat_map(|group| categories.iter_ranges_for_group(group));
+        let invisible = CodePointSetData::new::<DefaultIgnorableCodePoint>().iter_ranges();
+        for other in ranges.chain(invisible).flatten().filter_map(char::from_u32) {
+            assert_eq!(
+                words(Analyser::default(), &format!("{other}Java{other} é{other}")),
+                "java e",
+                "{other:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn stemmers_see_the_accents() {
+        for (language, one, other) in [
+            (Language::English, "Running lamps", "runs lamp"),
+            (Language::French, "mangèrent", "mange\u{301}es"),
+            (Language::German, "HÄUSER", "Haus"),
+            (Language::Russian, "красный", "красная"),
+        ] {
+            let analyser = Analyser(Some(Stemmer::new(algorithm(language))));
+            assert_eq!(words(analyser, one), words(analyser, other));
+        }
+    }
+
+    #[test]
+    fn the_stored_versions_are_those_of_the_libraries() {
+        let lock = std::fs::read_to_string("../../../../Cargo.lock").unwrap();
+        for (name, version) in LIBRARIES.into_iter().chain([STEMMING_LIBRARY]) {
+            assert!(
+                lock.contains(&format!("name = \"{name}\"\nversion = \"{version}.")),
+                "{name} was updated"
+            );
+        }
     }
 }

@@ -1,0 +1,66 @@
+//! Excerpts that show where a text matches a search: `…a <mark>red</mark> desk <mark>lamp</mark> with…`.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use super::plan::SearchPlan;
+use super::words::Analyser;
+
+/// Returns the first of the excerpts with the most distinct phrases, as HTML. `texts` are the values of one field.
+pub(super) fn excerpt(analyser: Analyser, search: &SearchPlan, texts: &[String]) -> Option<String> {
+    let excerpts = texts.iter().filter_map(|text| {
+        let (ranges, words): (Vec<_>, Vec<_>) = analyser.words(text).into_iter().unzip();
+        let marks = marks(search, &words);
+        let (phrases, window) = best_window(&marks, search.highlight_words)?;
+        Some((phrases, html(text, &ranges, &marks, window)))
+    });
+    excerpts.min_by_key(|(phrases, _)| Reverse(*phrases)).map(|(_, html)| html)
+}
+
+/// Returns, for each word, a bit set of the phrases that it belongs to.
+fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
+    let mut marks = vec![0; words.len()];
+    for (bit, phrase) in search.required.iter().enumerate() {
+        for (start, window) in words.windows(phrase.0.len()).enumerate() {
+            if phrase.0.iter().zip(window).all(|(wanted, word)| wanted.matches(word)) {
+                for mark in &mut marks[start..start + window.len()] {
+                    *mark |= 1 << bit;
+                }
+            }
+        }
+    }
+    marks
+}
+
+/// Returns the number of distinct phrases in the best window, and its words. The matches are in its middle.
+fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
+    let size = max_words.min(marks.len());
+    let from = |start: usize| &marks[start..marks.len().min(start + size)];
+    let phrases = |start: usize| from(start).iter().fold(0_u32, |all, mark| all | mark).count_ones();
+    let first = (0..marks.len()).filter(|at| marks[*at] != 0).min_by_key(|at| Reverse(phrases(*at)))?;
+    let spare = size - 1 - from(first).iter().rposition(|mark| *mark != 0)?;
+    let start = first.saturating_sub(spare / 2).min(marks.len() - size);
+    Some((phrases(first), start..start + size))
+}
+
+fn html(text: &str, ranges: &[Range<usize>], marks: &[u32], window: Range<usize>) -> String {
+    let (mut done, before) = if window.start == 0 { (0, "") } else { (ranges[window.start].start, "…") };
+    let (end, after) =
+        if window.end == ranges.len() { (text.len(), "") } else { (ranges[window.end - 1].end, "…") };
+    let mut html = before.to_owned();
+    for range in window.filter(|at| marks[*at] != 0).map(|at| ranges[at].clone()) {
+        // Several words can share a range.
+        let Some(between) = text.get(done..range.start) else { continue };
+        done = range.end;
+        html += &format!("{}<mark>{}</mark>", escape(between), &text[range]);
+    }
+    html + escape(&text[done..end]).as_str() + after
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
+        .replace('\'', "&#39;")
+}

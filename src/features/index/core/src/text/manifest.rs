@@ -1,0 +1,137 @@
+//! The manifest: the row that lists the segments of an index, and the policy for merging them.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::StoredRows;
+use super::encoding::{TextDecoder, TextEncoder};
+use super::words::text_format;
+use kvorum_definitions::index::IndexDefinition;
+use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix};
+use kvorum_types::{Error, Result};
+
+/// The uncompressed size up to which segments are merged. It lets a merge fit into the transaction of a batch.
+pub(super) const MAX_MERGED_BYTES: u64 = 8 * 1024 * 1024;
+/// Adjacent segments are merged when they are together this many times as large as the oldest of them.
+const MERGE_FACTOR: u64 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct TextManifest {
+    pub next_segment: u64,
+    pub next_document: u64,
+    /// The numbers of documents and of their words, without deleted documents.
+    pub documents: u64,
+    pub words: u64,
+    /// In the order of their documents' ids.
+    pub segments: Vec<TextSegment>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TextSegment {
+    /// Identifies the rows of the segment, and is never reused.
+    pub number: u64,
+    pub first_document: u64,
+    pub last_offset: u32,
+    pub term_pages: u32,
+    pub document_pages: u32,
+    /// The uncompressed size of all documents, and of those that are not deleted.
+    pub total_bytes: u64,
+    pub live_bytes: u64,
+}
+
+/// Returns the key of the manifest of a `text` index. The row is written together with the first document.
+pub fn manifest_key(definition: &IndexDefinition) -> Bytes {
+    index_prefix(definition.id(), definition.version(), INDEX_GROUP).freeze()
+}
+
+/// Describes the difference if a stored manifest has another [`text_format`] than this node. Fails with `Corrupt`.
+pub fn text_format_mismatch(definition: &IndexDefinition, manifest: &[u8]) -> Result<Option<String>> {
+    let (stored, own) = (String::from_utf8_lossy(TextDecoder(manifest).bytes()?), text_format(definition));
+    Ok((stored != own)
+        .then(|| format!("index {} was built with {stored}, but this program has {own}", definition.name())))
+}
+
+impl TextManifest {
+    /// Fails with `Unavailable` if the index has another format, since this node could then find other words in a text.
+    pub(super) fn read(definition: &IndexDefinition, stored: &StoredRows) -> Result<Self> {
+        let Some(value) = stored.get(&manifest_key(definition)) else { return Ok(Self::default()) };
+        if let Some(mismatch) = text_format_mismatch(definition, value)? {
+            return Err(Error::unavailable(format!(
+                "{mismatch}; after an upgrade, the index is rebuilt automatically: see `kvorum index status`"
+            )));
+        }
+        let mut input = TextDecoder(value);
+        input.bytes()?;
+        Ok(Self {
+            next_segment: input.number()?,
+            next_document: input.number()?,
+            documents: input.number()?,
+            words: input.number()?,
+            segments: input.all(|input| {
+                Ok(TextSegment {
+                    number: input.number()?,
+                    first_document: input.number()?,
+                    last_offset: input.number()?,
+                    term_pages: input.number()?,
+                    document_pages: input.number()?,
+                    total_bytes: input.number()?,
+                    live_bytes: input.number()?,
+                })
+            })?,
+        })
+    }
+
+    pub(super) fn encode(&self, definition: &IndexDefinition) -> Bytes {
+        let mut output = TextEncoder::default();
+        output.bytes(text_format(definition).as_bytes());
+        for number in [self.next_segment, self.next_document, self.documents, self.words] {
+            output.number(number);
+        }
+        for segment in &self.segments {
+            output.number(segment.number);
+            output.number(segment.first_document);
+            output.number(segment.last_offset);
+            output.number(segment.term_pages);
+            output.number(segment.document_pages);
+            output.number(segment.total_bytes);
+            output.number(segment.live_bytes);
+        }
+        output.0.into()
+    }
+
+    /// Returns the runs of segments to replace with one segment each. Their live documents have at most `max_bytes`.
+    pub(super) fn merges(&self, max_bytes: u64) -> Vec<Range<usize>> {
+        let (mut runs, mut start, mut left_bytes) = (Vec::new(), 0, max_bytes);
+        while start < self.segments.len() {
+            let run = start..start + mergeable(&self.segments[start..], max_bytes);
+            let cost_bytes = self.segments[run.clone()].iter().map(merge_cost_bytes).sum();
+            let Some(left) = left_bytes.checked_sub(cost_bytes) else { break };
+            (left_bytes, start) = (left, run.end.max(start + 1));
+            runs.extend((!run.is_empty()).then_some(run));
+        }
+        runs
+    }
+}
+
+/// Deleted documents are not written again, but their rows must be read and removed.
+fn merge_cost_bytes(segment: &TextSegment) -> u64 {
+    segment.live_bytes.max((segment.total_bytes / 2).min(MAX_MERGED_BYTES))
+}
+
+/// Returns how many of the first segments to merge. A single one is rewritten if more than half of it is deleted.
+fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
+    let (first, mut cost_bytes, mut count) = (&segments[0], 0, 0);
+    for segment in segments {
+        let last_offset = segment.document_id(segment.last_offset).wrapping_sub(first.first_document);
+        if merge_cost_bytes(segment) > max_bytes - cost_bytes || last_offset > u64::from(u32::MAX) {
+            break;
+        }
+        (cost_bytes, count) = (cost_bytes + merge_cost_bytes(segment), count + 1);
+    }
+    if cost_bytes / MERGE_FACTOR >= merge_cost_bytes(first) {
+        count
+    } else {
+        count.min(usize::from(first.live_bytes < first.total_bytes / 2))
+    }
+}

@@ -1,0 +1,66 @@
+//! Makes a stored `text` index comparable with one that is computed from the user rows.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use itertools::Itertools;
+
+use super::StoredRows;
+use super::encoding::malformed;
+use super::manifest::{TextManifest, manifest_key};
+use super::segment::{self, SegmentView};
+use super::update::TextDocument;
+use kvorum_definitions::index::{IndexDefinition, IndexKind};
+use kvorum_types::Result;
+use kvorum_types::codec::keyspace::INDEX;
+
+/// Converts the dump of an index to the rows that [`from_scan`](crate::from_scan) computes. All keys lack their
+/// keyspace byte. Only a `text` index changes: its segments depend on its history, so they are decoded into entries.
+///
+/// # Errors
+///
+/// `Corrupt` if the segments, the entries and the manifest contradict each other. `Unavailable` for another
+/// [`text_format`](crate::text_format).
+pub fn normalise_dump(
+    definition: &IndexDefinition,
+    dump: &BTreeMap<Bytes, Bytes>,
+) -> Result<BTreeMap<Bytes, Bytes>> {
+    if definition.spec().kind != IndexKind::Text {
+        return Ok(dump.clone());
+    }
+    let mut rows: StoredRows =
+        dump.iter().map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone())).collect();
+    let (manifest, mut documents, mut words) = (TextManifest::read(definition, &rows)?, 0, 0);
+    rows.remove(&manifest_key(definition));
+    for segment in manifest.segments {
+        for (id, document) in live_documents(&SegmentView { definition, segment, stored: &rows })? {
+            let (key, value) = document.normalised_entry(definition);
+            if rows.insert(key, value) != Some(document.entry_value(id)) {
+                return Err(malformed());
+            }
+            documents += 1;
+            words += u64::from(document.word_count);
+        }
+        for key in segment.keys(definition) {
+            rows.remove(&key);
+        }
+    }
+    if (manifest.documents, manifest.words) != (documents, words) {
+        return Err(malformed());
+    }
+    Ok(rows.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
+}
+
+/// Also builds the segment again, to check its directory and its lengths.
+fn live_documents(view: &SegmentView<'_>) -> Result<Vec<(u64, TextDocument)>> {
+    let all = view.restore(&[])?;
+    if !all.is_sorted_by(|a, b| a.0 < b.0) {
+        return Err(malformed());
+    }
+    let all = all.iter().map(|(id, document)| (*id, document)).collect_vec();
+    let (_, rows) = segment::build(view.definition, view.segment.number, &all).ok_or_else(malformed)?;
+    if rows.iter().any(|(key, value)| view.stored.get(key) != Some(value)) {
+        return Err(malformed());
+    }
+    view.restore(&view.deletions()?)
+}

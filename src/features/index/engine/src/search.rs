@@ -1,0 +1,100 @@
+//! Runs full-text searches.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+
+use crate::query::PageResults;
+use crate::store::IndexStore;
+use kvorum_index_core::{SearchHit, SearchReader};
+use kvorum_protocol::v1;
+use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
+
+/// A search that processes more than this size is large. It waits for a permit, and computes outside the async runtime.
+const SMALL_SEARCH_BYTES: usize = 1024 * 1024;
+
+/// Reads one page of a search.
+pub struct SearchDriver<'a> {
+    pub store: &'a IndexStore,
+    pub reader: SearchReader<'a>,
+    pub read_ts: Timestamp,
+    pub watermark: Timestamp,
+    pub deadline: Instant,
+}
+
+impl<'a> SearchDriver<'a> {
+    /// Returns a page with only its items, its token and the number of hits.
+    pub async fn page(mut self) -> Result<v1::IndexPage> {
+        let (mut hits, mut permit) = (Vec::new(), None);
+        while hits.is_empty() && !self.reader.is_done() {
+            hits = self.step(&mut permit).await?;
+        }
+        let (mut results, mut last) = (PageResults::new(), None);
+        while !hits.is_empty() {
+            last = self.add_first(&mut hits, &mut results).await?;
+            if results.is_enough() {
+                break;
+            }
+            if hits.is_empty() && !self.reader.is_done() {
+                hits = self.step(&mut permit).await?;
+            }
+        }
+        let token = last.and_then(|hit| self.reader.page_token(&hit, self.read_ts, self.watermark));
+        Ok(v1::IndexPage { total_hits: Some(self.reader.total_hits()), ..results.into_page(token) })
+    }
+
+    async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
+        let (store, keys, mut stored) = (self.store, self.reader.keys(), BTreeMap::new());
+        let (mut unread, mut size_bytes) = (&keys[..], self.reader.processed_bytes());
+        while !unread.is_empty() {
+            let (_, records) =
+                store.read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline).await?;
+            let count = records.len();
+            size_bytes += records.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+            stored.extend(
+                unread.iter().zip(records).filter_map(|(key, record)| Some((key.clone(), record?.value))),
+            );
+            unread = unread.get(count..).unwrap_or_default();
+            if size_bytes > SMALL_SEARCH_BYTES && permit.is_none() {
+                let Ok(Ok(acquired)) = timeout_at(self.deadline, store.large_searches.acquire()).await else {
+                    return Err(Error::unavailable("the node is busy with other large searches; try again"));
+                };
+                *permit = Some(acquired);
+            }
+        }
+        if permit.is_some() {
+            store.parsing.run(|| self.reader.push(&stored)).await
+        } else {
+            self.reader.push(&stored)
+        }
+    }
+
+    /// Moves at least one of the first hits to the results, and returns the last one that it has moved.
+    async fn add_first(
+        &self,
+        hits: &mut Vec<SearchHit>,
+        results: &mut PageResults,
+    ) -> Result<Option<SearchHit>> {
+        let (mut rows, mut last) = (vec![None; hits.len()], None);
+        if self.reader.needs_highlights() {
+            let keys: Vec<Bytes> = hits.iter().map(|hit| hit.entry.key.clone()).collect();
+            let client = self.store.client().await?;
+            rows = client.connection().get_first_at(&keys, self.watermark, limits::MAX_PAGE_BYTES).await?;
+        }
+        for row in rows {
+            let mut hit = hits.remove(0);
+            if let Some(row) = row {
+                self.store.parse(row.value.len(), || self.reader.highlight(&mut hit, &row.value)).await?;
+                tokio::task::yield_now().await;
+            }
+            results.push(Some(hit.entry.key.clone()), &hit.to_json());
+            last = Some(hit);
+            if results.is_full() {
+                break;
+            }
+        }
+        Ok(last)
+    }
+}
