@@ -36,9 +36,9 @@
 /// The ids, keys, values and limits that appear in the client's interface.
 pub mod types {
     pub use kvorum_types::{
-        BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason, Expect, Expiry,
-        KeyRange, LeaseId, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole,
-        ShardId, Timestamp, key_after, limits, prefix_end, value,
+        BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason, DuplicateValue,
+        Expect, Expiry, KeyRange, LeaseId, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion,
+        ReplicaRole, ShardId, Timestamp, key_after, limits, prefix_end, value,
     };
 }
 

@@ -119,6 +119,16 @@ pub struct Conflict {
     pub is_final: bool,
 }
 
+/// The value that a unique index has rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DuplicateValue {
+    /// The name of the index.
+    pub index: String,
+    /// The value as the index compares it, or an array of values for an index with several fields. `None` if it has more
+    /// than 2 KiB as JSON, or if the index can't be built because of the existing rows.
+    pub value: Option<crate::json::JsonValue>,
+}
+
 /// An error. The message says what is wrong, whether anything was done, and what to do next. If a limit is
 /// exceeded, the message contains the limit and the actual value.
 ///
@@ -136,6 +146,8 @@ pub struct Error {
     /// Why a commit had no effect. Set for [`ErrorKind::Conflict`], and for [`ErrorKind::Invalid`] if an
     /// addition failed, a value is a duplicate, or the commit exceeded a budget.
     pub conflict: Option<Box<Conflict>>,
+    /// The index and the value, if the error [is a duplicate](Self::is_duplicate).
+    pub duplicate: Option<Box<DuplicateValue>>,
     /// Whether the node is overloaded. Set only for [`ErrorKind::Unavailable`]. Retry at another node, and
     /// send fewer requests to this one.
     pub overloaded: bool,
@@ -159,6 +171,7 @@ impl fmt::Debug for Error {
             .field("message", &self.message)
             .field("moved", &self.moved)
             .field("conflict", &self.conflict)
+            .field("duplicate", &self.duplicate)
             .field("overloaded", &self.overloaded)
             .field("disk_full", &self.disk_full)
             .field("retry_after_ms", &self.retry_after_ms)
@@ -187,6 +200,7 @@ impl Error {
             message: shortened(message.into()),
             moved: None,
             conflict: None,
+            duplicate: None,
             overloaded: false,
             disk_full: false,
             retry_after_ms: 0,
@@ -244,6 +258,20 @@ impl Error {
     /// Creates an [`ErrorKind::Moved`] error with routing information.
     pub fn moved(message: impl Into<String>, moved: Moved) -> Self {
         Self { moved: Some(Box::new(moved)), ..Self::new(ErrorKind::Moved, message) }
+    }
+
+    /// Creates the error of a unique index. `other_key` is the user key that has the value.
+    pub fn duplicate(
+        message: impl Into<String>,
+        mut duplicate: DuplicateValue,
+        other_key: Option<Bytes>,
+    ) -> Self {
+        /// Larger values would not fit into the headers of a reply.
+        const MAX_VALUE_BYTES: usize = 2 * 1024;
+        duplicate.value.take_if(|value| value.to_string().len() > MAX_VALUE_BYTES);
+        let conflict =
+            Conflict { reason: ConflictReason::Duplicate, key: other_key, ts: None, is_final: true };
+        Self { duplicate: Some(Box::new(duplicate)), ..Self::conflict(message, conflict) }
     }
 
     /// Returns whether a unique index has rejected the write. [`Conflict::key`] is then the other key with the same

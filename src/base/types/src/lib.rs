@@ -39,7 +39,7 @@ pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{BatchResult, BatchStep, Operation, Outcome};
 pub use constraint::{ConstraintStage, WriteConstraint};
 pub use descriptor::{NodeRecord, ShardDescriptor};
-pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, Result};
+pub use error::{Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, LeaderHint, Moved, Result};
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};

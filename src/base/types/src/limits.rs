@@ -114,6 +114,10 @@ pub const MAX_INDEX_PATH_BYTES: usize = 256;
 pub const MAX_INDEX_KEY_BYTES: usize = MAX_KEY_BYTES;
 /// The maximum size of a row's covering fields in bytes. Rows with larger covering fields cannot be indexed.
 pub const MAX_INDEX_COVERING_BYTES: usize = 64 * 1024;
+/// The maximum size of the value in a lookup in a unique index, as JSON.
+pub const MAX_LOOKUP_VALUE_BYTES: usize = 64 * 1024;
+/// The maximum size of the uncommitted rows in one request for a lookup, unless it has only one row.
+pub const MAX_LOOKUP_ROWS_BYTES: usize = 256 * 1024;
 /// The maximum number of elements in a list field of a row. Rows with longer lists cannot be indexed.
 pub const MAX_INDEX_LIST_ELEMENTS: usize = 1_000;
 /// The maximum length of a query's filter with its parameters, in bytes of text.

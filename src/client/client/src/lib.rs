@@ -43,7 +43,7 @@
 //! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers).
 //! - Maintain a read model: [`projection`](Client::projection).
 //! - Copy keys to another system: [`sink`](Client::sink).
-//! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query).
+//! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query), [`lookup`](Client::lookup).
 //! - Run sagas: [`sagas`](Client::sagas).
 //! - Let keys expire: [`leases`](Client::leases).
 //! - Inspect nodes and shards: [`cluster`](Client::cluster).
@@ -52,7 +52,7 @@
 //!
 //! Reads, writes and transactions are strictly serializable: a read sees every write that was acknowledged
 //! before the read began. Only reads at a timestamp of your choice, reads with a staleness bound and index
-//! queries may return older data.
+//! queries may return older data. By default, queries include the client's own writes: see [`Freshness`].
 //!
 //! # Errors and retries
 //!
@@ -108,8 +108,8 @@ pub use kvorum_changelog::{Cursor, CursorState};
 pub use kvorum_load_balancer::{HedgeAfter, ReadPolicy};
 pub use kvorum_types::json::{JsonNumber, JsonObject, JsonValue};
 pub use kvorum_types::{
-    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, Expiry, ReadAt, ReadInfo,
-    ReadLevel, Record, ReplacedVersion, ReplicaRole, Timestamp,
+    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, DuplicateValue, Expect, Expiry,
+    ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
 pub use lease::{Lease, Leases};
 pub use listing::Listing;
@@ -127,7 +127,7 @@ pub use workflows::WorkflowAction;
 // Types from other crates that appear in the signatures of this crate.
 pub use bytes::Bytes;
 pub use kvorum_definitions::index::{
-    Aggregate, IndexKind, Language, MissingFieldPolicy, RowErrorPolicy, SortOrder,
+    Aggregate, Freshness, IndexKind, Language, MissingFieldPolicy, RowErrorPolicy, SortOrder,
 };
 pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStatus};
 pub use kvorum_protocol::trace::{TracePropagator, set_trace_propagator};

@@ -249,6 +249,9 @@ pub struct IndexReached {
     /// A read of the index at `read_ts` includes all writes up to this timestamp.
     #[prost(uint64, tag = "2")]
     pub watermark: u64,
+    /// All later queries without `read_ts` and `max_staleness_ms` have at least this watermark.
+    #[prost(uint64, tag = "3")]
+    pub stored_watermark: u64,
 }
 /// Requests the stored rows of an index, to verify them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1659,6 +1662,10 @@ pub struct CommitRequest {
     /// the locking reads of others is rolled back. Otherwise, it overtakes them.
     #[prost(bool, tag = "11")]
     pub can_lock: bool,
+    /// The `value` of each `UniqueLookupResult` without a row. The commit fails if a key has taken one of these values since
+    /// `start_ts`. They count as read keys for the limits.
+    #[prost(message, repeated, tag = "14")]
+    pub absent_values: ::prost::alloc::vec::Vec<UniqueValueRef>,
 }
 /// Locks a key for a transaction, and reads it. Only available in a `Session` with the leader of the key's shard.
 /// Locks only prevent conflicts, and can be lost. So the commit must still list the key in `read_keys` or
@@ -2243,7 +2250,7 @@ pub struct IndexCatalogueReply {
 }
 /// Reads or controls one version of an index. Only available in a `Session`, from a replica of the shard that
 /// stores the index. All requests except `query` and `dump` must be sent to the leader.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IndexVersionRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
@@ -2252,12 +2259,12 @@ pub struct IndexVersionRequest {
     pub id: u64,
     #[prost(uint32, tag = "3")]
     pub version: u32,
-    #[prost(oneof = "index_version_request::What", tags = "4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "index_version_request::What", tags = "4, 5, 6, 7, 8, 9, 10, 11")]
     pub what: ::core::option::Option<index_version_request::What>,
 }
 /// Nested message and enum types in `IndexVersionRequest`.
 pub mod index_version_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum What {
         #[prost(message, tag = "4")]
         Query(super::IndexQuery),
@@ -2279,11 +2286,13 @@ pub mod index_version_request {
         /// Returns the stored entries and groups.
         #[prost(message, tag = "10")]
         Dump(super::DumpIndex),
+        #[prost(message, tag = "11")]
+        Lookup(super::UniqueLookup),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IndexVersionReply {
-    #[prost(oneof = "index_version_reply::What", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "index_version_reply::What", tags = "1, 2, 3, 4, 5, 6")]
     pub what: ::core::option::Option<index_version_reply::What>,
 }
 /// Nested message and enum types in `IndexVersionReply`.
@@ -2300,7 +2309,52 @@ pub mod index_version_reply {
         DeadLetters(super::DeadLetters),
         #[prost(message, tag = "5")]
         Dump(super::IndexDump),
+        #[prost(message, tag = "6")]
+        Lookup(super::UniqueLookupResult),
     }
+}
+/// Finds the row that has a value in a unique index. Unlike a query, a lookup never lags behind the writes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UniqueLookup {
+    /// A string, number or boolean as JSON, of at most 64 KiB. For an index with several fields, an array with one for each.
+    #[prost(string, tag = "1")]
+    pub value_json: ::prost::alloc::string::String,
+    /// Read at this timestamp, such as the `start_ts` of a transaction. 0 means now.
+    #[prost(uint64, tag = "2")]
+    pub at_ts: u64,
+    /// Rows that the caller's transaction is going to write: one row, or up to 256 KiB of keys and values.
+    #[prost(message, repeated, tag = "3")]
+    pub uncommitted: ::prost::alloc::vec::Vec<StoredRow>,
+}
+/// To make a lookup part of a transaction, add `key` to its `read_keys` unless it is empty. If there is no `record`, also
+/// add `value` to its `absent_values`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UniqueLookupResult {
+    /// The key that has the value. Without `record`: empty, or a key that had the value earlier.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Unset if no stored row has the value.
+    #[prost(message, optional, tag = "2")]
+    pub record: ::core::option::Option<Record>,
+    /// The timestamp of the read.
+    #[prost(uint64, tag = "3")]
+    pub at_ts: u64,
+    #[prost(message, optional, tag = "4")]
+    pub value: ::core::option::Option<UniqueValueRef>,
+    /// For each row in `uncommitted`: the concatenated hashes of its values, to compare with the hash in `value`.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub uncommitted_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Identifies a value in one version of a unique index.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UniqueValueRef {
+    #[prost(uint64, tag = "1")]
+    pub index_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub version: u32,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: ::prost::bytes::Bytes,
 }
 /// Manages saga definitions. Only available in a `Session`, and only from the leader of the system shard.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2518,6 +2572,12 @@ pub struct Conflict {
     /// commit.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
+    /// With `REASON_DUPLICATE`: the name of the index.
+    #[prost(string, tag = "5")]
+    pub index: ::prost::alloc::string::String,
+    /// With `REASON_DUPLICATE`: the value, as in `UniqueLookup`. Empty if it has more than 2 KiB.
+    #[prost(string, tag = "6")]
+    pub value_json: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Conflict`.
 pub mod conflict {
@@ -4239,10 +4299,23 @@ pub struct QueryRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub query: ::core::option::Option<IndexQuery>,
-    /// Wait until the index includes all writes up to this timestamp. 0 does not wait. Must be 0 if the query
-    /// has a page token or a `read_ts`, because these already determine the timestamp.
+    /// Wait until the index includes all writes up to this timestamp, instead of all acknowledged writes. Must be 0 if the
+    /// query has a page token or a `read_ts`, because these already determine the timestamp.
     #[prost(uint64, tag = "4")]
     pub at_least_ts: u64,
+    /// Don't wait for acknowledged writes. The query's `max_staleness_ms` implies this.
+    #[prost(bool, tag = "5")]
+    pub allow_stale: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LookupRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The name of an index of the kind `unique`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub lookup: ::core::option::Option<UniqueLookup>,
 }
 /// Generated client implementations.
 pub mod index_client {
@@ -4576,6 +4649,28 @@ pub mod index_client {
             let path = http::uri::PathAndQuery::from_static("/kvorum.v1.Index/Query");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kvorum.v1.Index", "Query"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Finds the row that has a value in a unique index.
+        pub async fn lookup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LookupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UniqueLookupResult>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kvorum.v1.Index/Lookup");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kvorum.v1.Index", "Lookup"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -51,10 +51,12 @@ pub fn is_wait(request: &Request) -> bool {
 
 pub fn effect(request: &Request) -> RequestEffect {
     use RequestEffect::{MayChange, Reads, ReadsPage};
-    use index_version_request::What::{DeadLettersFrom, Dump, Query};
+    use index_version_request::What::{DeadLettersFrom, Dump, Lookup, Query};
     use saga_request::What::{Get, History, List, Schedules, Wait};
     match request {
-        Request::IndexVersion(it) if matches!(it.what, Some(Query(_) | Dump(_) | DeadLettersFrom(_))) => {
+        Request::IndexVersion(it)
+            if matches!(it.what, Some(Query(_) | Lookup(_) | Dump(_) | DeadLettersFrom(_))) =>
+        {
             ReadsPage
         }
         Request::IndexCatalogue(it) => match it.what {
@@ -85,5 +87,8 @@ pub fn effect(request: &Request) -> RequestEffect {
 
 /// Whether a commit has operations for features, in addition to its reads and writes.
 pub fn has_operations(commit: &crate::v1::CommitRequest) -> bool {
-    !commit.saga_starts.is_empty() || commit.saga_step.is_some() || !commit.workflow_operations.is_empty()
+    !commit.saga_starts.is_empty()
+        || commit.saga_step.is_some()
+        || !commit.workflow_operations.is_empty()
+        || !commit.absent_values.is_empty()
 }

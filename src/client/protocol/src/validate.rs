@@ -334,7 +334,7 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         )));
     }
     txn_counts(
-        commit.read_keys.len(),
+        commit.read_keys.len() + commit.absent_values.len(),
         commit.read_ranges.len() + commit.delete_ranges.len(),
         commit.writes.len() + sagas,
     )?;

@@ -50,8 +50,8 @@ pub struct ConnectionState {
     pub observed: ObservedTimestamp,
     pub replicas: ReplicaSelector,
     pub contended: calls::locks::ContendedKeys,
-    /// The id and the active version of each index, by name.
-    pub indexes: Mutex<HashMap<String, (u64, u32)>>,
+    /// The active version of each index, by name.
+    pub indexes: Mutex<HashMap<String, calls::query::ActiveIndex>>,
     /// The client's zone, or an empty string if the client has no zone.
     pub zone: String,
     /// The node to which reads are sent first, if it has a replica of the shard. With [`ReadPolicy::Leader`],

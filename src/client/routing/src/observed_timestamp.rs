@@ -20,6 +20,8 @@ const STALE_AFTER: Duration = Duration::from_secs(1);
 
 pub struct ObservedTimestamp {
     newest: AtomicU64,
+    /// The highest commit timestamp of the client's acknowledged writes.
+    last_write: AtomicU64,
     /// The time when the client last received a new timestamp: the number of milliseconds since `started`,
     /// plus 1. 0 if the client has not received any timestamp.
     fresh_ms: AtomicU64,
@@ -34,6 +36,7 @@ impl Default for ObservedTimestamp {
     fn default() -> Self {
         Self {
             newest: AtomicU64::new(0),
+            last_write: AtomicU64::new(0),
             fresh_ms: AtomicU64::new(0),
             started: Instant::now(),
             created: AtomicU32::new(0),
@@ -65,15 +68,16 @@ impl ObservedTimestamp {
     /// this request, and false if the timestamp was part of the request.
     pub fn observe_reply(&self, reply: &Reply, fresh: bool) {
         let ts = match reply {
-            Reply::Put(put) => put.commit_ts,
-            Reply::Delete(delete) => delete.commit_ts,
-            Reply::CompareAndSwap(swap) => swap.commit_ts,
-            Reply::Add(add) => add.commit_ts,
-            Reply::Batch(batch) => batch.commit_ts,
-            Reply::Commit(commit) => commit.commit_ts,
+            Reply::Put(put) => self.record_write(put.commit_ts),
+            Reply::Delete(delete) => self.record_write(delete.commit_ts),
+            Reply::CompareAndSwap(swap) => self.record_write(swap.commit_ts),
+            Reply::Add(add) => self.record_write(add.commit_ts),
+            Reply::Batch(batch) => self.record_write(batch.commit_ts),
+            Reply::Commit(commit) => self.record_write(commit.commit_ts),
             Reply::GetMany(many) => many.at_ts,
             Reply::Lock(lock) => return self.observe_fresh(lock.at_ts),
             Reply::ScanPage(page) => page.at_ts,
+            Reply::Lease(lease) if fresh => self.record_write(lease.ts),
             Reply::Lease(lease) => lease.ts,
             Reply::Timestamp(timestamp) => timestamp.ts,
             Reply::Get(get) => return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts)),
@@ -103,6 +107,16 @@ impl ObservedTimestamp {
             }
         };
         if fresh { self.observe_fresh(ts) } else { self.observe(ts) }
+    }
+
+    fn record_write(&self, commit_ts: u64) -> u64 {
+        self.last_write.fetch_max(commit_ts, Ordering::Relaxed);
+        commit_ts
+    }
+
+    /// Returns the highest commit timestamp of the client's acknowledged writes, or 0 if there are none.
+    pub fn last_write(&self) -> Timestamp {
+        Timestamp(self.last_write.load(Ordering::Relaxed))
     }
 
     /// Returns whether a new timestamp is needed before the next write.

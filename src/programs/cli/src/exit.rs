@@ -61,8 +61,13 @@ pub fn to_json(error: &Error) -> Value {
             .and(conflict.key.as_ref().map(|key| crate::objects::key(key, false)).unwrap_or_default())
             .with_some("ts", conflict.ts.map(|ts| ts.0))
     });
+    let duplicate = error.duplicate.as_ref().map(|duplicate| {
+        json!({ "index": duplicate.index })
+            .with_some("value_json", duplicate.value.as_ref().map(ToString::to_string))
+    });
     json!({ "kind": error.kind.name(), "message": error.message })
         .with_some("conflict", conflict)
+        .with_some("duplicate", duplicate)
         .with_some("oldest_ts", error.oldest.map(|ts| ts.0))
 }
 

@@ -124,6 +124,8 @@ enum Command {
     Index(index::Command),
     /// Query a secondary index.
     Query(index::query::Args),
+    /// Find the row that has a value in a unique index.
+    Lookup(index::lookup::Args),
     /// Define, start, inspect and control sagas.
     #[command(subcommand)]
     Saga(saga::Command),
@@ -237,6 +239,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Watch(args) => watch::run(context, args).await,
         Command::Consumer(command) => watch::consumer::run(context, command).await,
         Command::Index(command) => index::run(context, command).await,
+        Command::Lookup(args) => index::lookup::run(context, args).await,
         Command::Query(args) => index::query::run(context, args).await,
         Command::Saga(command) => saga::run(context, command).await,
         Command::Txn(args) => txn::run(context, args).await,

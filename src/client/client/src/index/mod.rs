@@ -1,6 +1,7 @@
 //! Query indexes: create, rebuild, inspect and query them.
 
 mod filter;
+pub(crate) mod lookup;
 mod query;
 mod spec;
 mod status;

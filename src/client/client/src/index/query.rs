@@ -10,7 +10,7 @@ use super::status::DeadLetter;
 use crate::Client;
 use crate::decode::{each, if_set};
 use crate::listing::Listing;
-use kvorum_definitions::index::{Aggregate, SortOrder};
+use kvorum_definitions::index::{Aggregate, Freshness, SortOrder};
 use kvorum_protocol::v1;
 use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Error, Result, Timestamp, value};
@@ -22,6 +22,7 @@ pub struct IndexQuery {
     client: Client,
     name: String,
     request: v1::IndexQuery,
+    freshness: Freshness,
     at_least: Timestamp,
     /// Whether the arguments of the builder were valid.
     validity: Result<()>,
@@ -122,13 +123,13 @@ impl QueryItem {
 
 impl Client {
     /// Creates a query of an index. Execute it with [`IndexQuery::page`] or [`IndexQuery::stream`].
+    /// By default, it includes the client's own writes.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
-    /// let written = client.put("user/7", r#"{"team": "blue", "name": "Ada"}"#).await?;
-    /// // Wait until the index includes this write.
+    /// client.put("user/7", r#"{"team": "blue", "name": "Ada"}"#).await?;
     /// let blue = client.query("by_team").filter(kvorum::client::field("team").eq("blue"));
-    /// let page = blue.at_least(written.commit_ts).page().await?;
+    /// let page = blue.page().await?;
     /// for item in &page.items {
     ///     println!("{:?} {:?}", item.key, item.field("name"));
     /// }
@@ -140,6 +141,7 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             request: v1::IndexQuery::default(),
+            freshness: Freshness::OwnWrites,
             at_least: Timestamp::ZERO,
             validity: Ok(()),
         }
@@ -227,8 +229,15 @@ impl IndexQuery {
         self
     }
 
-    /// Makes the query wait until the index includes all writes up to this timestamp, or until the client's
-    /// deadline. Use the timestamp of a commit to read your own write.
+    /// Sets the writes for which the query waits. Defaults to [`Freshness::OwnWrites`]. A query doesn't wait for an index
+    /// that has [halted](QueryPage::halted).
+    pub fn freshness(mut self, freshness: Freshness) -> Self {
+        self.freshness = freshness;
+        self
+    }
+
+    /// Makes the query also wait until the index includes all writes up to this timestamp, such as the commit timestamp
+    /// of another client's write.
     pub fn at_least(mut self, ts: Timestamp) -> Self {
         self.at_least = ts;
         self
@@ -247,7 +256,7 @@ impl IndexQuery {
     }
 
     /// Allows the index to be read as it was up to `staleness` ago. Any replica can then serve the query without
-    /// contacting the leader.
+    /// contacting the leader. Implies [`Freshness::Stale`].
     pub fn max_staleness(mut self, staleness: Duration) -> Self {
         self.request.max_staleness_ms = Some(u32::try_from(staleness.as_millis()).unwrap_or(u32::MAX));
         self
@@ -258,13 +267,16 @@ impl IndexQuery {
     /// # Errors
     ///
     /// - `Invalid` if the index doesn't exist or can't serve the query.
-    /// - `Unavailable` if the index is still being built, or doesn't reach [`at_least`](Self::at_least)
+    /// - `Unavailable` if the index is still being built, or doesn't include the [awaited writes](Self::freshness)
     ///   before the client's deadline.
     /// - `TooOld` if the data at the timestamp of a page token has been garbage-collected.
     pub async fn page(&self) -> Result<QueryPage> {
         self.validity.clone()?;
-        let page =
-            self.client.connection.query_index(&self.name, self.request.clone(), self.at_least).await?;
+        let page = self
+            .client
+            .connection
+            .query_index(&self.name, self.request.clone(), self.freshness, self.at_least)
+            .await?;
         Ok(QueryPage {
             items: each(page.items, item)?,
             total_hits: page.total_hits,

@@ -39,6 +39,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         Ok(self.get_record(key).await?.map(|record| record.value))
     }
 
+    /// Returns the key and the value of the row that has `value` in a unique index on this table, like [`Txn::lookup`].
+    pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<(K, V)>> {
+        let Some(row) = self.txn.lookup(index, value).await? else { return Ok(None) };
+        Ok(Some((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+    }
+
     /// Reads a value with its version, like [`Txn::get`].
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);

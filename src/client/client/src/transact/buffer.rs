@@ -129,6 +129,8 @@ pub(super) struct TxnBuffer {
     reads: BTreeSet<Bytes>,
     /// For each scan, the part of its range that was returned so far.
     ranges: Vec<KeyRange>,
+    /// The values for which a lookup has found no row.
+    absent_values: Vec<v1::UniqueValueRef>,
     /// The operations on sagas and workflows. [`end`](Self::end) adds the reads and writes.
     commit: v1::CommitRequest,
     /// The total size of keys and values in bytes, without the ranges.
@@ -249,6 +251,14 @@ impl TxnBuffer {
         self.check_limits()
     }
 
+    /// Records for the conflict check that no row has a unique value.
+    pub(super) fn record_absent_value(&mut self, value: v1::UniqueValueRef) -> Result<()> {
+        if self.phase == TxnPhase::Open && !self.absent_values.contains(&value) {
+            self.absent_values.push(value);
+        }
+        self.check_limits()
+    }
+
     /// Registers a scan and returns its index for [`record_scanned`](Self::record_scanned).
     pub(super) fn begin_scan(&mut self) -> usize {
         self.ranges.push(KeyRange::new(Bytes::new(), Some(Bytes::new())));
@@ -271,7 +281,7 @@ impl TxnBuffer {
         if self.writes.is_empty() {
             return Ok(());
         }
-        validate::txn_counts(self.reads.len(), 0, self.writes.len())?;
+        validate::txn_counts(self.reads.len() + self.absent_values.len(), 0, self.writes.len())?;
         validate::txn_bytes(self.bytes)
     }
 
@@ -280,7 +290,11 @@ impl TxnBuffer {
     /// transaction writes, because the limits don't apply to other transactions.
     pub(super) fn check_commit(&self) -> Result<()> {
         let ranges = KeyRange::merge(self.ranges.clone());
-        validate::txn_counts(self.reads.len(), ranges.len(), self.writes.len().max(1))?;
+        validate::txn_counts(
+            self.reads.len() + self.absent_values.len(),
+            ranges.len(),
+            self.writes.len().max(1),
+        )?;
         validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
     }
 
@@ -288,7 +302,8 @@ impl TxnBuffer {
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
         let ended = std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
-        let Self { writes, reads, ranges, commit, .. } = ended.has_effects().then_some(ended)?;
+        let Self { writes, reads, ranges, absent_values, commit, .. } =
+            ended.has_effects().then_some(ended)?;
         let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
         let alone = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
@@ -296,6 +311,7 @@ impl TxnBuffer {
             read_keys: reads.into_iter().filter(alone).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
+            absent_values,
             ..commit
         })
     }

@@ -12,6 +12,7 @@
 mod backoff;
 mod buffer;
 mod lock_plan;
+mod lookup;
 mod reader;
 mod scan;
 mod skip_locked;

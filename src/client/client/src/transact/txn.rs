@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::buffer::{self, BufferedWrite, TxnBuffer};
+use super::lookup::HashedRows;
 use super::reader::TxnReader;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{
@@ -31,12 +32,13 @@ pub struct Txn {
 pub(super) struct TxnInner {
     pub(super) reader: TxnReader,
     pub(super) buffer: Mutex<TxnBuffer>,
+    pub(super) hashed_rows: Mutex<HashedRows>,
 }
 
 impl Txn {
     /// Starts a transaction whose reads have the deadline of the reader's client.
     pub(super) fn new(reader: TxnReader) -> Self {
-        Self { inner: Arc::new(TxnInner { reader, buffer: Mutex::default() }) }
+        Self { inner: Arc::new(TxnInner { reader, buffer: Mutex::default(), hashed_rows: Mutex::default() }) }
     }
 
     /// Returns the timestamp of all reads. It is higher than every timestamp that was issued before the
@@ -268,6 +270,7 @@ impl Txn {
         commit.start_ts = seen_ts.0;
         commit.can_lock = reader.is_automatic
             && commit.read_ranges.is_empty()
+            && commit.absent_values.is_empty()
             && reads.len() + writes.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
         let is_provisional = started.is_none() && !commit.conditions.is_empty();

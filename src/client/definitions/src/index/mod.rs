@@ -6,6 +6,7 @@ mod datum;
 mod definition;
 mod field;
 mod filter;
+mod freshness;
 mod language;
 mod number;
 mod partial;
@@ -23,6 +24,7 @@ pub use definition::{
 };
 pub use field::{DatumType, Field, SortOrder, is_name_byte};
 pub use filter::{FilterCondition, FilterExpr, Predicate};
+pub use freshness::Freshness;
 pub use language::Language;
 pub use number::Number;
 pub use partial::PartialFilter;

@@ -9,8 +9,8 @@ use super::{descriptor_from_proto, descriptor_to_proto};
 use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Lock,
-    MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
+    AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error, ErrorKind,
+    LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -136,7 +136,10 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         kind: error.kind.name().to_owned(),
         message: error.message.clone(),
         moved: error.moved.as_deref().map(moved_to_proto).map(Box::new),
-        conflict: error.conflict.as_deref().map(conflict_to_proto).map(Box::new),
+        conflict: error
+            .conflict
+            .as_deref()
+            .map(|conflict| Box::new(conflict_to_proto(conflict, error.duplicate.as_deref()))),
         overloaded: error.overloaded,
         disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
@@ -144,7 +147,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
     }
 }
 
-fn conflict_to_proto(conflict: &Conflict) -> v1::Conflict {
+fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) -> v1::Conflict {
     use v1::conflict::Reason;
     let reason = match conflict.reason {
         ConflictReason::Changed => Reason::Changed,
@@ -160,7 +163,14 @@ fn conflict_to_proto(conflict: &Conflict) -> v1::Conflict {
         key: conflict.key.clone().unwrap_or_default(),
         ts: conflict.ts.unwrap_or_default().0,
         is_final: conflict.is_final,
+        index: duplicate.map(|it| it.index.clone()).unwrap_or_default(),
+        value_json: duplicate.and_then(|it| it.value.as_ref()).map(ToString::to_string).unwrap_or_default(),
     }
+}
+
+fn duplicate_from_proto(conflict: &v1::Conflict) -> Option<DuplicateValue> {
+    let v1::Conflict { index, value_json, .. } = conflict;
+    (!index.is_empty()).then(|| DuplicateValue { index: index.clone(), value: value_json.parse().ok() })
 }
 
 fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
@@ -192,6 +202,7 @@ pub fn error_from_proto(error: v1::Error) -> Error {
         kind,
         message: error.message,
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
+        duplicate: error.conflict.as_deref().and_then(duplicate_from_proto).map(Box::new),
         conflict: error.conflict.map(|conflict| Box::new(conflict_from_proto(*conflict))),
         overloaded: error.overloaded,
         disk_full: error.disk_full,

@@ -52,18 +52,22 @@ pub enum ValidatedRequest {
     Empty,
 }
 
-/// The effects of a transaction on sagas and workflows.
+/// The parts of a transaction that features translate into reads and writes.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct FeatureOperations {
     pub starts: Vec<v1::SagaStart>,
     /// The saga step that the transaction completes.
     pub step: Option<v1::SagaStepDone>,
     pub workflows: Vec<v1::WorkflowOperation>,
+    pub absent_values: Vec<v1::UniqueValueRef>,
 }
 
 impl FeatureOperations {
     pub fn is_empty(&self) -> bool {
-        self.starts.is_empty() && self.step.is_none() && self.workflows.is_empty()
+        self.starts.is_empty()
+            && self.step.is_none()
+            && self.workflows.is_empty()
+            && self.absent_values.is_empty()
     }
 }
 
@@ -327,6 +331,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         starts: commit.saga_starts,
         step: commit.saga_step,
         workflows: commit.workflow_operations,
+        absent_values: commit.absent_values,
     };
     Ok(ValidatedRequest::Commit {
         id,

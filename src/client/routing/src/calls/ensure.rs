@@ -15,7 +15,7 @@ use crate::{Connection, Deadline};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::{self, IndexProgress, IndexRecord, IndexSpec, IndexVersion};
-use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, Result};
+use kvorum_types::{DuplicateValue, Error, ErrorKind, Result};
 
 /// The interval at which the progress of a build is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -296,11 +296,8 @@ pub fn describe_build(progress: &IndexProgress) -> String {
 /// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.
 pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
     if halted.halted_key.is_empty() {
-        let details = Conflict { reason: ConflictReason::Duplicate, key: None, ts: None, is_final: true };
-        return Error::conflict(
-            format!("index {name} can't be built yet: {}", halted.halted_reason),
-            details,
-        );
+        let message = format!("index {name} can't be built yet: {}", halted.halted_reason);
+        return Error::duplicate(message, DuplicateValue { index: name.to_owned(), value: None }, None);
     }
     Error::invalid(format!(
         "building version {} of index {name} has halted at the row {}: {}; skip the row (`kvorum index \

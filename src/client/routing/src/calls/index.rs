@@ -234,7 +234,9 @@ impl Connection {
         let key = keyspace::index_version_range(id, version).start;
         let mode = match what {
             RequestKind::Resume(_) | RequestKind::Replay(_) => SendMode::Idempotent,
-            RequestKind::Query(_) | RequestKind::Dump(_) => SendMode::ReplicaRead(self.routing()),
+            RequestKind::Query(_) | RequestKind::Lookup(_) | RequestKind::Dump(_) => {
+                SendMode::ReplicaRead(self.routing())
+            }
             _ => SendMode::LeaderRead,
         };
         let request = v1::IndexVersionRequest { header: None, id, version, what: Some(what) };

@@ -8,7 +8,7 @@ pub mod forward;
 pub mod index;
 mod lease;
 pub mod locks;
-mod query;
+pub mod query;
 pub mod reads;
 pub mod saga;
 pub mod saga_list;

@@ -1,79 +1,145 @@
-//! Executes queries of indexes.
+//! Executes queries of indexes, and lookups in unique indexes.
 
 use bytes::Bytes;
 
 use super::index::not_built;
 use crate::Connection;
 use crate::request::expect_reply;
+use kvorum_definitions::index::Freshness;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
 use kvorum_protocol::v1::index_version_request::What as RequestKind;
 use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
+/// The version of an index that serves queries, as a client caches it.
+#[derive(Clone)]
+pub struct ActiveIndex {
+    /// The id of the index, and the number of the version.
+    pub id: (u64, u32),
+    pub prefix: Bytes,
+    /// Every linearizable read of this version has at least this watermark.
+    stored_watermark: Timestamp,
+}
+
 impl Connection {
-    /// Returns a page of results that include all writes up to `at_least`. Ignores the request's `watermark`, because
-    /// the sender may have set it to a wrong value.
+    /// Returns a page of results that include all writes up to `at_least`, and those that `freshness` selects. Ignores
+    /// the request's `watermark`, because the sender may have set it to a wrong value.
     pub async fn query_index(
         &self,
         name: &str,
         request: v1::IndexQuery,
+        freshness: Freshness,
         at_least: Timestamp,
     ) -> Result<v1::IndexPage> {
-        let request = v1::IndexQuery { watermark: 0, ..request };
-        if at_least > Timestamp::ZERO && (!request.page_token.is_empty() || request.read_ts > 0) {
+        let request = &v1::IndexQuery { watermark: 0, ..request };
+        let has_timestamp = !request.page_token.is_empty() || request.read_ts > 0;
+        if at_least > Timestamp::ZERO && has_timestamp {
             return Err(Error::invalid(
                 "`at_least` can't be combined with a page token or a read timestamp, because these already \
                  determine the timestamp",
             ));
         }
-        let mut active = self.active_version(name).await?;
-        let page = match self.query_version(active, request.clone(), at_least).await {
-            // The cached version may have been replaced, so retry with the current one.
-            Err(error) if error.kind == ErrorKind::TooOld => {
-                self.shared.indexes.lock().remove(name);
-                let current = self.active_version(name).await?;
-                if current == active {
-                    return Err(error);
-                }
-                active = current;
-                self.query_version(current, request.clone(), at_least).await?
-            }
-            result => result?,
+        let wanted = match freshness {
+            _ if has_timestamp || request.max_staleness_ms.is_some() => at_least,
+            Freshness::Stale => at_least,
+            Freshness::OwnWrites => at_least.max(self.shared.observed.last_write()),
+            Freshness::Latest => at_least.max(self.timestamp().await?),
         };
-        if request.with_rows { self.add_rows(active, request, page).await } else { Ok(page) }
+        self.with_active_index(name, |index| async move {
+            let page = match self.wait_for_index(name, &index, request.clone(), wanted).await {
+                Ok(request) => self.query_version(index.id, request).await?,
+                // The index has halted. Return the page that reports this, unless it lacks `at_least`.
+                Err(error) if error.kind == ErrorKind::Invalid => {
+                    let page = self.query_version(index.id, request.clone()).await?;
+                    let needed = if page.halted.is_empty() { wanted } else { at_least };
+                    (page.watermark >= needed.0).then_some(page).ok_or(error)?
+                }
+                Err(error) => return Err(error),
+            };
+            if request.with_rows { self.add_rows(index.id, request.clone(), page).await } else { Ok(page) }
+        })
+        .await
     }
 
-    /// Returns the id and the active version of the index.
-    async fn active_version(&self, name: &str) -> Result<(u64, u32)> {
+    /// Finds a value in the active version of a unique index.
+    pub async fn lookup(&self, name: &str, lookup: v1::UniqueLookup) -> Result<v1::UniqueLookupResult> {
+        self.with_active_index(name, |index| self.lookup_in(index.id, lookup.clone())).await
+    }
+
+    /// Finds a value in one version. Fails with `TooOld` if the version was not in use at the lookup's timestamp.
+    pub async fn lookup_in(
+        &self,
+        id: (u64, u32),
+        lookup: v1::UniqueLookup,
+    ) -> Result<v1::UniqueLookupResult> {
+        expect_reply!(self.index_version_request(id, RequestKind::Lookup(lookup)).await?, ReplyKind::Lookup)
+    }
+
+    /// Calls `read` with the cached version of an index, and again if that version has been replaced.
+    pub async fn with_active_index<T, Fut: Future<Output = Result<T>>>(
+        &self,
+        name: &str,
+        read: impl Fn(ActiveIndex) -> Fut,
+    ) -> Result<T> {
+        let cached = self.active_index(name).await?;
+        let error = match read(cached.clone()).await {
+            Err(error) if error.kind == ErrorKind::TooOld => error,
+            result => return result,
+        };
+        self.shared.indexes.lock().remove(name);
+        let current = self.active_index(name).await?;
+        if current.id == cached.id { Err(error) } else { read(current).await }
+    }
+
+    async fn active_index(&self, name: &str) -> Result<ActiveIndex> {
         if let Some(active) = self.shared.indexes.lock().get(name) {
-            return Ok(*active);
+            return Ok(active.clone());
         }
         let record = self.require_index(name).await?;
-        let active = match &record.active {
-            Some(active) => (record.id, active.number),
+        let active = match record.active {
+            Some(active) => ActiveIndex {
+                id: (record.id, active.number),
+                prefix: active.spec.unwrap_or_default().prefix,
+                stored_watermark: Timestamp::ZERO,
+            },
             None if record.dropped => return Err(Error::invalid(format!("index {name} was dropped"))),
             None => return Err(not_built(name)),
         };
-        self.shared.indexes.lock().insert(name.to_owned(), active);
+        self.shared.indexes.lock().insert(name.to_owned(), active.clone());
         Ok(active)
     }
 
-    async fn query_version(
+    /// Waits until an index has reached `ts`. Returns a request whose result has at least this watermark.
+    async fn wait_for_index(
         &self,
-        id: (u64, u32),
+        name: &str,
+        index: &ActiveIndex,
         mut request: v1::IndexQuery,
-        at_least: Timestamp,
-    ) -> Result<v1::IndexPage> {
-        if at_least > Timestamp::ZERO {
-            // The node replies when the index has reached the timestamp.
-            let reply = self.index_version_request(id, RequestKind::ReachTs(at_least.0)).await?;
-            let reached = expect_reply!(reply, ReplyKind::Reached)?;
-            (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
+        ts: Timestamp,
+    ) -> Result<v1::IndexQuery> {
+        if ts > Timestamp::ZERO {
             request.max_staleness_ms = None;
         }
-        let reply = self.index_version_request(id, RequestKind::Query(request)).await?;
-        expect_reply!(reply, ReplyKind::Page)
+        if ts <= index.stored_watermark {
+            return Ok(request);
+        }
+        let reply = self.index_version_request(index.id, RequestKind::ReachTs(ts.0)).await?;
+        let reached = expect_reply!(reply, ReplyKind::Reached)?;
+        let stored = Timestamp(reached.stored_watermark);
+        if let Some(cached) = self.shared.indexes.lock().get_mut(name).filter(|cached| cached.id == index.id)
+        {
+            cached.stored_watermark = cached.stored_watermark.max(stored);
+        }
+        if stored < ts {
+            // Only the projector knows that the entries have not changed since the stored watermark.
+            (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
+        }
+        Ok(request)
+    }
+
+    async fn query_version(&self, id: (u64, u32), request: v1::IndexQuery) -> Result<v1::IndexPage> {
+        expect_reply!(self.index_version_request(id, RequestKind::Query(request)).await?, ReplyKind::Page)
     }
 
     /// Adds the values of the rows at the page's watermark. If they are too large, returns a shorter page.
@@ -92,7 +158,7 @@ impl Connection {
                 (request.read_ts, request.watermark) = (page.read_ts, page.watermark);
                 request.max_staleness_ms = None;
             }
-            page = self.query_version(id, request, Timestamp::ZERO).await?;
+            page = self.query_version(id, request).await?;
         }
         for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
             item.value = record.map(|record| record.value);

@@ -18,7 +18,7 @@ use kvorum_access::{AccessLevel, GrantScope, Permissions};
 use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key};
 use kvorum_node::access::RequestAuthorizer;
 use kvorum_node::txn_driver::WriteCheck;
-use kvorum_node::{Feature, FeatureContext, unknown_request};
+use kvorum_node::{CommitBuilder, Feature, FeatureContext, unknown_request};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::{self, index_catalogue_request, index_version_reply, index_version_request};
@@ -83,6 +83,17 @@ impl Feature for IndexFeature {
         }
     }
 
+    async fn authorize_commit(&self, check: RequestAuthorizer<'_>, commit: &v1::CommitRequest) -> Result<()> {
+        permissions::commit(check, &self.lookup, commit).await
+    }
+
+    async fn add_to_commit(&self, builder: &mut CommitBuilder, _deadline: Instant) -> Result<()> {
+        let absent = std::mem::take(&mut builder.operations.absent_values);
+        builder.has_internal_limits |= !absent.is_empty();
+        builder.commit.part.reads.extend(unique::reads_for_absent_values(&absent)?);
+        Ok(())
+    }
+
     fn administrative_action(&self, request: &Request) -> Option<(&'static str, String)> {
         Some(match request {
             Request::IndexCatalogue(request) => index_action(request.what.as_ref()?)?,
@@ -112,7 +123,7 @@ impl Feature for IndexFeature {
             )),
             Request::IndexVersion(_) => Err(Error::invalid(
                 "the index version request is empty: set one of query, reach_ts, progress, resume, \
-                 dead_letters_from, replay, dump",
+                 dead_letters_from, replay, dump, lookup",
             )),
             _ => Err(unknown_request(self.name())),
         }
@@ -128,7 +139,7 @@ impl Feature for IndexFeature {
 }
 
 impl IndexFeature {
-    /// Any replica of the version's first shard can serve queries and dumps. All other requests need its leader.
+    /// Any replica of the version's first shard can serve queries, lookups and dumps. All other requests need its leader.
     async fn handle_version(
         &self,
         id: IndexVersionId,
@@ -137,7 +148,7 @@ impl IndexFeature {
     ) -> Result<index_version_reply::What> {
         use index_version_reply::What as Reply;
         use index_version_request::What;
-        let guard = if matches!(what, What::Query(_) | What::Dump(_)) {
+        let guard = if matches!(what, What::Query(_) | What::Lookup(_) | What::Dump(_)) {
             self.store.containing(&checkpoint_key(id))?;
             self.node.in_flight.begin_read()?
         } else {
@@ -152,12 +163,14 @@ impl IndexFeature {
                 page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
                 Reply::Page(page)
             }
+            What::Lookup(lookup) => Reply::Lookup(unique::lookup(&self.store, id, lookup, deadline).await?),
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
             What::ReachTs(ts) => {
                 let status = self.projectors.reach(id, Timestamp(ts), deadline).await?;
                 Reply::Reached(v1::IndexReached {
                     read_ts: status.checkpoint_ts.0,
                     watermark: status.watermark.0,
+                    stored_watermark: status.stored_watermark.0,
                 })
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use kvorum_access::AccessLevel::{Admin, Read};
+use kvorum_access::AccessLevel::{self, Admin, Read};
 use kvorum_access::GrantScope;
 use kvorum_index_core::{IndexKind, IndexVersionId};
 use kvorum_node::access::RequestAuthorizer;
@@ -79,12 +79,38 @@ pub async fn index_version(
     use v1::index_version_request::What;
     let level = match request.what {
         Some(
-            What::Query(_) | What::ReachTs(_) | What::Progress(_) | What::DeadLettersFrom(_) | What::Dump(_),
+            What::Query(_)
+            | What::Lookup(_)
+            | What::ReachTs(_)
+            | What::Progress(_)
+            | What::DeadLettersFrom(_)
+            | What::Dump(_),
         ) => Read,
         Some(What::Resume(_) | What::Replay(_)) | None => Admin,
     };
+    version(check, lookup, level, (request.id, request.version)).await
+}
+
+/// A commit that depends on absent values needs the permissions of their lookups.
+pub async fn commit(
+    check: RequestAuthorizer<'_>,
+    lookup: &NameLookup,
+    commit: &v1::CommitRequest,
+) -> Result<()> {
+    for value in &commit.absent_values {
+        version(check, lookup, Read, (value.index_id, value.version)).await?;
+    }
+    Ok(())
+}
+
+async fn version(
+    check: RequestAuthorizer<'_>,
+    lookup: &NameLookup,
+    level: AccessLevel,
+    id: IndexVersionId,
+) -> Result<()> {
     check.any_in(level, GrantScope::Index)?;
-    let (name, prefix) = lookup.index((request.id, request.version)).await?;
+    let (name, prefix) = lookup.index(id).await?;
     check.named(level, GrantScope::Index, &name)?;
     check.read_prefix(&prefix)
 }

@@ -56,6 +56,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the checkpoint is written while no indexed row changes. An old checkpoint is useless once the
 /// changelog has been truncated past it: the next projector would have to rebuild the index.
 const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// The same interval while rows change without changing the index. Queries return the rows as of the checkpoint.
+const UNAFFECTED_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(400);
 /// How long the commit timestamp of the last checkpoint can serve as the start timestamp of the next
 /// transaction. A transaction with an older start timestamp may be rejected.
 const MAX_START_AGE: Duration = Duration::from_secs(30);
@@ -80,6 +82,8 @@ pub struct ProjectorStatus {
     /// The index contains all changes up to this timestamp if it is read at `checkpoint_ts` or later. 0 until
     /// the index is built.
     pub watermark: Timestamp,
+    /// The watermark in the stored checkpoint.
+    pub stored_watermark: Timestamp,
     /// Why the index has halted, and how to continue it.
     pub halted: Option<String>,
     /// The last error, if the projector has failed and is retrying.
@@ -113,7 +117,9 @@ pub struct Projector {
 
 struct CurrentCheckpoint {
     commit_ts: Timestamp,
+    /// Also includes the later batches that had nothing to write.
     checkpoint: IndexCheckpoint,
+    stored: IndexCheckpoint,
     /// When this node wrote or read the checkpoint.
     at: Instant,
     /// Whether this node wrote the checkpoint. If so, `commit_ts` was assigned shortly before `at`.
@@ -237,7 +243,13 @@ impl Projector {
         let (_, found) = self.store.get(self.checkpoint_key(), ReadAt::Latest, deadline).await?;
         let Some(Record { commit_ts, value, .. }) = found else { return self.create_checkpoint().await };
         let checkpoint = IndexCheckpoint::decode(&value)?;
-        Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: false })
+        Ok(CurrentCheckpoint {
+            commit_ts,
+            stored: checkpoint.clone(),
+            checkpoint,
+            at: Instant::now(),
+            is_own: false,
+        })
     }
 
     fn checkpoint_key(&self) -> Bytes {
@@ -276,7 +288,13 @@ impl Projector {
             TxnWrite::Put { key: definition, value: self.definition.encode().into() },
         ];
         let commit_ts = self.store.commit(start, vec![key], writes, deadline).await?;
-        Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true })
+        Ok(CurrentCheckpoint {
+            commit_ts,
+            stored: checkpoint.clone(),
+            checkpoint,
+            at: Instant::now(),
+            is_own: true,
+        })
     }
 
     async fn report_built(&self) -> Result<()> {
@@ -346,7 +364,7 @@ impl Projector {
     }
 
     /// Writes a batch to the index. If the batch only advances the watermark, it is written only every
-    /// [`IDLE_CHECKPOINT_INTERVAL`].
+    /// [`IDLE_CHECKPOINT_INTERVAL`] or [`UNAFFECTED_CHECKPOINT_INTERVAL`].
     async fn apply_batch(
         &self,
         current: &mut CurrentCheckpoint,
@@ -354,7 +372,9 @@ impl Projector {
     ) -> Result<(), ProjectorStopReason> {
         let is_same_state = batch.checkpoint().state == current.checkpoint.state
             && current.checkpoint.state == IndexState::Ready;
-        if batch.is_empty() && is_same_state && current.at.elapsed() < IDLE_CHECKPOINT_INTERVAL {
+        let is_idle = batch.checkpoint().changed_rows == current.stored.changed_rows;
+        let interval = if is_idle { IDLE_CHECKPOINT_INTERVAL } else { UNAFFECTED_CHECKPOINT_INTERVAL };
+        if batch.is_empty() && is_same_state && current.at.elapsed() < interval {
             current.checkpoint = batch.checkpoint().clone();
             self.publish_status(current);
             return Ok(());
@@ -384,7 +404,13 @@ impl Projector {
         }
         match self.store.commit(start, reads, writes, deadline).await {
             Ok(commit_ts) => {
-                *current = CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true };
+                *current = CurrentCheckpoint {
+                    commit_ts,
+                    stored: checkpoint.clone(),
+                    checkpoint,
+                    at: Instant::now(),
+                    is_own: true,
+                };
                 self.publish_status(current);
                 Ok(())
             }
@@ -436,7 +462,14 @@ impl Projector {
         if bugs::on(Bug::IndexWatermarkAhead) {
             watermark = watermark.max(*self.target.borrow());
         }
-        self.status.send_replace(ProjectorStatus { checkpoint_ts, watermark, halted, failing: None });
+        let stored_watermark = current.stored.watermark;
+        self.status.send_replace(ProjectorStatus {
+            checkpoint_ts,
+            watermark,
+            stored_watermark,
+            halted,
+            failing: None,
+        });
     }
 
     async fn handle_command(

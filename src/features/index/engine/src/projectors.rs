@@ -109,7 +109,7 @@ impl Projectors {
                 let failing = status.failing.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
                 Err(Error::unavailable(format!(
                     "the index has only reached timestamp {}, not {ts}, before the deadline{failing}; use a \
-                     longer deadline",
+                     longer deadline, or allow stale results",
                     status.watermark
                 )))
             }

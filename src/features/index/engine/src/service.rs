@@ -6,6 +6,7 @@ use futures::Stream;
 use prost::Message;
 
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting, required};
+use kvorum_index_core::Freshness;
 use kvorum_protocol::v1;
 use kvorum_types::{Error, Result, Timestamp, limits};
 
@@ -48,6 +49,10 @@ pub fn methods() -> Vec<GrpcMethod> {
             call.client_for(request.header).await?.connection().replay_dead_letters(&request.name).await
         })
         .unary("Query", query)
+        .unary("Lookup", |call, request: v1::LookupRequest| async move {
+            let client = call.client_for(request.header).await?;
+            client.connection().lookup(&request.name, required(request.lookup, "lookup")?).await
+        })
         .finish()
 }
 
@@ -74,8 +79,11 @@ async fn query(call: ServiceCall, request: v1::QueryRequest) -> Result<v1::Index
         Error::invalid("the request has no query: set `query`, or an empty one to get all entries")
     })?;
     let at_least = Timestamp(request.at_least_ts);
+    // Calls have no session, so the caller's own writes are among those of all clients.
+    let waits_for_all = !request.allow_stale && at_least == Timestamp::ZERO;
+    let freshness = if waits_for_all { Freshness::Latest } else { Freshness::Stale };
     loop {
-        let page = client.connection().query_index(&request.name, query.clone(), at_least).await?;
+        let page = client.connection().query_index(&request.name, query.clone(), freshness, at_least).await?;
         let sizes = page.items.iter().map(Message::encoded_len);
         let fits = count_fitting(sizes, limits::PORTABLE_REPLY_BYTES as u64);
         if fits == page.items.len() {

@@ -11,7 +11,7 @@ use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat};
 use crate::reads::ReadArgs;
-use kvorum_client::{IndexQuery, JsonValue, QueryItem, QueryPage};
+use kvorum_client::{Freshness, IndexQuery, JsonValue, QueryItem, QueryPage};
 use kvorum_types::{Error, ReadAt, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -23,7 +23,7 @@ Examples:
   kvorum query per_team                                      all groups with their counts
   kvorum query spent --group-by '' --aggregates sum          the sum over all rows
   kvorum query by_mail --duplicates                          values that occur in several rows
-  kvorum query by_team --where 'team = \"blue\"' --at-least $ts  include all changes up to $ts
+  kvorum query by_team --where 'team = \"blue\"' --stale       don't wait for the latest writes
   kvorum query by_team --where 'team = \"blue\"' --rows        also return the rows
   kvorum query by_team --where 'team = \"blue\"' --explain     also show how the query is executed
 
@@ -79,10 +79,13 @@ pub struct Args {
     /// Continue after an earlier page of results.
     #[arg(long, value_name = "TOKEN")]
     page_token: Option<String>,
-    /// Wait until the index includes all changes up to this timestamp. Without this option, the latest
-    /// changes can be missing, even with `--level linearizable`. Fails after --deadline.
+    /// Wait until the index includes all writes up to this timestamp. By default, the query waits for all acknowledged
+    /// writes. Fails after --deadline.
     #[arg(long, value_name = "TIMESTAMP")]
     at_least: Option<Timestamp>,
+    /// Don't wait for the index, so that the latest writes can be missing. `--level bounded` implies this.
+    #[arg(long, conflicts_with = "at_least")]
+    stale: bool,
     /// Also return the value of each row, as of the timestamp of the results.
     #[arg(long)]
     rows: bool,
@@ -123,7 +126,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         ..Default::default()
     };
     let query = client.query(&args.name).with_message(request).at_least(args.at_least.unwrap_or_default());
-    print_pages(context, &args, query).await
+    let freshness = if args.stale || args.at_least.is_some() { Freshness::Stale } else { Freshness::Latest };
+    print_pages(context, &args, query.freshness(freshness)).await
 }
 
 async fn print_pages(context: &CliContext, args: &Args, mut query: IndexQuery) -> Result<Exit, CliError> {

@@ -39,6 +39,7 @@ A script has one command per line:
   scan [--prefix P] [--start K] [--end K] [--limit ROWS] [--reverse] [--keys-only]
   take [OPTIONS OF SCAN]         print and delete the first rows that no other transaction has locked;
                                  the limit is 1 by default, and at most 256
+  lookup INDEX VALUE...          print the row with this unique value, if there is one
   expect KEY VALUE               abort the transaction unless the key has this value
   expect-absent KEY              abort the transaction if the key exists
 
@@ -151,6 +152,11 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                     rows.push(row);
                 }
                 results.push(StatementResult::Scan { line, rows, keys_only: options.keys_only });
+            }
+            Command::Lookup(args) => {
+                let rows = Vec::from_iter(txn.lookup(&args.name, &args.values).await?);
+                rows.iter().try_for_each(|row| add_size(&mut bytes, &row.key, Some(&row.record), line))?;
+                results.push(StatementResult::Scan { line, rows, keys_only: false });
             }
             Command::Expect(key, expected) => {
                 let found = txn.get(key).await?;

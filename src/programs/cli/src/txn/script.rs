@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Parser;
 
+use crate::index::lookup;
 use crate::input;
 use kvorum_client::ScanOptions;
 use kvorum_input_formats::words::{self, Word};
@@ -28,6 +29,7 @@ pub enum Command {
     Delete(Bytes),
     Add(Bytes, i64),
     Scan(ScanOptions),
+    Lookup(lookup::Args),
     /// Locks and deletes the first rows that others have not locked.
     Take(ScanOptions),
     /// Abort the transaction unless the key has this value. With `None`, the key must not exist.
@@ -68,6 +70,7 @@ enum ScriptLine {
     },
     Scan(ScanArgs),
     Take(ScanArgs),
+    Lookup(lookup::Args),
     Expect {
         key: OsString,
         #[arg(allow_hyphen_values = true)]
@@ -177,7 +180,7 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         let message = lines.join(" ");
         let message = message.trim_start_matches("error: ");
         Error::invalid(format!(
-            "{message}; the commands are get, put, delete, add, scan, expect, expect-absent, put-with-ttl and take: \
+            "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl and take: \
              see `kvorum txn --help`"
         ))
     })?;
@@ -200,6 +203,7 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         ScriptLine::PutWithTtl { key: of, value, ttl } => {
             Command::PutWithTtl(key(&of)?, literal(value)?, ttl)
         }
+        ScriptLine::Lookup(args) => Command::Lookup(args),
         ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),
         ScriptLine::ExpectAbsent { key: of } => Command::Expect(key(&of)?, None),
     })

@@ -81,7 +81,8 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
         ..Default::default()
     };
     let query = request.caller.client().await?.query(request.text("index")).with_message(message);
-    let page = query.page_token(request.page_token()?).page().await?;
+    let page =
+        query.freshness(kvorum_client::Freshness::Latest).page_token(request.page_token()?).page().await?;
     Ok(json!({
         "items": page.items.iter().map(item_json).collect::<Value>(),
         "plan": page.explain,

@@ -20,11 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes};
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Datum, IndexDefinition, IndexVersionId, RowError, extract, layout};
+use super::json::JsonDocument;
+use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
-use kvorum_types::{ConstraintStage, KeyRange, TxnPart, TxnWrite, WriteConstraint};
+use kvorum_types::json::JsonValue;
+use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
+use kvorum_types::{ConstraintStage, Error, KeyRange, TxnPart, TxnWrite, WriteConstraint};
 
 /// Shards store their constraints with each write, so a constraint covers more keys instead of having a longer prefix.
 const MAX_CONSTRAINT_PREFIX_BYTES: usize = 64;
@@ -105,6 +109,16 @@ impl FoundDuplicates {
     }
 }
 
+/// The size of the hash at the end of an owner row's key.
+pub const VALUE_HASH_BYTES: usize = 16;
+
+/// Returns the key of the owner row for the value with this hash.
+pub fn owner_row((id, version): IndexVersionId, hash: [u8; VALUE_HASH_BYTES]) -> Bytes {
+    let mut row = index_prefix(id, version, INDEX_OWNER);
+    row.put_slice(&hash);
+    row.freeze()
+}
+
 /// The fields of a row that must be unique.
 pub struct UniqueValue<'d>(&'d IndexDefinition, Vec<Datum>);
 
@@ -131,12 +145,64 @@ impl<'d> UniqueValue<'d> {
         }
     }
 
-    /// Returns the key of the value's owner row. It contains a hash, so values of any length are checked, and
-    /// ascending values are spread over all shards. A collision could only reject a write.
+    /// Parses the value of a lookup: a JSON scalar, or an array with one for each field.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the index is not unique, or if no row can own such a value.
+    pub fn parse(definition: &'d IndexDefinition, json: &str) -> Result<Self, Error> {
+        let (name, on) = (definition.name(), &definition.spec().on);
+        let invalid = |why: String| Error::invalid(format!("can't look up the value in index {name}: {why}"));
+        if definition.spec().kind != IndexKind::Unique {
+            return Err(invalid("the index is not unique; use a query".into()));
+        }
+        if json.len() > MAX_LOOKUP_VALUE_BYTES {
+            return Err(invalid(format!(
+                "it has {} bytes, but the limit is {MAX_LOOKUP_VALUE_BYTES}",
+                json.len()
+            )));
+        }
+        let document = JsonDocument::parse(json.as_bytes())
+            .map_err(|error| invalid(format!("it is not JSON ({error})")))?;
+        let parts = document.value().as_array().map_or(std::slice::from_ref(document.value()), Vec::as_slice);
+        if parts.len() != on.len() {
+            let names = on.iter().map(|field| &field.name).join(", ");
+            return Err(invalid(format!(
+                "pass one value for each of the fields ({names}), not {}",
+                parts.len()
+            )));
+        }
+        let datum = |(field, part): (&Field, &Value)| {
+            let (found, expected) = match (document.datum(part), field.datum_type) {
+                (Err((found, expected)), _) => (found, expected.to_owned()),
+                (Ok(Datum::Null), _) => {
+                    ("null".into(), "a value that only one row can have; use a query".into())
+                }
+                (Ok(datum), Some(wanted)) if !datum.fits(wanted) => {
+                    (datum.describe(), format!("a {}", wanted.name()))
+                }
+                (Ok(datum), _) => return Ok(field.comparable(&datum).into_owned()),
+            };
+            Err(invalid(format!("the field {} is {found}, but must be {expected}", field.name)))
+        };
+        Ok(Self(definition, on.iter().zip(parts).map(datum).collect::<Result<_, Error>>()?))
+    }
+
+    /// Whether a row has this value. Compares the fields, so that a collision of hashes can't return a wrong row.
+    pub fn is_in(&self, key: &[u8], value: &[u8]) -> bool {
+        Self::of(self.0, key, value).is_ok_and(|all| all.iter().any(|other| other.1 == self.1))
+    }
+
+    /// Returns the value in the form that [`parse`](Self::parse) accepts.
+    pub fn to_json(&self) -> JsonValue {
+        if let [only] = &self.1[..] { only.to_json() } else { self.1.iter().map(Datum::to_json).collect() }
+    }
+
+    /// Returns the key of the value's owner row. It ends with a hash, so values of any length are checked, and
+    /// ascending values are spread over all shards.
     pub fn owner_row(&self) -> Bytes {
-        let mut row = index_prefix(self.0.id(), self.0.version(), INDEX_OWNER);
-        row.put_u128(xxh3_128(&layout::encode_key(self.0, INDEX_OWNER, &self.1, b"")));
-        row.freeze()
+        let hash = xxh3_128(&layout::encode_key(self.0, INDEX_OWNER, &self.1, b""));
+        owner_row(self.0.version_id(), hash.to_be_bytes())
     }
 
     /// Returns a text such as `mail = "ada@example.com"`.

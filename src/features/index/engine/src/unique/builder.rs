@@ -20,7 +20,7 @@ use crate::wire::version_ref;
 use kvorum_client::Client;
 use kvorum_index_core::{
     FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId, UniqueState,
-    ValuesByKey, checkpoint_key, unique_constraint,
+    ValuesByKey, checkpoint_key, definition_key, unique_constraint,
 };
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::printable_internal;
@@ -287,7 +287,11 @@ pub async fn add_progress(
 pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
-    store.commit(store.now().await?, Vec::new(), vec![put_state(id, &UniqueState::Ended)], deadline).await?;
+    // Transactions that depend on an absent value have read the definition, and must now conflict.
+    let fence = TxnWrite::Put { key: definition_key(id), value: definition.encode().into() };
+    store
+        .commit(store.now().await?, Vec::new(), vec![fence, put_state(id, &UniqueState::Ended)], deadline)
+        .await?;
     store.set_constraint(&unique_constraint(&definition, ConstraintStage::Ended)).await;
     Ok(())
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
-use kvorum_index_core::{DuplicateKeys, RowError, UniqueState, ValuesByKey};
+use kvorum_index_core::{DuplicateKeys, RowError, UniqueState, UniqueValue, ValuesByKey};
 use kvorum_node::access::other_key_note;
 use kvorum_node::txn_driver::WriteCheck;
 use kvorum_protocol::convert::printable_internal;
@@ -16,7 +16,9 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::limits::MAX_TXN_KEYS;
-use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, ReadAt, Result, TxnPart, TxnWrite};
+use kvorum_types::{
+    Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, ReadAt, Result, TxnPart, TxnWrite,
+};
 
 pub struct UniqueCheck(pub IndexStore);
 
@@ -74,8 +76,7 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
         // A duplicate from before the index may keep its value, so that a blocked build doesn't disturb applications.
         if is_complete || !stored.1.contains(&duplicate.row) {
             let value = snapshot.duplicate_value(&duplicate, values.get(key).cloned().flatten()).await;
-            let value = value.map(|value| value.describe()).unwrap_or_default();
-            return Err(duplicate_error(snapshot.definition.name(), &value, &duplicate));
+            return Err(duplicate_error(snapshot.definition.name(), value.as_ref(), &duplicate));
         }
     }
     added.reads.extend(reads);
@@ -109,15 +110,14 @@ fn refusal(message: String) -> Error {
     Error { kind: ErrorKind::Invalid, ..Error::conflict(message, details) }
 }
 
-fn duplicate_error(index: &str, value: &str, duplicate: &DuplicateKeys) -> Error {
+fn duplicate_error(index: &str, value: Option<&UniqueValue<'_>>, duplicate: &DuplicateKeys) -> Error {
     let owner = keyspace::strip_user(&duplicate.owner).unwrap_or_default();
     let message = format!(
-        "duplicate value in the unique index {index}: the key {} can't have {value}. Nothing was written: use another value{}",
+        "duplicate value in the unique index {index}: the key {} can't have {}. Nothing was written: use another value{}",
         printable_internal(&duplicate.key),
+        value.map(UniqueValue::describe).unwrap_or_default(),
         other_key_note(&owner)
     );
-    Error::conflict(
-        message,
-        Conflict { reason: ConflictReason::Duplicate, key: Some(owner), ts: None, is_final: true },
-    )
+    let details = DuplicateValue { index: index.to_owned(), value: value.map(UniqueValue::to_json) };
+    Error::duplicate(message, details, Some(owner))
 }

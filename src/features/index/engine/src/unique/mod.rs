@@ -3,7 +3,9 @@
 
 mod builder;
 mod check;
+mod lookup;
 mod snapshot;
 
 pub use builder::{UniqueIndexBuilder, add_progress, end};
 pub use check::UniqueCheck;
+pub use lookup::{lookup, reads_for_absent_values};
