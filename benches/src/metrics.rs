@@ -12,6 +12,11 @@ pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shard
 pub const MEMORY_LIMIT_MIB: u32 = 384;
 pub const CLIENTS: usize = 256;
 
+// The section `queue`.
+pub const WORKER_RATIO: &str = "jobs of 10 ms with eight workers, ratio to one";
+pub const REPEATED_JOBS: &str = "jobs that were started more than once";
+pub const EXPIRY_RATE: &str = "expired keys deleted per second";
+
 // The section `reclaim`.
 pub const QUEUE_RATIO: &str =
     "time to read the head of a queue after 150,000 deletions, ratio to a new queue";

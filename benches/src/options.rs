@@ -19,6 +19,7 @@ pub enum BenchSection {
     Ycsb,
     Tpcc,
     FixedRate,
+    Queue,
     Reclaim,
     Snapshot,
     Growth,

@@ -21,8 +21,8 @@ use crate::load::BenchOperation::{
 use crate::load::{IndexLoad, Load};
 use crate::metrics::{
     CLIENTS, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT, LOG_MIB,
-    LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, RESENT_PERCENT,
-    RESIZE_MEMORY_MIB, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT,
+    LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT,
+    RESIZE_MEMORY_MIB, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT, WORKER_RATIO,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
@@ -165,6 +165,9 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Resize => resize_targets(options.grown_mib),
         BenchSection::Delay => delay_targets(),
         BenchSection::Growth => growth_targets(options.growth_keys()),
+        BenchSection::Queue => {
+            vec![Target::named(WORKER_RATIO, AtLeast(5.0)), Target::named(REPEATED_JOBS, AtMost(0.0))]
+        }
         BenchSection::Reclaim => vec![
             Target::named(QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
             Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),

@@ -26,7 +26,7 @@ async fn keys(client: &Client) -> Vec<String> {
     rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
 }
 
-async fn wait_for_keys(client: &Client, expected: &[&str]) {
+pub async fn wait_for_keys(client: &Client, expected: &[&str]) {
     eventually("the other keys have expired", async || match keys(client).await {
         keys if keys == expected => Ok(()),
         keys => Err(format!("{} keys are left", keys.len())),
@@ -34,7 +34,7 @@ async fn wait_for_keys(client: &Client, expected: &[&str]) {
     .await;
 }
 
-async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
+pub async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
     let mut changes = client
         .subscribe(SubscribeOptions::all().since(kvorum::client::Since::Timestamp(after)))
         .expect("subscribed");

@@ -10,6 +10,7 @@ mod crash;
 mod documents;
 mod etcd;
 mod examples;
+mod expiry;
 mod faults;
 mod gateway;
 mod hostile;

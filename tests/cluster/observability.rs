@@ -136,8 +136,8 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
         help.contains(&format!("{:?}", name.trim_end_matches("_bucket").trim_end_matches("_count")))
     };
     used.retain(|name| !(name.starts_with("kvorum_workflow_") && has_help(name)));
-// The tests of sinks check these.
-used.retain(|name| !(name.starts_with("kvorum_sink_") && has_help(name)));
+    // The tests of sinks check these.
+    used.retain(|name| !(name.starts_with("kvorum_sink_") && has_help(name)));
     assert!(used.len() > 15, "{used:?}");
     let text = eventually("the node has all metrics", async || {
         let text = cluster.https_get("/metrics", Some(&token)).await.1;

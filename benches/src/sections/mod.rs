@@ -2,6 +2,7 @@
 
 pub mod compare;
 pub mod growth;
+pub mod queue;
 pub mod reclaim;
 pub mod resize;
 pub mod run;

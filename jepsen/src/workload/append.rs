@@ -2,15 +2,19 @@
 //! earlier appends to the list, which the checker uses to find dependencies between transactions.
 //!
 //! The `locking` workload uses fewer lists, and locks them for most reads. Its transactions with one step hand on
-//! provisional values, and the longer ones cause deadlocks.
+//! provisional values, and the longer ones cause deadlocks. Some reads are scans that skip locked keys, and some lists
+//! have [keys that expire](super::expiring_lists).
+
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
-use kvorum::client::Txn;
+use kvorum::client::{Record, ScanOptions, Txn};
 use kvorum::{Client, Error};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
+use super::expiring_lists;
 use super::outcome::number;
 use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
 use crate::history::{Function, MicroOp, OpValue, ReadValue};
@@ -23,12 +27,18 @@ const MAX_STEPS_PER_TXN: usize = 4;
 pub struct AppendWorkload {
     lists: Mutex<Rotation>,
     is_locking: bool,
+    /// Whether the final reads have begun.
+    has_ended: AtomicBool,
 }
 
 impl AppendWorkload {
     pub fn new(is_locking: bool) -> Self {
         let active = if is_locking { LOCKED_LISTS } else { ACTIVE_LISTS };
-        Self { lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)), is_locking }
+        Self {
+            lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)),
+            is_locking,
+            has_ended: AtomicBool::new(false),
+        }
     }
 }
 
@@ -55,10 +65,11 @@ impl Workload for AppendWorkload {
         request: &'a WorkloadRequest,
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
-        Box::pin(async move { RequestOutcome::of(request, perform(client, request, self.is_locking).await) })
+        Box::pin(async move { RequestOutcome::of(request, perform(client, request, self).await) })
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
+        self.has_ended.store(true, Ordering::Relaxed);
         let lists: Vec<u32> = (0..self.lists.lock().count()).collect();
         let read = |some: &[u32]| some.iter().map(|list| MicroOp::read(list.to_string())).collect();
         lists
@@ -79,11 +90,20 @@ pub(super) fn stored(list: &str) -> String {
 async fn perform(
     client: &Client,
     request: &WorkloadRequest,
-    mut is_locking: bool,
+    workload: &AppendWorkload,
 ) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
         return Err(Error::invalid(format!("{:?} is not a transaction", request.value)));
     };
+    let mut is_locking = workload.is_locking;
+    let expires = |step: &MicroOp| workload.is_locking && expiring_lists::includes(step.key());
+    if workload.has_ended.load(Ordering::Relaxed) {
+        for step in steps {
+            if expires(step) {
+                expiring_lists::check_marker_deleted(client, &stored(step.key())).await?;
+            }
+        }
+    }
     // Half of the transactions without appends are declared as read-only, which uses a different code path in
     // the store.
     let mut transaction = client.transaction();
@@ -99,7 +119,7 @@ async fn perform(
         let mut seen = Vec::with_capacity(steps.len());
         for step in steps {
             let locks = is_locking && rand::random_ratio(4, 5);
-            seen.push(take(&txn, step, locks).await?);
+            seen.push(take(&txn, step, locks, expires(step)).await?);
         }
         Ok(seen)
     });
@@ -107,9 +127,22 @@ async fn perform(
     Ok((OpValue::Txn(done.value), Some(done.commit_ts.0)))
 }
 
-async fn take(txn: &Txn, step: &MicroOp, locks: bool) -> Result<MicroOp, Error> {
+async fn read_locked(txn: &Txn, key: &str) -> Result<Option<Record>, Error> {
+    if rand::random_ratio(1, 4) {
+        let only_key = ScanOptions::range(key, format!("{key}\0")).limit_rows(1);
+        if let Some(row) = txn.scan_skip_locked(only_key).await?.pop() {
+            return Ok(Some(row.record));
+        }
+    }
+    txn.get_for_update(key).await
+}
+
+async fn take(txn: &Txn, step: &MicroOp, locks: bool, expires: bool) -> Result<MicroOp, Error> {
     let key = stored(step.key());
-    let current = if locks { txn.get_for_update(&key).await? } else { txn.get(&key).await? };
+    let current = if locks { read_locked(txn, &key).await? } else { txn.get(&key).await? };
+    if let Some(list) = current.as_ref().filter(|_| expires) {
+        expiring_lists::check(txn, &key, list).await?;
+    }
     let current = current.as_ref().map_or(&b""[..], |record| &record.value[..]);
     let elements = current.split(|byte| *byte == b' ').filter(|element| !element.is_empty());
     let mut list: Vec<i64> = elements.map(number).collect::<Result<_, _>>()?;
@@ -117,7 +150,11 @@ async fn take(txn: &Txn, step: &MicroOp, locks: bool) -> Result<MicroOp, Error> 
         MicroOp::Append { value, .. } => {
             list.push(*value);
             let next: Vec<String> = list.iter().map(i64::to_string).collect();
-            txn.put(&key, next.join(" "))?;
+            if expires {
+                expiring_lists::put(txn, &key, next.join(" "))?;
+            } else {
+                txn.put(&key, next.join(" "))?;
+            }
             Ok(step.clone())
         }
         MicroOp::Read { key, .. } => {

@@ -9,6 +9,7 @@ mod changelog;
 mod counter;
 mod etcd;
 mod events;
+mod expiring_lists;
 mod index;
 mod keys;
 mod long_fork;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use kvorum::client::{ChangeEvent, Priority, Since, SubscribeOptions, Txn};
+use kvorum::client::{ChangeEvent, Priority, ScanOptions, Since, SubscribeOptions, Txn};
 use kvorum::{Client, Error};
 use kvorum_routing::calls::locks::HeldLocks;
 use kvorum_types::{ErrorKind, limits};
@@ -198,4 +198,85 @@ async fn only_commits_that_cannot_lock_overtake_a_lock() {
         let (result, has_stalled) = detect_stall(&client, commit).await;
         assert!(result.is_ok() == overtakes || has_stalled, "{result:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn eight_workers_hold_jobs_at_the_same_time_and_take_each_job_once() -> kvorum::Result<()> {
+    const WORKERS: usize = 8;
+    let (_cluster, client) = start(1).await;
+    let jobs: Vec<_> =
+        KEYS.iter().flat_map(|key| (10..42).map(move |number| format!("{key}/{number}"))).collect();
+    client.transact(async |txn| jobs.iter().try_for_each(|job| txn.put(job, ""))).await?;
+    let all_have_a_job = Barrier::new(WORKERS);
+    let work = async |_: usize| {
+        let (has_met, mut taken, mut retries) = (AtomicBool::new(false), Vec::new(), 0);
+        // The key of the probe is between these ranges.
+        for range in [ScanOptions::range("0", "g"), ScanOptions::prefix("x")] {
+            loop {
+                let take = client.transact(async |txn| {
+                    let job = txn.scan_skip_locked(range.clone().limit_rows(1)).await?.pop();
+                    if !has_met.swap(true, Ordering::Relaxed) {
+                        all_have_a_job.wait().await;
+                    }
+                    job.map(|job| txn.delete(&job.key).map(|()| job.key)).transpose()
+                });
+                let done = take.await.expect("committed");
+                retries += done.attempts - 1;
+                let Some(job) = done.value else { break };
+                taken.push(job);
+            }
+        }
+        (taken, retries)
+    };
+    let (results, has_stalled) = detect_stall(&client, join_all((0..WORKERS).map(&work))).await;
+    assert!(has_stalled || results.iter().all(|(_, retries)| *retries == 0), "{results:?}");
+    let mut taken: Vec<_> = results.into_iter().flat_map(|(taken, _)| taken).collect();
+    taken.sort_unstable();
+    assert_eq!(taken, jobs);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_whose_lock_was_lost_is_committed_once() -> kvorum::Result<()> {
+    let (cluster, client) = start(1).await;
+    client.put("job", "").await?;
+    let take = async |txn: Txn| {
+        let jobs = txn.scan_skip_locked(ScanOptions::prefix("job").limit_rows(1)).await?;
+        jobs.iter().try_for_each(|job| txn.delete(&job.key)).map(|()| jobs.len())
+    };
+    let cluster = tokio::sync::Mutex::new(cluster);
+    let slow = client.transact(async |txn| {
+        let taken = take(txn).await?;
+        if taken > 0 {
+            let mut cluster = cluster.lock().await;
+            cluster.kill(0);
+            cluster.restart(0);
+            assert_eq!(client.transact(&take).await?.value, 1);
+        }
+        Ok(taken)
+    });
+    assert_eq!(Box::pin(slow).await?.value, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locking_scan_sees_own_writes_in_both_directions_and_checks_its_limit() -> kvorum::Result<()> {
+    let (_cluster, client) = start(1).await;
+    client.transact(async |txn| KEYS.iter().try_for_each(|key| txn.put(key, "old"))).await?;
+    let scan = client.transact(async |txn| {
+        txn.get("fixes the start timestamp").await?;
+        txn.put(KEYS[0], "new")?;
+        txn.delete(KEYS[1])?;
+        for (options, expected) in
+            [(ScanOptions::all(), ["new", "old"]), (ScanOptions::all().reverse(), ["old", "new"])]
+        {
+            let rows = txn.scan_skip_locked(options.limit_rows(2)).await?;
+            assert_eq!(rows.into_iter().map(|row| row.record.value).collect::<Vec<_>>(), expected);
+        }
+        for options in [ScanOptions::all(), ScanOptions::all().limit_rows(254)] {
+            assert!(txn.scan_skip_locked(options).await.expect_err("too many locks").message.contains("256"));
+        }
+        Ok(())
+    });
+    scan.await.map(drop)
 }

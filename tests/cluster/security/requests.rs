@@ -253,6 +253,8 @@ fn cluster_calls() -> Vec<Call> {
 /// Returns a request of each kind that a session accepts, with its field name and the grants that it needs. `index` is
 /// the id of the index `orders`.
 pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str, Request)> {
+    let keys = message!(ScanRequest, prefix: "order/none", keys_only: true, limit_rows: 1_u64);
+    let locking_scan = message!(ScanPageRequest, scan: keys, lock_owner: vec![7_u8; 16]);
     let scan = message!(ScanPageRequest, scan: message!(ScanRequest, prefix: "order/"));
     let consumer = consumer_request::What::Open(message!(OpenConsumer, name: "billing", ranges: [orders()]));
     let query = index_version_request::What::Query(IndexQuery::default());
@@ -285,6 +287,7 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         ("compare_and_swap", WRITE, Request::CompareAndSwap(swap())),
         ("add", WRITE, Request::Add(message!(AddRequest, key: "order/count", delta: 1))),
         ("batch", WRITE, Request::Batch(batch())),
+        ("scan_page that locks", WRITE, Request::ScanPage(locking_scan)),
         ("scan_page", READ, Request::ScanPage(scan)),
         ("timestamp", ANY_GRANT, Request::Timestamp(TimestampRequest::default())),
         ("empty", ANY_GRANT, Request::Empty(EmptyRequest::default())),

@@ -161,8 +161,17 @@ mod tests {
     fn event(value: Option<&'static [u8]>, version: u64, before: BeforeImage) -> Value {
         let (key, value, create_ts) =
             (Bytes::from_static(b"k\xff"), value.map(Bytes::from_static), Timestamp(1));
-        let one =
-            Change { key, value, create_ts, version, before, lease: 0, replaced: None, original_ts: None };
+        let one = Change {
+            key,
+            value,
+            create_ts,
+            version,
+            before,
+            lease: 0,
+            replaced: None,
+            original_ts: None,
+            expiry: Default::default(),
+        };
         change("shop", Timestamp(7), &one, 1, true)
     }
 

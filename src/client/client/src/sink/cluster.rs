@@ -196,7 +196,7 @@ impl TargetTxn {
 
 fn write(key: &Bytes, value: Option<Bytes>) -> v1::Write {
     let write = match value {
-        Some(value) => v1::write::Write::Put(v1::PutStep { key: key.clone(), value }),
+        Some(value) => v1::write::Write::Put(v1::PutStep { key: key.clone(), value, expiry: None }),
         None => v1::write::Write::Delete(key.clone()),
     };
     v1::Write { write: Some(write) }

@@ -4,6 +4,7 @@ mod budgets;
 mod changes;
 mod constraints;
 mod counts;
+mod expiry;
 mod formats;
 mod history;
 mod model;

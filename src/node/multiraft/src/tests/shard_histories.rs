@@ -153,6 +153,19 @@ fn a_snapshot_has_inherited_rows_until_they_expire_and_the_garbage_rows_of_all_i
 }
 
 #[test]
+fn snapshots_and_removals_divide_the_expiry_queue_by_key() {
+    let mut store = SplitStore::new();
+    for key in [0, 1] {
+        let expiry = Expiry::After { ttl_ms: 5 };
+        store.run(0, Operation::Put { key: user_key(&[key]), value: Bytes::new(), expiry });
+    }
+    store.split_off(1);
+    assert_eq!(store.snapshot_bytes(1).1, store.size_bytes(1, &Family::SHARD_DATA));
+    store.remove(0);
+    assert_eq!([0, 1].map(|number| store.size_bytes(number, &[Family::Expiry])), [0, 10]);
+}
+
+#[test]
 fn a_removal_deletes_exactly_its_rows_from_a_shared_history() {
     for (removed, has_expired) in [(0, false), (1, false), (0, true), (1, true)] {
         let mut store = SplitStore::with_shared_history();

@@ -250,6 +250,14 @@ mod tests {
     }
 
     #[test]
+    fn scripts_take_jobs_and_write_keys_that_expire() {
+        let take = Command::Take(ScanOptions::prefix("job/").limit_rows(1));
+        let put = Command::PutWithTtl("k".into(), "-1".into(), Duration::from_secs(60));
+        assert!(take.writes() && put.writes());
+        assert_eq!(commands("take --prefix job/\nput-with-ttl k -1 1m"), [(1, take), (2, put)]);
+    }
+
+    #[test]
     fn values_are_stored_exactly_as_written() {
         for (written, stored) in [
             (r#"{"name":"Ada"}"#, r#"{"name":"Ada"}"#),

@@ -287,6 +287,7 @@ export interface KeyVersion {
   commit_ts: number;
   create_ts: number;
   has_lease: boolean;
+  expires_unix_ms: number | null;
   value: Payload;
 }
 

@@ -72,6 +72,7 @@ function Record({ record }: { record: KeyVersion | null }) {
     Timestamp: record.commit_ts,
     Created: committed(record.create_ts),
     Lease: record.has_lease && "The key expires with a lease",
+    Expires: record.expires_unix_ms !== null && preciseTime(record.expires_unix_ms),
   };
   return (
     <>
@@ -81,9 +82,13 @@ function Record({ record }: { record: KeyVersion | null }) {
   );
 }
 
-/** The editor can't preserve binary data, carriage returns or leases. */
+/** The editor can't preserve binary data, carriage returns, leases or expiries. */
 const isEditable = (record: KeyVersion | null) =>
-  !record || (record.value.encoding === "text" && !record.value.data.includes("\r") && !record.has_lease);
+  !record ||
+  (record.value.encoding === "text" &&
+    !record.value.data.includes("\r") &&
+    !record.has_lease &&
+    !record.expires_unix_ms);
 
 function KeyView({ query: { key = "", at, edit } }: { query: Route["query"] }) {
   const loaded = useData(

@@ -1,0 +1,129 @@
+//! Keys with a time to live, and the rule that every way of reading reports a key's lease and expiry.
+
+use std::time::Duration;
+
+use kvorum::client::{Batch, CasResult, Expect, Expiry, IndexKind, IndexSpec, Record, ScanOptions, Table};
+use kvorum::{Client, ErrorKind, Result};
+
+use crate::backups::{Backups, on, replace};
+use crate::leases::{next_transaction, wait_for_keys};
+use crate::shards::placement::command;
+use crate::support::{Cluster, TIMEOUT};
+
+const LONG: Duration = Duration::from_secs(3600);
+const NUMBERS: Table<u64, i64> = Table::new("numbers");
+
+/// Reads a key in each way that returns a complete record.
+async fn read_in_all_ways(client: &Client, key: &[u8]) -> Result<Vec<Option<Record>>> {
+    let only = || ScanOptions::prefix(key).limit_rows(1);
+    let CasResult::Mismatch { current, .. } = client.compare_and_swap(key, Expect::Absent, None).await?
+    else {
+        panic!("the key is missing");
+    };
+    let mut records = vec![current, client.scan(only()).collect_rows().await?.pop().map(|row| row.record)];
+    records.extend(client.get_many([key]).await?.records);
+    let get = || Batch::new().then_get(key);
+    for batch in [get(), get().then_delete([key, b"near"].concat()), get().then_delete("z")] {
+        records.push(client.batch(batch).await?.record(0)?.cloned());
+    }
+    let in_txn = client.transact(async |txn| {
+        let locked = txn.scan_skip_locked(only()).await?.pop().map(|row| row.record);
+        Ok([locked, txn.get(key).await?, txn.scan(only()).collect_rows().await?.pop().map(|row| row.record)])
+    });
+    records.extend(in_txn.await?.value);
+    Ok(records)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_read_reports_the_lease_and_the_expiry_and_updates_keep_them() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let (table, lease) = (client.table(NUMBERS), client.leases().grant(LONG).await?.id);
+    table.put_with_lease(1_u64, &0, lease).await?;
+    let expiry = Expiry::from(LONG).fixed(table.put_with_expiry(2_u64, &0, LONG).await?.commit_ts);
+    for (id, expected) in [(1_u64, (Some(lease), Expiry::Never)), (2, (None, expiry))] {
+        let key = NUMBERS.key(id);
+        let record = client.get(&key).await?.expect("written");
+        assert_eq!(Box::pin(read_in_all_ways(&client, &key)).await?, vec![Some(record.clone()); 9]);
+        let change = &next_transaction(&client, record.commit_ts.prev()).await.changes[0];
+        assert_eq!((change.lease_id(), change.expiry), expected);
+        // Concurrent transactions must not hand on a value without its lease or expiry.
+        let increment = async |_: u8| {
+            let attempt = client.transact(async |txn| {
+                let old = txn.get_for_update(&key).await?.expect("written");
+                let new = (old.counter()? + 1).to_string();
+                match old.lease_id() {
+                    Some(lease) => txn.put_with_lease(&key, new, lease),
+                    None => txn.put_with_expiry(&key, new, old.expiry),
+                }
+            });
+            attempt.await
+        };
+        futures::future::try_join_all((0..8).map(&increment)).await?;
+        table.update(id, |old| old.unwrap_or(0) + 1).await?;
+        client.transact(async |txn| txn.table(NUMBERS).update(id, |old| old.unwrap_or(0) + 1).await).await?;
+        let last = table.get_record(id).await?.expect("written");
+        assert_eq!((last.value, (last.lease, last.expiry)), (10, expected));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_from_each_way_of_writing_expire_and_leave_the_indexes() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    client.indexes().ensure(IndexSpec::new("numbers", IndexKind::Unique).on("number=$")).await?;
+    client.put_with_expiry("kept", "0", LONG).await?;
+    assert!(client.put_with_expiry("other", "0", LONG).await.expect_err("a duplicate").is_duplicate());
+    let ttl = Duration::from_millis(300);
+    let written_at = client.put_with_expiry("a", "1", ttl).await?.commit_ts;
+    let deletion = next_transaction(&client, written_at).await;
+    assert!(deletion.changes[0].value.is_none() && deletion.commit_ts.ms() >= written_at.ms() + 300);
+    assert!(client.snapshot(written_at).get("a").await?.is_some());
+
+    let one_shard = Batch::new().then_put_with_expiry("b", "0", ttl).then_add("b", 1).then_get("b");
+    let two_shards =
+        Batch::new().then_put_with_expiry("0", "2", ttl).then_put_with_expiry("z", "3", ttl).then_get("z");
+    for batch in [one_shard, two_shards] {
+        let done = client.batch(batch).await?;
+        assert_eq!(done.record(2)?.expect("written").expiry, Expiry::from(ttl).fixed(done.commit_ts));
+    }
+    let past = Expiry::At { unix_ms: written_at.unix_ms() - 60_000 };
+    client.transact(async |txn| txn.put_with_expiry("c", "4", past)).await?;
+    wait_for_keys(&client, &["kept"]).await;
+    assert_eq!(client.query("numbers").at_least(client.timestamp().await?).page().await?.items.len(), 1);
+
+    for invalid in [Duration::ZERO.into(), Duration::MAX.into(), Expiry::At { unix_ms: 1_800_000_000 }] {
+        let refused = client.batch(Batch::new().then_put_with_expiry("d", "5", invalid)).await;
+        assert_eq!(refused.expect_err("outside the limits").kind, ErrorKind::Invalid);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn keys_expire_after_a_split_a_crash_and_a_restore() -> Result<()> {
+    let (mut cluster, backups) = (Cluster::start(3, 1).await, Backups::new());
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    for (prefix, backup) in [("a", "create"), ("x", "create --incremental")] {
+        let put = |batch: Batch, number| {
+            batch.then_put_with_expiry(format!("{prefix}{number}"), "", Duration::from_secs(10))
+        };
+        client.batch((0..1500).fold(Batch::new().then_put_with_expiry(prefix, "", LONG), put)).await?;
+        backups.run(on(&cluster), backup);
+    }
+    let kept = client.get_many(["a", "x"]).await?.records;
+    let split = command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "m"]);
+    assert!(split.status.success(), "{split:?}");
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    wait_for_keys(&client, &["a", "x"]).await;
+    cluster.assert_equal_replicas().await;
+
+    let cluster = replace(cluster, 1, 2).await;
+    backups.run(on(&cluster), "restore");
+    let client = cluster.client().await;
+    wait_for_keys(&client, &["a", "x"]).await;
+    assert_eq!(client.get_many(["a", "x"]).await?.records, kept);
+    Ok(())
+}
