@@ -5,6 +5,7 @@ mod consumers;
 mod killed;
 mod projections;
 mod retention;
+mod sinks;
 mod writers;
 
 use bytes::Bytes;

@@ -28,6 +28,7 @@ mod records;
 mod reference;
 mod saga;
 mod serve;
+mod sink;
 mod txn;
 mod version;
 mod watch;
@@ -119,6 +120,9 @@ enum Command {
     /// List and manage the named consumers of the changelog.
     #[command(subcommand)]
     Consumer(watch::consumer::Command),
+    /// Copy keys and their changes to PostgreSQL, another cluster, NATS or a webhook.
+    #[command(subcommand)]
+    Sink(sink::Command),
     /// Create, inspect, rebuild and drop secondary indexes.
     #[command(subcommand)]
     Index(index::Command),
@@ -238,6 +242,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Lease(command) => data::lease::run(context, command).await,
         Command::Watch(args) => watch::run(context, args).await,
         Command::Consumer(command) => watch::consumer::run(context, command).await,
+        Command::Sink(command) => sink::run(context, command).await,
         Command::Index(command) => index::run(context, command).await,
         Command::Lookup(args) => index::lookup::run(context, args).await,
         Command::Query(args) => index::query::run(context, args).await,
@@ -317,7 +322,7 @@ mod tests {
     #[test]
     fn all_commands_and_arguments_have_help() {
         let cli = Cli::command();
-        for name in ["backup", "consumer", "index", "lease", "role", "saga", "timestamp", "user"] {
+        for name in ["backup", "consumer", "index", "lease", "role", "saga", "sink", "timestamp", "user"] {
             let examples = cli.find_subcommand(name).and_then(clap::Command::get_after_help);
             assert!(examples.is_some(), "{name} has no examples");
         }

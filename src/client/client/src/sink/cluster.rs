@@ -10,9 +10,9 @@ use super::deleted_ranges::DeletedRanges;
 use super::{Comparison, SinkBatch, SinkEvent, SinkInfo, Target, TargetOptions, TargetState};
 use crate::{Client, ClientBuilder, ScanOptions};
 use kvorum_protocol::{convert, v1, validate};
-use kvorum_types::{Error, ErrorKind, KeyRange, RequestId, Result, Timestamp, limits};
+use kvorum_types::{Error, ErrorKind, Expiry, KeyRange, RequestId, Result, Timestamp, limits};
 
-/// A [`Target`] that copies keys and values to another cluster, exactly once. Its readers see only whole transactions.
+/// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions.
 ///
 /// The checkpoint is the key `kvorum-sink/NAME` of that cluster. Timestamps, version numbers and leases are not copied.
 pub struct ClusterTarget {
@@ -74,7 +74,9 @@ impl Target for ClusterTarget {
         batch.check(txn.checkpoint.as_deref())?;
         let (mut events, ranges) = txn.collect(batch).await?;
         loop {
-            let writes = events.values().map(|event| write(&event.change.key, event.change.value.clone()));
+            let writes = events
+                .values()
+                .map(|event| write(&event.change.key, event.change.value.clone(), event.change.expiry));
             let Err(error) = txn.commit(writes.collect(), &ranges, batch).await else { return Ok(()) };
             if error.kind != ErrorKind::Invalid {
                 return Err(error);
@@ -97,6 +99,7 @@ impl Target for ClusterTarget {
 
     async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
         let txn = self.begin(sink).await?;
+        comparison.expired_unix_ms = txn.ts.unix_ms();
         comparison.start(txn.checkpoint.as_deref()).await?;
         for range in txn.ranges(sink) {
             let mut rows = txn.client.scan(ScanOptions::within(range).at(txn.ts));
@@ -169,7 +172,7 @@ impl TargetTxn {
             read_keys: vec![self.key.clone()],
             ..Default::default()
         };
-        writes.push(write(&self.key, Some(batch.checkpoint())));
+        writes.push(write(&self.key, Some(batch.checkpoint()), Expiry::Never));
         let delete_ranges = deleted.iter().cloned().map(convert::range_to_proto).collect();
         let mut commit = v1::CommitRequest { writes, delete_ranges, ..guarded.clone() };
         match validate::commit(&commit) {
@@ -194,9 +197,13 @@ impl TargetTxn {
     }
 }
 
-fn write(key: &Bytes, value: Option<Bytes>) -> v1::Write {
+fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
     let write = match value {
-        Some(value) => v1::write::Write::Put(v1::PutStep { key: key.clone(), value, expiry: None }),
+        Some(value) => v1::write::Write::Put(v1::PutStep {
+            key: key.clone(),
+            value,
+            expiry: convert::expiry_to_proto(expiry),
+        }),
         None => v1::write::Write::Delete(key.clone()),
     };
     v1::Write { write: Some(write) }

@@ -253,6 +253,9 @@ impl Driver {
         let Some(last) = deliveries.last() else { return Ok(()) };
         let rows = self.checkpoint.rows + count_rows(deliveries);
         let next = Checkpoint { owner: self.checkpoint.owner, rows, position: Position::At(last.cursor()) };
+        if next == self.checkpoint {
+            return Ok(());
+        }
         self.write(deliveries, next).await?;
         self.options.backoff.reset();
         let mut status = self.progress.status.lock();

@@ -38,7 +38,7 @@ use dead_letters::DeadLetters;
 use driver::{Driver, DriverOptions};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::{v1, validate};
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, limits};
 use registration::Registration;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
@@ -86,8 +86,14 @@ impl SinkBuilder {
         self
     }
 
+    /// Adds the keys in `range`.
+    pub fn range(mut self, range: KeyRange) -> Self {
+        self.keys = self.keys.and_range(range);
+        self
+    }
+
     /// Makes the sink take over at once, delete the target's rows, and copy a new snapshot. Readers of the target see
-    /// incomplete data until it is done. Once the deletion has begun, any later start continues the rebuild.
+    /// incomplete data until it is done. Once the rows are deleted, any later start continues the rebuild.
     pub fn rebuild(mut self) -> Self {
         self.rebuild = true;
         self

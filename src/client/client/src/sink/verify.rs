@@ -11,15 +11,17 @@ use kvorum_types::{Error, Result, Timestamp};
 /// The maximum length of [`Verification::examples`].
 const MAX_EXAMPLES: usize = 100;
 
-/// How a key differs between the source and the target.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Difference {
-    /// Only the source has the key.
-    Missing,
-    /// Only the target has the key.
-    Extra,
-    /// The values differ.
-    Changed,
+kvorum_types::named_enum! {
+    /// How a key differs between the source and the target.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum Difference {
+        /// Only the source has the key.
+        Missing = "missing",
+        /// Only the target has the key.
+        Extra = "extra",
+        /// The values differ.
+        Changed = "changed",
+    }
 }
 
 /// The result of [`SinkBuilder::verify`](super::SinkBuilder::verify).
@@ -44,12 +46,22 @@ pub struct Comparison {
     /// The first row of the source that has not been compared.
     next: Option<Row>,
     previous_key: Option<Vec<u8>>,
+    /// The target may have deleted the keys that expire up to this time.
+    pub(super) expired_unix_ms: u64,
     result: Verification,
 }
 
 impl Comparison {
     pub(super) fn new(client: Client, sink: SinkInfo) -> Self {
-        Self { client, sink, source: None, next: None, previous_key: None, result: Verification::default() }
+        Self {
+            client,
+            sink,
+            source: None,
+            next: None,
+            previous_key: None,
+            expired_unix_ms: 0,
+            result: Verification::default(),
+        }
     }
 
     /// Starts to read the source at the target's checkpoint. `None` means that the target has no checkpoint.
@@ -108,7 +120,9 @@ impl Comparison {
 
     async fn skip_missing(&mut self, end: Option<&[u8]>) -> Result<()> {
         while let Some(row) = self.next.take_if(|row| end.is_none_or(|end| &row.key[..] < end)) {
-            self.record(&row.key, Difference::Missing);
+            if row.record.expiry.unix_ms().is_none_or(|expiry| expiry > self.expired_unix_ms) {
+                self.record(&row.key, Difference::Missing);
+            }
             self.advance().await?;
         }
         Ok(())

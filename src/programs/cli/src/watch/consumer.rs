@@ -117,24 +117,38 @@ fn table(consumers: &[LaggingConsumer]) -> String {
         let record = &consumer.record;
         let lag = or_dash(consumer.lag_ms.map(|ms| format!("{:.1} s", ms as f64 / 1000.0)));
         let done_ts = or_dash((record.done_ts != 0).then_some(record.done_ts));
-        let state = if consumer.truncated { "TRUNCATED" } else { record.sink.as_ref().map_or("ok", |sink| &sink.state) };
+        let state = if consumer.truncated {
+            "TRUNCATED"
+        } else {
+            record.sink.as_ref().map_or("ok", |sink| &sink.state)
+        };
         table.add_row(cells![record.name, record.epoch, done_ts, lag, or_dash(consumer.lag_entries), state]);
     }
-consumers.iter().filter_map(sink_lines).fold(table.to_string(), |text, lines| text + &lines)
+    consumers.iter().filter_map(sink_lines).fold(table.to_string(), |text, lines| text + &lines)
 }
 
 fn sink_lines(consumer: &LaggingConsumer) -> Option<String> {
- let sink = consumer.record.sink.as_ref()?;
- let [target, error] = [&sink.target, &sink.error].map(|text| text.replace(char::is_control, " "));
- Some(format!("\n\nsink {}\n  target:        {target}\n  snapshot rows: {}\n  dead letters:  {}\n  last error:    {}",
-  consumer.record.name, sink.snapshot_rows, sink.dead_letters, output::dash(&error)))
+    let sink = consumer.record.sink.as_ref()?;
+    let [target, error] = [&sink.target, &sink.error].map(|text| text.replace(char::is_control, " "));
+    Some(format!(
+        "\n\nsink {}\n  target:        {target}\n  snapshot rows: {}\n  dead letters:  {}\n  last error:    {}",
+        consumer.record.name,
+        sink.snapshot_rows,
+        sink.dead_letters,
+        output::dash(&error)
+    ))
 }
 
 fn as_json(consumer: &LaggingConsumer) -> Value {
-let sink = consumer.record.sink.as_ref().map(|sink| fields!(sink => target, state, error, error_kind, snapshot_rows, dead_letters));
+    let sink = consumer
+        .record
+        .sink
+        .as_ref()
+        .map(|sink| fields!(sink => target, state, error, error_kind, snapshot_rows, dead_letters));
     fields!(consumer.record => name, epoch, done_ts, created_ts, acknowledged_ts)
         .and(fields!(consumer => lag_ms, lag_entries, truncated))
-        .with("cursor", hex::encode(&consumer.record.cursor)).with_some("sink", sink)
+        .with("cursor", hex::encode(&consumer.record.cursor))
+        .with_some("sink", sink)
 }
 
 #[cfg(test)]
