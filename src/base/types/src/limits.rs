@@ -164,7 +164,7 @@ pub const MAX_SAGA_TASKS: usize = 256;
 pub const MAX_SAGA_PRIORITY: u32 = 9;
 /// The maximum time to live of a key, in milliseconds: 100 years.
 pub const MAX_TTL_MS: u64 = 3_155_760_000_000;
-/// The latest time at which a key can expire, in milliseconds since 1970 UTC: the end of the year 9999.
+/// The latest time at which a key can expire, which is the end of the year 9999 in Unix time, in milliseconds.
 pub const MAX_EXPIRY_UNIX_MS: u64 = 253_402_300_799_999;
 /// The minimum time to live of a lease, in milliseconds.
 pub const MIN_LEASE_TTL_MS: u64 = 1_000;

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic
 
 from .. import _convert
 from .._table import K, Table, TableItem, TablePage, TableRecord, V
+from .._types import Expiry
 from ._calls import Stream
 from ._indexes import Query
 
@@ -83,9 +84,13 @@ class TableClient(_TableReader[K, V]):
         """Like `Client.query` with `with_rows=True`, for an index of this table. Its items have typed rows."""
         return TableQuery(self._source.query(index, filter, *parameters, **options, with_rows=True), self._table)
 
-    def put(self, key: K, value: V, *, lease: int | None = None) -> int:
+    def put(
+        self, key: K, value: V, *, lease: int | None = None, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> int:
         """Writes a row like `Client.put`, and returns the commit timestamp."""
-        return self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease)
+        return self._source.put(
+            self._table.key(key), self._table.encode_value(value), lease=lease, ttl_s=ttl_s, expiry=expiry
+        )
 
     def insert(self, key: K, value: V) -> bool:
         """Writes a row unless it exists, like `Client.compare_and_swap`. The result is true if it was written."""
@@ -117,9 +122,25 @@ class TableTxn(_TableReader[K, V]):
         """Locks a row and reads its value, like `Txn.get_for_update`."""
         return self._table._value(self._source.get_for_update(self._table.key(key)))
 
-    def put(self, key: K, value: V, *, lease: int | None = None) -> None:
+    def scan_skip_locked(
+        self,
+        prefix: tuple[object, ...] = (),
+        *,
+        start: K | tuple[object, ...] | None = None,
+        end: K | tuple[object, ...] | None = None,
+        reverse: bool = False,
+        limit: int = 1,
+    ) -> list[tuple[K, V]]:
+        """Locks and returns the first rows of `scan` that others have not locked, like `Txn.scan_skip_locked`."""
+        selection = self._table._range(prefix, start, end)
+        records = self._source.scan_skip_locked(**selection, reverse=reverse, limit=limit)
+        return [self._table._row(record) for record in records]
+
+    def put(
+        self, key: K, value: V, *, lease: int | None = None, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> None:
         """Writes a row when the transaction commits, like `Txn.put`."""
-        self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease)
+        self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease, ttl_s=ttl_s, expiry=expiry)
 
     def insert(self, key: K, value: V) -> bool:
         """Writes a row unless it exists, and returns whether it was written."""
@@ -129,7 +150,7 @@ class TableTxn(_TableReader[K, V]):
         return is_new
 
     def update(self, key: K, change: Callable[[V | None], V]) -> V:
-        """Locks a row, replaces its value, and returns the new value. The row keeps its lease.
+        """Locks a row, replaces its value, and returns the new value. The row keeps its lease or its expiry.
 
         Args:
             key: The row's key.
@@ -137,7 +158,7 @@ class TableTxn(_TableReader[K, V]):
         """
         record = self._source.get_for_update(self._table.key(key))
         value = change(self._table._value(record))
-        self.put(key, value, lease=record.lease if record else None)
+        self.put(key, value, lease=record.lease if record else None, expiry=record.expiry if record else None)
         return value
 
     def add(self: "TableTxn[K, int]", key: K, delta: int) -> None:
