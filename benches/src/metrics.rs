@@ -25,6 +25,11 @@ pub const SPACE_PERCENT: &str = "disk space of a deleted prefix of 300 MB after 
 /// The disk space is measured when it has fallen below this share, or after a timeout.
 pub const SPACE_LIMIT_PERCENT: f64 = 10.0;
 
+// The section `search`.
+pub const SEARCH_BUILD_RATIO: &str = "CPU time to build a text index, ratio to FTS5";
+pub const SEARCH_SIZE_RATIO: &str = "size of a text index, ratio to FTS5";
+pub const SEARCH_TIME_RATIO: &str = "median time for ten ranked hits for two words, ratio to FTS5";
+
 // The section `operations`.
 pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";
 

@@ -21,6 +21,7 @@ pub enum BenchSection {
     FixedRate,
     Queue,
     Reclaim,
+    Search,
     Snapshot,
     Growth,
     Scale,
@@ -79,6 +80,9 @@ pub struct BenchOptions {
     /// The number of keys in the section `growth`. The default is 8000000.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1000..))]
     growth_keys: Option<u64>,
+    /// Debian's file Translation-en, for the section `search`, which runs only with this option.
+    #[arg(long, value_name = "FILE")]
+    pub descriptions: Option<PathBuf>,
     /// The number of warehouses in the section `tpcc`.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(i64).range(1..=64))]
     pub warehouses: i64,

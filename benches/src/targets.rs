@@ -22,7 +22,8 @@ use crate::load::{IndexLoad, Load};
 use crate::metrics::{
     CLIENTS, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT, LOG_MIB,
     LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT,
-    RESIZE_MEMORY_MIB, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT, WORKER_RATIO,
+    RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SNAPSHOT_RATIO,
+    SPACE_LIMIT_PERCENT, SPACE_PERCENT, WORKER_RATIO,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
@@ -171,6 +172,12 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Reclaim => vec![
             Target::named(QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
             Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),
+        ],
+        BenchSection::Search if options.descriptions.is_none() => Vec::new(),
+        BenchSection::Search => vec![
+            Target::named(SEARCH_BUILD_RATIO, AtMost(3.0)),
+            Target::named(SEARCH_SIZE_RATIO, AtMost(1.5)),
+            Target::named(SEARCH_TIME_RATIO, AtMost(2.0)),
         ],
         BenchSection::Snapshot => {
             vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]

@@ -7,5 +7,6 @@ pub mod reclaim;
 pub mod resize;
 pub mod run;
 pub mod scale;
+pub mod search;
 pub mod soak;
 pub mod tpcc;

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{ScanOptions, Timestamp};
+use kvorum::client::{IndexKind, IndexSpec, ScanOptions, Timestamp};
+use kvorum_types::NodeId;
 use kvorum_types::codec::keyspace::index_version_range;
 use serde_json::{Value, json};
 
 use super::command::run;
+use super::splits::index_shards;
 use super::{check_equal, wait_ready};
 use crate::support::{Cluster, eventually};
 
@@ -17,7 +19,10 @@ async fn write(client: &Client, round: u64) -> Timestamp {
     let written = client.transact(|txn| async move {
         (0..ROWS).try_for_each(|n| {
             let words: Vec<String> = (0..60).map(|at| format!("w{}", (n + 7 * round + at) % 150)).collect();
-            txn.put(format!("item/{n:03}"), json!({ "text": words.join(" "), "n": n }).to_string())
+            txn.put(
+                format!("item/{n:03}"),
+                json!({ "text": words.join(" "), "n": n, "pad": "x".repeat(6_000) }).to_string(),
+            )
         })
     });
     written.await.expect("committed").commit_ts
@@ -25,7 +30,7 @@ async fn write(client: &Client, round: u64) -> Timestamp {
 
 /// Compares all pages of a search with the rows whose words meet a condition. Returns the watermark.
 async fn compare(client: &Client, search: &str, is_match: fn(&[&str]) -> bool) -> kvorum::Result<Timestamp> {
-    let query = client.query("items").search(search).limit(70);
+    let query = client.query("items").search(search).limit(200);
     let mut page = query.page().await?;
     while let Some(token) = page.next.take() {
         let more = query.clone().page_token(token).page().await?;
@@ -40,6 +45,7 @@ async fn compare(client: &Client, search: &str, is_match: fn(&[&str]) -> bool) -
         is_match(&value["text"].as_str().expect("a text").split(' ').collect::<Vec<_>>())
     });
     assert!(!rows.is_empty());
+    assert_eq!(page.total_hits, Some(rows.len() as u64));
     assert_eq!(found, rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), "{search}");
     Ok(page.watermark)
 }
@@ -57,7 +63,7 @@ async fn searches_equal_a_scan_during_large_transactions_and_after_a_kill() {
     let mut cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;
     write(&client, 0).await;
-    let create = "index create items --prefix item/ --kind text --on $.text --covering $.n";
+    let create = "index create items --prefix item/ --kind text --on $.text --covering $.n --covering $.pad";
     assert_eq!(run(&cluster, &create.split(' ').collect::<Vec<_>>()).0, 0);
     let id = wait_ready(&client, "items").await.record.id;
     let leader = cluster.leader_of_internal(&index_version_range(id, 1).start).await;
@@ -77,8 +83,38 @@ async fn searches_equal_a_scan_during_large_transactions_and_after_a_kill() {
         })
         .await;
     }
-    assert_eq!(check_equal(&client, "items").await.1 as u64, 61 * ROWS);
+    assert_eq!(check_equal(&client, "items").await.1 as u64, ROWS);
     assert_eq!(wait_ready(&client, "items").await.progress[0].changed_rows, 2 * ROWS);
     let (code, output) = run(&cluster, &["query", "items", "--search", "w14", "--where", "n < 50"]);
-    assert_eq!((code, output.len(), &output[0]["covering"]), (0, 2, &json!({ "n": 0 })), "{output:?}");
+    assert_eq!((code, output.len(), &output[0]["covering"]["n"]), (0, 2, &json!(0)), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn all_replicas_give_the_same_answer_across_splits() {
+    let cluster = Cluster::start(3, 2).await;
+    let client = cluster.client().await;
+    write(&client, 0).await;
+    client
+        .indexes()
+        .ensure(IndexSpec::new("items", IndexKind::Text).prefix("item/").on("$.text"))
+        .await
+        .expect("built");
+    for round in 1..=3 {
+        let last = index_shards(&cluster, round).await[round - 1].id;
+        cluster.split(&client, last, None).await;
+        write(&client, round as u64).await;
+        client.put("item/001", r#"{"text": "w4 w40"}"#).await.expect("written");
+        client.delete("item/002").await.expect("deleted");
+        let query = |client: &Client| client.query("items").search("w4* -w90").highlight(5).limit(50);
+        let expected = query(&client).all(usize::MAX).await.expect("found");
+        assert!(expected.items.len() > 50);
+        for node in 1..=3 {
+            let builder = Client::builder().endpoints(cluster.endpoints()).prefer_node(NodeId(node));
+            let query = query(&builder.connect().await.expect("connected"));
+            assert_eq!(query.all(usize::MAX).await.expect("found").items, expected.items, "node {node}");
+        }
+        compare_searches(&client).await.expect("compared");
+        check_equal(&client, "items").await;
+    }
 }

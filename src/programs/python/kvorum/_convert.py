@@ -114,4 +114,5 @@ def parameter(given: Scalar | Collection[Scalar]) -> Scalar | list[Scalar]:
 
 def query_item(key: bytes | None, value: bytes | None, text: str) -> QueryItem:
     parts = _json.loads(text)
-    return QueryItem(key, value, parts.pop("covering", {}) | parts.pop("fields", {}), parts)
+    score, highlights = float(parts.pop("score")) if "score" in parts else None, parts.pop("highlights", {})
+    return QueryItem(key, value, parts.pop("covering", {}) | parts.pop("fields", {}), parts, score, highlights)

@@ -35,6 +35,8 @@ class TableItem(Generic[K, V]):
     value: V
     fields: dict[str, Any]
     """The indexed and the covering fields, as in `QueryItem`."""
+    score: float | None
+    highlights: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class TablePage(Generic[K, V]):
     next_token: bytes | None
     halted: str | None
     dead_letters: int
+    total_hits: int | None
 
 
 class Table(Generic[K, V]):
@@ -189,7 +192,8 @@ class Table(Generic[K, V]):
     def _item(self, item: QueryItem) -> TableItem[K, V]:
         if item.key is None or item.value is None:
             raise InvalidError("the query returns groups instead of rows: use Client.query")
-        return TableItem(self.decode_key(item.key), self.decode_value(item.key, item.value), item.fields)
+        key, value = self.decode_key(item.key), self.decode_value(item.key, item.value)
+        return TableItem(key, value, item.fields, item.score, item.highlights)
 
 
 def _adapter(annotation: type[V]) -> "TypeAdapter[V]":

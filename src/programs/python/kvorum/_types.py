@@ -107,6 +107,10 @@ class QueryItem:
     """The indexed and the covering fields, by name. A number that a `float` would round is a `Decimal`."""
     aggregates: dict[str, Any]
     """The `count`, `sum`, `min` and `max` of a group, or the `measure` of a row."""
+    score: float | None
+    """The BM25 score in a search. Higher is better."""
+    highlights: dict[str, str]
+    """With `highlight_words`: an excerpt of each matching field, as escaped HTML with the matches in `<mark>`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +126,8 @@ class QueryPage:
     """Why the index is no longer updated, if it has halted."""
     dead_letters: int
     """The number of rows that could not be indexed, and are missing from all results."""
+    total_hits: int | None
+    """The exact number of items on all pages, if the query is a search."""
 
 
 @dataclass(frozen=True, slots=True)

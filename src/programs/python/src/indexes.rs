@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum::client::{
-    Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem,
+    Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, JsonValue, Language, MissingFieldPolicy, QueryItem,
     RowErrorPolicy, SortOrder, Timestamp,
 };
 use pyo3::exceptions::PyValueError;
@@ -23,6 +23,7 @@ pub struct IndexKeywords {
     filter: String,
     measure: Option<String>,
     covering: Vec<String>,
+    stemming: Option<String>,
     missing: String,
     on_error: Option<String>,
 }
@@ -31,6 +32,8 @@ impl IndexKeywords {
     pub fn into_spec(self) -> PyResult<IndexSpec> {
         let mut spec = IndexSpec::new(self.name, variant(&self.kind, &IndexKind::ALL, IndexKind::name)?);
         (spec.on, spec.measure, spec.covering) = (self.on, self.measure, self.covering);
+        spec.stemming =
+            self.stemming.map(|name| variant(&name, &Language::ALL, Language::name)).transpose()?;
         spec.missing = variant(&self.missing, &MissingFieldPolicy::ALL, MissingFieldPolicy::name)?;
         if let Some(policy) = self.on_error {
             spec = spec.on_error(variant(&policy, &RowErrorPolicy::ALL, RowErrorPolicy::name)?);
@@ -46,6 +49,8 @@ pub struct QueryKeywords {
     /// A JSON array.
     parameters: String,
     search: Option<String>,
+    weights: Vec<(String, f64)>,
+    highlight_words: u32,
     order_by: Vec<String>,
     group_by: Option<Vec<String>>,
     aggregates: Vec<String>,
@@ -59,7 +64,10 @@ impl QueryKeywords {
         let parameters: Vec<JsonValue> = serde_json::from_str(&self.parameters)
             .map_err(|error| PyValueError::new_err(format!("a parameter is invalid: {error}")))?;
         if let Some(text) = self.search {
-            query = query.search(text);
+            query = query.search(text).highlight(self.highlight_words);
+        }
+        for (field, weight) in &self.weights {
+            query = query.weight(field, *weight);
         }
         for field in &self.order_by {
             query = match field.strip_prefix('-') {
@@ -114,7 +122,7 @@ impl NativeQuery {
             }
             let page = query.page().await?;
             let items: Vec<_> = page.items.into_iter().map(item).collect();
-            Ok((items, page.watermark.0, page.next, page.halted, page.dead_letters))
+            Ok((items, page.watermark.0, page.next, page.halted, page.dead_letters, page.total_hits))
         })
     }
 }

@@ -12,6 +12,8 @@ use kvorum_node::measurements::{HISTORY_S, LagSource};
 use kvorum_protocol::v1;
 use kvorum_types::{KeyRange, Result};
 
+const HIGHLIGHT_WORDS: u32 = 20;
+
 /// The active version of an index, or the version that is being built.
 pub struct ListedIndex {
     pub spec: v1::IndexSpec,
@@ -59,6 +61,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             "on": spec.on,
             "measure": non_empty(&spec.measure),
             "covering": spec.covering,
+            "stemming": non_empty(&spec.stemming),
             "state": non_empty(&progress.state).unwrap_or("waiting"),
             "error": non_empty(&progress.halted_reason).or(non_empty(&progress.failing)),
             "dead_letters": progress.dead_letters,
@@ -73,6 +76,8 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
     let message = v1::IndexQuery {
         search: request.text("search").into(),
         filter: request.text("where").into(),
+        weights: request.text("weights").into(),
+        highlight_words: HIGHLIGHT_WORDS,
         order: request.text("order").into(),
         aggregates: request.text("aggregates").into(),
         group_by: request.parameters.get("group_by").cloned(),
@@ -85,6 +90,7 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
         query.freshness(kvorum_client::Freshness::Latest).page_token(request.page_token()?).page().await?;
     Ok(json!({
         "items": page.items.iter().map(item_json).collect::<Value>(),
+        "total_hits": page.total_hits,
         "plan": page.explain,
         "watermark_ts": page.watermark.0,
         "halted": page.halted,
@@ -105,5 +111,10 @@ fn item_json(item: &QueryItem) -> Value {
             None => {}
         }
     }
-    json!({ "key": item.key.as_deref().map(key_text), "cells": cells })
+    let mut highlights = Vec::new();
+    if let Some(JsonValue::Object(fields)) = item.json.get("highlights") {
+        highlights.extend(fields.iter().map(|(name, html)| json!({ "name": name, "html": html.as_str() })));
+    }
+    let key = item.key.as_deref().map(key_text);
+    json!({ "key": key, "cells": cells, "score": item.score(), "highlights": highlights })
 }

@@ -100,6 +100,7 @@ export interface Endpoints {
       where?: string;
       order?: string;
       search?: string;
+      weights?: string;
       group_by?: string;
       aggregates?: string;
       /** From 1 to 200. The default is 50. */
@@ -363,6 +364,7 @@ export interface Index {
   on: string[];
   measure: string | null;
   covering: string[];
+  stemming: string | null;
   /** The filter of a partial index. */
   filter: string | null;
   state: string;
@@ -374,7 +376,16 @@ export interface Index {
 
 export interface QueryResult {
   /** Rows or groups. Each cell contains JSON as text, so that large numbers keep all of their digits. */
-  items: { key: Key | null; cells: { name: string; json: string }[] }[];
+  items: {
+    key: Key | null;
+    cells: { name: string; json: string }[];
+    /** The BM25 score in a search. */
+    score: number | null;
+    /** Excerpts of the fields that match a search: escaped HTML, with the matches in `<mark>`. */
+    highlights: { name: string; html: string }[];
+  }[];
+  /** The number of results on all pages of a search. */
+  total_hits: number | null;
   plan: string[];
   /** The results include all changes up to this timestamp. */
   watermark_ts: number;

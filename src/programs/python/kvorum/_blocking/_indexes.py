@@ -29,6 +29,7 @@ class Indexes:
         filter: str = "",
         measure: str | None = None,
         covering: str | Iterable[str] = (),
+        stemming: str | None = None,
         missing: Literal["skip", "null"] = "null",
         on_error: Literal["dead-letter", "halt"] | None = None,
         progress: Callable[[IndexProgress], object] | None = None,
@@ -49,6 +50,7 @@ class Indexes:
                 the index's fields, the filter can use other top-level members and JSON paths. At most 2 KiB.
             measure: The field to aggregate. Required for `sum`, `min` and `max`, and not allowed otherwise.
             covering: Up to 16 more fields to store in the index. Not allowed for `count` and `sum`.
+            stemming: The language whose words a `text` index reduces to their stems, such as `"english"`.
             missing: Whether a row that lacks a field of `on` is skipped, or indexed with null.
             on_error: Whether a row that can't be indexed is recorded as a dead letter, or halts the index.
                 `None` matches any policy of an existing index, and means `dead-letter` for a new one.
@@ -62,7 +64,7 @@ class Indexes:
             DuplicateError: Existing rows violate the unique index. Correct them, and repeat the call.
             InvalidError: The definition is invalid, the build has halted at a row, or another version is waiting for
                 `kvorum index swap`.
-            ValueError: `kind`, `missing` or `on_error` is unknown.
+            ValueError: `kind`, `stemming`, `missing` or `on_error` is unknown.
         """
         spec = {
             "name": name,
@@ -72,6 +74,7 @@ class Indexes:
             "filter": filter,
             "measure": measure,
             "covering": _convert.strings(covering),
+            "stemming": stemming,
             "missing": missing,
             "on_error": on_error,
         }

@@ -198,4 +198,4 @@ class TableQuery(Generic[K, V]):
         """Returns one page, like `Query.page`."""
         page = self._query.page(token)
         items = [self._table._item(item) for item in page.items]
-        return TablePage(items, page.watermark, page.next_token, page.halted, page.dead_letters)
+        return TablePage(items, page.watermark, page.next_token, page.halted, page.dead_letters, page.total_hits)

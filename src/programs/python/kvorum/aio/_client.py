@@ -1,7 +1,7 @@
 """The client."""
 
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from os import PathLike
 from typing import Any, Literal, TypeVar
 
@@ -393,6 +393,8 @@ class Client:
         filter: str = "",
         *parameters: Scalar | Collection[Scalar],
         search: str | None = None,
+        weights: Mapping[str, float] | None = None,
+        highlight_words: int = 0,
         order_by: str | Iterable[str] = (),
         group_by: str | Iterable[str] | None = None,
         aggregates: Iterable[Literal["count", "sum", "min", "max"]] = (),
@@ -410,7 +412,10 @@ class Client:
                 2,000 values and 256 KiB with the parameters.
             *parameters: A value for each `?` in the filter, which is converted as in `put_json`. For `id in ?`, it is a
                 list, a set or another collection.
-            search: The words, `prefixes*` and `"phrases"` that a row of a `text` index must all contain.
+            search: The words, `prefixes*` and `"phrases"` that a row of a `text` index must all contain, and the
+                `-words` that it must not: up to 32, in 2 KiB. The items are ranked by BM25, the best first.
+            weights: How much a match in each field counts, from 0 to 1,000,000. The default is 1.
+            highlight_words: The maximum number of words in each of the `QueryItem.highlights`, up to 1,000.
             order_by: The fields to sort by; `"-score"` is descending. Must match the index's order or its reverse.
             group_by: The fields to group by. With an empty list, all rows form one group.
             aggregates: The aggregates to return for each group.
@@ -425,6 +430,8 @@ class Client:
             "filter": filter,
             "parameters": _convert.to_json([_convert.parameter(value) for value in parameters]),
             "search": search,
+            "weights": list((weights or {}).items()),
+            "highlight_words": highlight_words,
             "order_by": _convert.strings(order_by),
             "group_by": None if group_by is None else _convert.strings(group_by),
             "aggregates": _convert.strings(aggregates),

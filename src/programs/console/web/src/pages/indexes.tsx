@@ -8,8 +8,13 @@ import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Index, QueryResult } from "../schema";
 import { LAG_COLUMNS, useLagHistories } from "./consumers";
 
-function definitionOf({ kind, on, filter, measure, covering }: Index): string {
-  const parts = [`${kind} on ${on.join(", ")}`, filter && `where ${filter}`, measure && `measure ${measure}`];
+function definitionOf({ kind, on, filter, measure, stemming, covering }: Index): string {
+  const parts = [
+    `${kind} on ${on.join(", ")}`,
+    filter && `where ${filter}`,
+    measure && `measure ${measure}`,
+    stemming && `stemming ${stemming}`,
+  ];
   return [...parts, covering.length > 0 && `covering ${covering.join(", ")}`].filter(Boolean).join("; ");
 }
 
@@ -30,7 +35,30 @@ const INDEX_COLUMNS: Column<Index>[] = [
   { title: "Missing rows", kind: "number", cell: (index) => count(index.dead_letters) },
 ];
 
-function resultColumns({ items }: QueryResult): Column<QueryResult["items"][number]>[] {
+const ENTITIES: Record<string, string> = { amp: "&", lt: "<", gt: ">", quot: '"', "#39": "'" };
+
+/** Shows an excerpt without inserting HTML into the page. */
+function Excerpt({ name, html }: { name: string; html: string }) {
+  const parts = html
+    .split(/<\/?mark>/)
+    .map((part) => part.replace(/&(#?\w+);/g, (all, entity) => ENTITIES[entity] ?? all));
+  return (
+    <div>
+      <code>{name}</code> {parts.map((part, position) => (position % 2 ? <mark>{part}</mark> : part))}
+    </div>
+  );
+}
+
+const SEARCH_COLUMNS: Column<QueryResult["items"][number]>[] = [
+  { title: "Score", kind: "number", cell: ({ score }) => score?.toPrecision(3) },
+  {
+    title: "Matches",
+    kind: "wide",
+    cell: ({ highlights }) => highlights.map((field) => <Excerpt {...field} />),
+  },
+];
+
+function resultColumns({ items, total_hits }: QueryResult): Column<QueryResult["items"][number]>[] {
   const cells = (items[0]?.cells ?? []).map(({ name }, position) => ({
     title: name,
     cell: (item: QueryResult["items"][number]) => <code>{item.cells[position]?.json}</code>,
@@ -45,6 +73,7 @@ function resultColumns({ items }: QueryResult): Column<QueryResult["items"][numb
         </a>
       ),
     },
+    ...(total_hits === null ? [] : SEARCH_COLUMNS),
     ...cells,
   ];
 }
@@ -62,7 +91,10 @@ function Results({ result, query }: { result: QueryResult; query: Route["query"]
       <pre role="group" aria-label="Plan" tabIndex={0}>
         {result.plan.join("\n")}
       </pre>
-      <h3>Results as of {preciseTime(timestampToUnixMs(result.watermark_ts))}</h3>
+      <h3>
+        {result.total_hits === null ? "Results" : plural(result.total_hits, "hit")} as of{" "}
+        {preciseTime(timestampToUnixMs(result.watermark_ts))}
+      </h3>
       <Table
         label="Results"
         columns={resultColumns(result)}
@@ -78,8 +110,8 @@ function Results({ result, query }: { result: QueryResult; query: Route["query"]
 }
 
 function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
-  const { search, where, order, group_by, aggregates, page, run } = query;
-  const request = { index: index.name, search, where, order, group_by, aggregates, page };
+  const { search, weights, where, order, group_by, aggregates, page, run } = query;
+  const request = { index: index.name, search, weights, where, order, group_by, aggregates, page };
   const loaded = useData(async (signal) => (run ? call("GET query", request, signal) : null), [request, run]);
   const submit = onFields((fields) => {
     navigate("indexes", { index: index.name, ...fields, run: 1 });
@@ -89,7 +121,16 @@ function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
     <Card title={`Query ${index.name}`}>
       <form class="toolbar" onSubmit={submit}>
         {index.kind === "text" && (
-          <Field label="Search" name="search" initial={search} placeholder={'red "desk lamp" dim*'} grow />
+          <>
+            <Field
+              label="Search"
+              name="search"
+              initial={search}
+              placeholder={'red "desk lamp" dim* -led'}
+              grow
+            />
+            <Field label="Weights" name="weights" initial={weights} placeholder="name=10" size={12} />
+          </>
         )}
         <Field label="Where" name="where" initial={where} placeholder={'team = "blue" and score > 10'} grow />
         {index.kind !== "text" && (
