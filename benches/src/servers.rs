@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kvorum_launcher::{NodeOptions, Ports, Process};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -211,6 +212,26 @@ impl Servers {
         let process = self.spawn_node(&self.options[at]).await?;
         self.processes[at] = process;
         Ok(())
+    }
+
+    /// Restarts a single node of kvorum gracefully, so that it writes all rows to files. Returns its CPU time and the
+    /// size of its store when it stopped.
+    pub async fn flush_and_restart(&mut self) -> Result<(Duration, u64)> {
+        let pid =
+            self.pids().next().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or("there is no node")?;
+        let (mut cpu_time, began) = (self.cpu_time()?, tokio::time::Instant::now());
+        kill_process(pid, Signal::TERM)?;
+        while self.check_running().is_ok() {
+            if began.elapsed() > TIMEOUT {
+                return Err(format!("the node has not stopped within {TIMEOUT:?}").into());
+            }
+            // The process may have just exited.
+            cpu_time = self.cpu_time().unwrap_or(cpu_time);
+            sleep(Duration::from_millis(2)).await;
+        }
+        let size_bytes = self.read_directory("store")?;
+        self.processes[0] = self.spawn_node(&self.options[0]).await?;
+        Ok((cpu_time, size_bytes))
     }
 
     /// Kills a node of kvorum, and deletes its data.

@@ -9,7 +9,6 @@ use kvorum::client::{Batch, IndexKind, IndexSpec};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::process::Command;
@@ -19,7 +18,7 @@ use crate::Result;
 use crate::metrics::{SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO};
 use crate::options::BenchOptions;
 use crate::report::{Results, median};
-use crate::servers::{ServerSetup, Servers, wait_for};
+use crate::servers::{ServerSetup, Servers};
 
 const INDEX: &str = "packages";
 const SEARCHES: usize = 300;
@@ -115,14 +114,14 @@ async fn measure_kvorum(
         });
         client.batch(batch).await?;
     }
-    let (_, rows_bytes) = flush_and_restart(&mut servers).await?;
+    let (_, rows_bytes) = servers.flush_and_restart().await?;
     let client = connect(&servers).await?;
     let cpu_before = servers.cpu_time()?;
     client
         .indexes()
         .ensure(IndexSpec::new(INDEX, IndexKind::Text).prefix("package/").on("$.title").on("$.body"))
         .await?;
-    let (cpu_after, all_bytes) = flush_and_restart(&mut servers).await?;
+    let (cpu_after, all_bytes) = servers.flush_and_restart().await?;
     let (client, mut search_ms) = (connect(&servers).await?, Vec::new());
     // The first pass fills the cache.
     for text in searches.iter().chain(searches) {
@@ -144,24 +143,6 @@ async fn connect(servers: &Servers) -> Result<Client> {
     let client = builder.deadline(Duration::from_secs(120)).connect().await?;
     client.timestamp().await?;
     Ok(client)
-}
-
-/// Stops the node gracefully, so that it writes all rows to files. Returns its CPU time, and the size of its store.
-async fn flush_and_restart(servers: &mut Servers) -> Result<(Duration, u64)> {
-    let pid = servers
-        .pid_of(1)
-        .and_then(|pid| Pid::from_raw(pid.cast_signed()))
-        .ok_or("the node has no process")?;
-    kill_process(pid, Signal::TERM)?;
-    // The CPU time of a process can be read until `check_running` has noticed its end.
-    let cpu_time = wait_for("the end of the node", async || {
-        let cpu_time = servers.cpu_time()?;
-        Ok(servers.check_running().is_err().then_some(cpu_time))
-    })
-    .await?;
-    let size_bytes = servers.read_directory("store")?;
-    servers.restart_node(1).await?;
-    Ok((cpu_time, size_bytes))
 }
 
 async fn measure_fts5(rows: &[Description<'_>], searches: &[String]) -> Result<SearchCosts> {
