@@ -27,6 +27,7 @@ mod restart;
 mod sagas;
 mod security;
 mod shards;
+mod sink_targets;
 mod support;
 mod temporal;
 mod upgrades;

@@ -1,0 +1,255 @@
+//! PostgreSQL as a target.
+
+use kvorum::client::sink::{Difference, SinkBuilder};
+use kvorum_launcher::Postgres;
+use kvorum_sinks::{Options, Table};
+use kvorum_types::ErrorKind::{Denied, Invalid, TooOld};
+use kvorum_types::{KeyRange, tuple};
+
+use super::{Source, assert_ends, assert_fails, certificates, credentials, wait_for_retry};
+use crate::documents;
+use crate::support::{eventually, share_machine};
+
+async fn start() -> (Source, Postgres) {
+    (Source::start().await, Postgres::start().await.expect("PostgreSQL starts"))
+}
+
+/// Returns a sink for the table `shop`.
+fn shop(source: &Source, server: &Postgres, columns: &[&str]) -> SinkBuilder {
+    let columns = columns.iter().map(|column| column.parse().expect("a column")).collect();
+    source.sink("shop", &server.url(), &Options { columns, ..Options::default() })
+}
+
+async fn rows(server: &Postgres) -> String {
+    server
+        .sql("SELECT string_agg(key || '=' || value::text, ' ' ORDER BY key) FROM shop")
+        .await
+        .expect("rows")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_in_the_tutorial_print_what_it_shows() {
+    let _machine = share_machine().await;
+    let (server, dir) = (Postgres::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let mut bash = documents::shell(dir.path(), &server.programs().to_string_lossy());
+    bash.env("DATABASE_URL", server.url()).env("PSQLRC", "/dev/null");
+    let check = move || documents::run(bash, include_str!("../../../docs/tutorials/sql.md"));
+    tokio::task::spawn_blocking(check).await.expect("the documented output");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_refused_row_stops_the_sink_or_becomes_a_dead_letter() {
+    let (source, server) = start().await;
+    let sink = || shop(&source, &server, &["n:integer"]);
+    source.run(sink()).await.stop().await;
+    server.sql("ALTER TABLE shop ADD CHECK (n > 0)").await.unwrap();
+    // PostgreSQL would compress a repetitive key until it fits into the index.
+    let long_key: String = "k/long".chars().chain((0..4000).map(|_| rand::random_range('a'..='z'))).collect();
+    let cases = [
+        (long_key.as_str(), "{}", "54000"),
+        ("k/zero", r#""\u0000""#, "22P05"),
+        ("k/text", "pear", "22P02"),
+        ("k/empty", "", "22P02"),
+        ("k/type", r#"{"n":"many"}"#, "22P02"),
+        ("k/check", r#"{"n":0}"#, "23514"),
+    ];
+    for (round, (key, value, code)) in (1_u64..).zip(cases) {
+        let before = rows(&server).await;
+        source.put(&[("k/a", &round.to_string()), (key, value), ("k/zz", &round.to_string())]).await;
+        // The second run fails only if the first one has not advanced the checkpoint.
+        assert_fails(sink(), Invalid, &key[..6]).await;
+        assert_fails(sink(), Invalid, code).await;
+        assert_eq!(rows(&server).await, before);
+
+        let running = source.run(sink().dead_letters("refused/")).await;
+        assert_eq!(running.status().dead_letters, round);
+        assert_eq!(rows(&server).await, format!("k/a={round} k/zz={round}"));
+        running.stop().await;
+    }
+    let running = source.run(sink().dead_letters("refused/").rebuild()).await;
+    source.put(&[("k/a", "not JSON")]).await;
+    source.catch_up(&running).await;
+    assert_eq!(rows(&server).await, "k/zz=6");
+    assert_eq!(sink().verify().await.unwrap().differences, 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_batch_can_repeat_keys_and_exchange_unique_values() {
+    let (source, server) = start().await;
+    let sink = || shop(&source, &server, &["n:integer=$"]);
+    source.put(&[("k/a", "1"), ("k/b", "2")]).await;
+    source.run(sink()).await.stop().await;
+    server.sql("CREATE UNIQUE INDEX ON shop (n)").await.unwrap();
+    source.put(&[("k/a", "2"), ("k/b", "1")]).await;
+    for number in 10..30 {
+        source.put(&[("k/c", &number.to_string()), ("k/d", "3")]).await;
+        source.client.delete("k/d").await.unwrap();
+    }
+    let running = source.run(sink()).await;
+    assert!(running.status().commits < 20, "the transactions share batches");
+    assert_eq!(rows(&server).await, "k/a=2 k/b=1 k/c=29");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_batch_that_fails_before_its_commit_is_invisible_and_is_repeated() {
+    let (source, server) = start().await;
+    let running = source.run(shop(&source, &server, &[])).await;
+    let fail = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'";
+    server.sql(fail).await.unwrap();
+    for (value, table) in [("1", "shop"), ("2", "kvorum_sinks")] {
+        let before = rows(&server).await;
+        let trigger =
+            format!("CREATE TRIGGER fail AFTER INSERT OR UPDATE ON {table} EXECUTE FUNCTION fail()");
+        server.sql(&trigger).await.unwrap();
+        source.put(&[("k/a", value)]).await;
+        wait_for_retry(&running).await;
+        assert_eq!(rows(&server).await, before);
+        server.sql(&format!("DROP TRIGGER fail ON {table}")).await.unwrap();
+        source.catch_up(&running).await;
+        assert_eq!(rows(&server).await, format!("k/a={value}"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn an_abandoned_transaction_does_not_block_the_next_process() {
+    let (source, server) = start().await;
+    let running = source.run(shop(&source, &server, &[])).await;
+    let stall_once = "CREATE SEQUENCE calls; ALTER TABLE shop ADD CHECK (nextval('calls') > 1 OR pg_sleep(600)::text = '')";
+    server.sql(stall_once).await.unwrap();
+    source.put(&[("k/a", "1")]).await;
+    eventually("the transaction stalls", async || {
+        let count =
+            server.sql("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await.unwrap();
+        if count == "1" { Ok(()) } else { Err(count) }
+    })
+    .await;
+    running.stop().await;
+    source.run(shop(&source, &server, &[])).await;
+    assert_eq!(rows(&server).await, "k/a=1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn columns_of_every_type_can_be_added_to_existing_rows() {
+    let (source, server) = start().await;
+    let value = r#"{"it's": ["x\\"], "b": true, "i": 7, "n": 0.10000000000000000001, "at": "2026-03-01T10:00:00+01:00",
+                    "u": "00000000-0000-0000-0000-000000000001"}"#;
+    source.put(&[("k/a", value), ("k/b", r#"{"i": null}"#)]).await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    let columns = [
+        r#"t:text=$."it's"[0]"#,
+        "b:boolean",
+        "i:integer",
+        "big:bigint=$.i",
+        "n:numeric",
+        "f:float8=$.n",
+        "u:uuid",
+        "day:date=$.at",
+        "at:timestamptz",
+        r#"j:jsonb=$."it\u0027s""#,
+    ];
+    source.run(shop(&source, &server, &columns)).await.stop().await;
+    let found = server
+        .sql("SELECT t, b, i, big, n, f, u, day, at AT TIME ZONE 'UTC', j FROM shop ORDER BY key")
+        .await;
+    let first = r#"x\|t|7|7|0.10000000000000000001|0.1|00000000-0000-0000-0000-000000000001|2026-03-01|2026-03-01 09:00:00|["x\\"]"#;
+    assert_eq!(found.unwrap(), format!("{first}\n|||||||||"));
+    assert_fails(shop(&source, &server, &["i:text"]), Invalid, "DROP COLUMN").await;
+    assert_fails(shop(&source, &server, &["x:text=$.["]), Invalid, "column x").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn verify_accepts_all_kinds_of_keys_and_finds_each_kind_of_difference() {
+    let (source, server) = start().await;
+    let packed = tuple::parse(r#"("k", 1)"#).unwrap().unwrap();
+    let keys: [&[u8]; 9] =
+        [b"a", b"b", b"B", b"\0", b"\xff", br"\xff", "é".as_bytes(), br#"("k", 1)"#, &packed];
+    for key in keys {
+        source.client.put(key, r#"{"b": 1e2, "a": "\u00e9"}"#).await.unwrap();
+    }
+    let sink = || shop(&source, &server, &[]).prefix("");
+    let running = source.run(sink()).await;
+    source.client.delete(keys[4]).await.unwrap();
+    source.catch_up(&running).await;
+    let verified = sink().verify().await.unwrap();
+    assert_eq!((verified.equal, verified.differences), (8, 0));
+
+    server
+        .sql("UPDATE shop SET value = value - 'b' WHERE key = 'a'; UPDATE shop SET key = 'c' WHERE key = 'b'")
+        .await
+        .unwrap();
+    let expected = [("a", Difference::Changed), ("b", Difference::Missing), ("c", Difference::Extra)];
+    assert_eq!(
+        sink().verify().await.unwrap().examples,
+        expected.map(|(key, how)| (bytes::Bytes::from(key), how))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn tables_that_would_be_incomplete_are_never_used() {
+    let (source, server) = start().await;
+    let sink = || shop(&source, &server, &[]);
+    source.put(&[("k/a", "1")]).await;
+    source.run(sink()).await.stop().await;
+    for damage in ["DROP TABLE shop", "DELETE FROM kvorum_sinks", "DROP TABLE kvorum_sinks"] {
+        server.sql(damage).await.unwrap();
+        assert_fails(sink(), TooOld, "--rebuild").await;
+        assert_fails(sink(), TooOld, "--rebuild").await;
+        source.run(sink().rebuild()).await.stop().await;
+        assert_eq!(rows(&server).await, "k/a=1");
+    }
+    let with_table = |sink, name: &str| {
+        let tables = vec![Table { name: name.to_owned(), keys: KeyRange::all() }];
+        source.sink(sink, &server.url(), &Options { tables, ..Options::default() })
+    };
+    assert_fails(with_table("shop", "other"), TooOld, "--rebuild").await;
+    let tables = "CREATE TABLE users (key text); CREATE UNLOGGED TABLE fast (LIKE shop);
+                  CREATE TABLE parent (LIKE shop INCLUDING ALL); CREATE TABLE child (key text REFERENCES parent ON DELETE CASCADE)";
+    server.sql(tables).await.unwrap();
+    for (table, problem) in
+        [("shop", "belongs to"), ("users", "no column"), ("fast", "unlogged"), ("parent", "foreign key")]
+    {
+        assert_fails(with_table("second", table).rebuild(), Invalid, problem).await;
+    }
+    let running = source.run(sink()).await;
+    server.sql("DROP TABLE shop").await.unwrap();
+    source.put(&[("k/a", "2")]).await;
+    assert_ends(&running, TooOld, "--rebuild").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
+    let ((source, mut server), trusted, foreign) = (start().await, certificates(), certificates());
+    let url = server.url().replace("postgres@", "ada@");
+    let sink = |options: &Options| source.sink("shop", &url, options);
+    let valid = credentials(trusted.path(), "correct");
+    assert_fails(sink(&valid), Denied, "doesn't offer TLS").await;
+
+    server
+        .sql("CREATE USER ada PASSWORD 'correct'; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        .await
+        .unwrap();
+    for name in ["ca.crt", "server.crt", "server.key"] {
+        server.write_file(name, &std::fs::read(trusted.path().join(name)).unwrap()).unwrap();
+    }
+    server.write_file("postgresql.auto.conf", b"ssl = on\nssl_ca_file = 'ca.crt'\n").unwrap();
+    let rules = b"host all postgres all trust\nhostssl all ada all scram-sha-256 clientcert=verify-full\n";
+    server.write_file("pg_hba.conf", rules).unwrap();
+    server.restart().await.unwrap();
+    assert_fails(sink(&credentials(foreign.path(), "correct")), Denied, "certificate").await;
+    assert_fails(sink(&credentials(trusted.path(), "wrong")), Denied, "password").await;
+    assert_fails(sink(&Options { secret: None, ..valid.clone() }), Denied, "password").await;
+    assert_fails(sink(&valid), Denied, "permission denied").await;
+
+    server.sql("GRANT CREATE ON SCHEMA public TO ada").await.unwrap();
+    source.put(&[("k/a", "1")]).await;
+    source.run(sink(&valid)).await;
+    assert_eq!(rows(&server).await, "k/a=1");
+}

@@ -1,0 +1,142 @@
+//! A webhook as a target, over HTTPS.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, StatusCode};
+use bytes::Bytes;
+use kvorum::client::sink::SinkBuilder;
+use kvorum_types::ErrorKind::{Denied, Invalid};
+use parking_lot::Mutex;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use standardwebhooks::Webhook;
+use tempfile::TempDir;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use super::{Source, assert_fails, certificates, credentials, summary};
+
+const SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+const OTHER_SECRET: &str = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB";
+
+struct TlsListener(TcpListener, TlsAcceptor);
+
+impl axum::serve::Listener for TlsListener {
+    type Io = tokio_rustls::server::TlsStream<TcpStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+        loop {
+            let (socket, address) = TcpListener::accept(&self.0).await.expect("a connection");
+            if let Ok(stream) = self.1.accept(socket).await {
+                return (stream, address);
+            }
+        }
+    }
+
+    fn local_addr(&self) -> std::io::Result<Self::Addr> {
+        self.0.local_addr()
+    }
+}
+
+struct Receiver {
+    url: String,
+    certificates: TempDir,
+    /// The requests with a valid signature.
+    requests: Mutex<Vec<(HeaderMap, Bytes)>>,
+    /// The statuses of the next responses. The default is 200.
+    statuses: Mutex<VecDeque<u16>>,
+}
+
+impl Receiver {
+    async fn start() -> Arc<Self> {
+        let certificates = certificates();
+        let chain = vec![
+            CertificateDer::from_pem_file(certificates.path().join("server.crt")).expect("a certificate"),
+        ];
+        let key = PrivateKeyDer::from_pem_file(certificates.path().join("server.key")).expect("a key");
+        let tls =
+            ServerConfig::builder_with_provider(kvorum_tls::provider()).with_safe_default_protocol_versions();
+        let tls =
+            tls.and_then(|tls| tls.with_no_client_auth().with_single_cert(chain, key)).expect("valid files");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("https://{}/events", listener.local_addr().expect("an address"));
+        let receiver =
+            Arc::new(Self { url, certificates, requests: Mutex::default(), statuses: Mutex::default() });
+        let shared = Arc::clone(&receiver);
+        let router = axum::Router::new().fallback(move |headers: HeaderMap, body: Bytes| {
+            std::future::ready((
+                shared.receive(headers, body),
+                [("retry-after", "1"), ("location", "/other")],
+            ))
+        });
+        tokio::spawn(axum::serve(TlsListener(listener, Arc::new(tls).into()), router).into_future());
+        receiver
+    }
+
+    fn receive(&self, headers: HeaderMap, body: Bytes) -> StatusCode {
+        if Webhook::new(SECRET).expect("a secret").verify(&body, &headers).is_err() {
+            return StatusCode::UNAUTHORIZED;
+        }
+        self.requests.lock().push((headers, body));
+        StatusCode::from_u16(self.statuses.lock().pop_front().unwrap_or(200)).expect("a status")
+    }
+
+    fn sink(&self, source: &Source, secrets: &str) -> SinkBuilder {
+        source.sink("shop", &self.url, &credentials(self.certificates.path(), secrets))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature() {
+    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    source.client.put("k/a", vec![0xff_u8]).await.unwrap();
+    let running = source.run(receiver.sink(&source, &format!("{OTHER_SECRET} {SECRET}"))).await;
+    receiver.statuses.lock().extend([200, 503]);
+    source.put(&[("k/a", "1"), ("k/b", ""), ("k/c", "1\n2")]).await;
+    source.client.delete("k/a").await.unwrap();
+    source.catch_up(&running).await;
+
+    let requests = receiver.requests.lock();
+    let events: Vec<_> = requests.iter().map(|(_, body)| summary(body)).collect();
+    assert_eq!(events, ["t", "r k/a", "u k/a", "c k/b", "c k/b", "c k/c", "d k/a"]);
+    for (headers, body) in requests.iter() {
+        assert!(
+            requests
+                .iter()
+                .all(|other| (other.0["webhook-id"] == headers["webhook-id"]) == (other.1 == *body))
+        );
+    }
+    assert_ne!(requests[3].0["webhook-timestamp"], requests[4].0["webhook-timestamp"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
+    let (source, receiver, foreign) = (Source::start().await, Receiver::start().await, certificates());
+    let sink = |secret| receiver.sink(&source, secret).dead_letters("refused/");
+    source.run(sink(SECRET)).await.stop().await;
+    source.put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")]).await;
+    assert_fails(
+        source.sink("shop", &receiver.url, &credentials(foreign.path(), SECRET)),
+        Denied,
+        "certificate",
+    )
+    .await;
+    assert_fails(sink(OTHER_SECRET), Denied, "signing secret").await;
+    for status in [302, 307, 400, 410] {
+        receiver.statuses.lock().push_back(status);
+        assert_fails(sink(SECRET), Invalid, "k/a").await;
+    }
+    receiver.statuses.lock().extend([422, 422, 413]);
+    assert_fails(receiver.sink(&source, SECRET), Invalid, "k/a").await;
+    assert_eq!(source.run(sink(SECRET)).await.status().dead_letters, 2);
+
+    let requests = receiver.requests.lock();
+    assert_eq!((requests.len(), summary(&requests[8].1).as_str()), (9, "c k/c"));
+    assert!(requests[1..7].iter().all(|(headers, _)| headers["webhook-id"] == requests[1].0["webhook-id"]));
+}
