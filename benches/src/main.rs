@@ -36,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::{compare, growth, queue, reclaim, resize, run, scale, search, soak, tpcc};
+use sections::{compare, growth, queue, reclaim, resize, run, scale, search, sink, soak, tpcc};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -154,6 +154,7 @@ async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Re
         BenchSection::Reclaim => reclaim::run(options, results).await,
         BenchSection::Search => search::run(options, results).await,
         BenchSection::Snapshot => growth::snapshots(options, results).await,
+        BenchSection::Sink => sink::run(options, results).await,
         BenchSection::Scale => scale::run(options, results).await,
         BenchSection::Resize => resize::run(options, results).await,
         BenchSection::Growth => growth::many_keys(options, results).await,

@@ -30,6 +30,9 @@ pub const SEARCH_BUILD_RATIO: &str = "CPU time to build a text index, ratio to F
 pub const SEARCH_SIZE_RATIO: &str = "size of a text index, ratio to FTS5";
 pub const SEARCH_TIME_RATIO: &str = "median time for ten ranked hits for two words, ratio to FTS5";
 
+// The section `sink`.
+pub const SINK_RATIO: &str = "rate of the snapshot of a PostgreSQL sink, ratio to psql's copy";
+
 // The section `operations`.
 pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";
 

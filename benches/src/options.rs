@@ -23,6 +23,7 @@ pub enum BenchSection {
     Reclaim,
     Search,
     Snapshot,
+    Sink,
     Growth,
     Scale,
     Resize,

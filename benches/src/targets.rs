@@ -22,7 +22,7 @@ use crate::load::{IndexLoad, Load};
 use crate::metrics::{
     CLIENTS, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT, LOG_MIB,
     LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT,
-    RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SNAPSHOT_RATIO,
+    RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO,
     SPACE_LIMIT_PERCENT, SPACE_PERCENT, WORKER_RATIO,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
@@ -179,6 +179,7 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             Target::named(SEARCH_SIZE_RATIO, AtMost(1.5)),
             Target::named(SEARCH_TIME_RATIO, AtMost(2.0)),
         ],
+        BenchSection::Sink => vec![Target::named(SINK_RATIO, AtLeast(0.5))],
         BenchSection::Snapshot => {
             vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
         }

@@ -8,5 +8,6 @@ pub mod resize;
 pub mod run;
 pub mod scale;
 pub mod search;
+pub mod sink;
 pub mod soak;
 pub mod tpcc;

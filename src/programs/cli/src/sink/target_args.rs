@@ -84,6 +84,9 @@ fn read_secret(path: &Path) -> Result<String> {
         |reason: String| Error::invalid(format!("can't read the secret in {}: {reason}", path.display()));
     let file = input::open(path).map_err(|error| unusable(error.to_string()))?;
     let bytes = input::read_limited(file, path, MAX_SECRET_BYTES)?;
+    if bytes.len() > MAX_SECRET_BYTES {
+        return Err(unusable(format!("the file has more than {MAX_SECRET_BYTES} bytes")));
+    }
     let text = str::from_utf8(&bytes).map_err(|error| unusable(error.to_string()))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
