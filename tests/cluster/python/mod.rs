@@ -1,5 +1,7 @@
 //! Tests of the Python package and its examples, with the native module that cargo has built.
 
+mod parity;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
