@@ -103,7 +103,7 @@ pub use kv::bounded::BoundedReads;
 pub use kv::reads::{GetManyResult, ReadResult};
 pub use kv::scan::{Row, Scan, ScanOptions};
 pub use kv::snapshot::Snapshot;
-pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
+pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult, Written};
 pub use kvorum_changelog::{Cursor, CursorState};
 pub use kvorum_load_balancer::{HedgeAfter, ReadPolicy};
 pub use kvorum_types::json::{JsonNumber, JsonObject, JsonValue};

@@ -35,6 +35,7 @@ from ._types import (
     Since,
     Task,
     Value,
+    Written,
 )
 from .errors import (
     ConflictError,
@@ -95,6 +96,7 @@ __all__ = [
     "UnavailableError",
     "UndeterminedError",
     "Value",
+    "Written",
     "aio",
     "connect",
     "testing",

@@ -58,6 +58,19 @@ class Record:
 
 
 @dataclass(frozen=True)
+class Written(Generic[T]):
+    """The result of a write, and its timestamp. It is true if `value` is, as in `if client.delete(key):`."""
+
+    value: T
+    """The result, as the call describes it."""
+    commit_ts: int
+    """The commit timestamp of the call's last write. If nothing was written, a timestamp during the call."""
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+
+@dataclass(frozen=True)
 class Committed(Generic[T]):
     """The result of a transaction."""
 

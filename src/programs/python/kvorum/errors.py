@@ -2,6 +2,8 @@
 
 from typing import Any, ClassVar
 
+from . import _json
+
 
 class Error(Exception):
     """The base class of all errors that the store or the client reports."""
@@ -40,6 +42,11 @@ class InvalidError(Error):
 class DuplicateError(InvalidError):
     """A unique index already has this value for another key. Nothing was written."""
 
+    index: str
+    """The name of the index."""
+    value: Any
+    """The value as the index compares it, or a list of values for an index with several fields. `None` if it has more
+    than 2 KiB as JSON, or if the error is from `Indexes.ensure`."""
     other_key: bytes | None
     """The key that has the value. `None` if the caller may not read it, or if the error is from `Indexes.ensure`."""
 
@@ -95,5 +102,7 @@ _BY_KIND = {cls.kind: cls for cls in Error.__subclasses__()} | {"moved": Unavail
 
 def _from_native(kind: str, message: str, attributes: dict[str, Any]) -> Error:
     error = (DuplicateError if "other_key" in attributes else _BY_KIND.get(kind, Error))(message)
+    if attributes.get("value") is not None:
+        attributes["value"] = _json.loads(attributes["value"])
     vars(error).update(attributes)
     return error

@@ -66,6 +66,11 @@ impl NativeClient {
         })
     }
 
+    fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
+        let values = convert::parameters(values)?;
+        self.0.spawn(|client| async move { Ok(client.lookup(&index, values).await?.map(convert::row)) })
+    }
+
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move { client.counter(key).await })
     }
@@ -102,22 +107,27 @@ impl NativeClient {
     }
 
     fn delete(&self, key: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.delete(key).await?.existed) })
+        self.0.spawn(
+            |client| async move { client.delete(key).await.map(|done| (done.existed, done.commit_ts.0)) },
+        )
     }
 
     fn delete_prefix(&self, (prefix, start, end): RangeTuple) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            match end {
+            let done = match end {
                 Some(end) => {
                     client.delete_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end))), drop).await
                 }
                 None => client.delete_prefix(prefix).await,
-            }
+            };
+            done.map(|done| (done.value, done.commit_ts.0))
         })
     }
 
     fn add(&self, key: Vec<u8>, delta: i64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.add(key, delta).await?.value) })
+        self.0.spawn(|client| async move {
+            client.add(key, delta).await.map(|done| (done.value, done.commit_ts.0))
+        })
     }
 
     fn compare_and_swap(
@@ -128,7 +138,8 @@ impl NativeClient {
     ) -> PyResult<NativeCall> {
         let expected = expected.map_or(Expect::Absent, |value| Expect::Value(value.into()));
         self.0.spawn(|client| async move {
-            Ok(client.compare_and_swap(key, expected, value.map(Bytes::from)).await?.swapped())
+            let done = client.compare_and_swap(key, expected, value.map(Bytes::from)).await?;
+            Ok((done.swapped(), done.commit_ts().0))
         })
     }
 
@@ -220,7 +231,7 @@ impl NativeClient {
     }
 
     fn revoke_lease(&self, id: u64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.leases().revoke(LeaseId(id)).await?.is_some()) })
+        self.0.spawn(|client| async move { Ok(client.leases().revoke(LeaseId(id)).await?.map(|ts| ts.0)) })
     }
 
     fn define_saga(&self, json: String) -> PyResult<NativeCall> {

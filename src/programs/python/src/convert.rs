@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use kvorum::Error;
-use kvorum::client::{Expiry, Record, Row, SagaStart, ScanOptions};
+use kvorum::client::{Expiry, JsonValue, Record, Row, SagaStart, ScanOptions};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -47,10 +47,20 @@ pub fn exception(error: Error) -> PyErr {
             attributes
                 .set_item("other_key", error.conflict.as_ref().and_then(|conflict| conflict.key.clone()))?;
         }
+        if let Some(duplicate) = &error.duplicate {
+            attributes.set_item("index", &duplicate.index)?;
+            attributes.set_item("value", duplicate.value.as_ref().map(ToString::to_string))?;
+        }
         let arguments = (error.kind.name(), error.message.as_str(), attributes);
         Ok(PyErr::from_value(py.import("kvorum.errors")?.call_method1("_from_native", arguments)?))
     });
     created.unwrap_or_else(|failure| failure)
+}
+
+/// Parses a JSON array with the parameters of a query or a lookup.
+pub fn parameters(json: &str) -> PyResult<Vec<JsonValue>> {
+    serde_json::from_str(json)
+        .map_err(|error| PyValueError::new_err(format!("a parameter is invalid: {error}")))
 }
 
 /// Returns the variant of an enum that has the name `wanted`.

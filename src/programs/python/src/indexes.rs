@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use kvorum::client::{
-    Aggregate, Filter, IndexKind, IndexQuery, IndexSpec, JsonValue, Language, MissingFieldPolicy, QueryItem,
-    RowErrorPolicy, SortOrder, Timestamp,
+    Aggregate, Filter, Freshness, IndexKind, IndexQuery, IndexSpec, JsonValue, Language, MissingFieldPolicy,
+    QueryItem, RowErrorPolicy, SortOrder, Timestamp,
 };
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::NativeCall;
-use crate::convert::variant;
+use crate::convert::{parameters, variant};
 use crate::runtime::InRuntime;
 use crate::stream::NativeStream;
 
@@ -55,14 +54,14 @@ pub struct QueryKeywords {
     group_by: Option<Vec<String>>,
     aggregates: Vec<String>,
     with_rows: bool,
+    freshness: String,
     at_least: u64,
     page_size: u32,
 }
 
 impl QueryKeywords {
     pub fn apply(self, mut query: IndexQuery) -> PyResult<IndexQuery> {
-        let parameters: Vec<JsonValue> = serde_json::from_str(&self.parameters)
-            .map_err(|error| PyValueError::new_err(format!("a parameter is invalid: {error}")))?;
+        let parameters = parameters(&self.parameters)?;
         if let Some(text) = self.search {
             query = query.search(text).highlight(self.highlight_words);
         }
@@ -85,6 +84,7 @@ impl QueryKeywords {
         query = query.aggregates(aggregates.collect::<PyResult<Vec<_>>>()?);
         Ok(query
             .filter(Filter::bind(self.filter, parameters))
+            .freshness(variant(&self.freshness, &Freshness::ALL, Freshness::name)?)
             .at_least(Timestamp(self.at_least))
             .limit(self.page_size))
     }

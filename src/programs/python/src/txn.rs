@@ -57,6 +57,11 @@ impl NativeTxn {
         })
     }
 
+    fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
+        let values = convert::parameters(values)?;
+        self.0.spawn(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
+    }
+
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
         self.0.spawn(|txn| async move { txn.counter(key).await })
     }

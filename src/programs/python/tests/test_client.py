@@ -19,8 +19,8 @@ def test_keys(client):
     assert [record and record.version for record in client.get_many(["none", "k"], at=first)] == [None, 1]
     assert not client.compare_and_swap("k", None, "new")
     assert client.compare_and_swap("k", b"\xff", "new")
-    assert [client.delete("k"), client.delete("k")] == [True, False]
-    assert [client.counter("n"), client.add("n", -3), client.counter("n")] == [0, -3, -3]
+    assert [client.delete("k").value, client.delete("k").value] == [True, False]
+    assert [client.counter("n"), client.add("n", -3).value, client.counter("n")] == [0, -3, -3]
     with pytest.raises(kvorum.InvalidError, match="limit"):
         client.put("k" * 100_000, "")
 
@@ -142,3 +142,36 @@ def test_wrong_types_raise_type_error(client):
     pytest.raises(OverflowError, lambda: client.add("k", 2**63))
     pytest.raises(ValueError, lambda: client.with_deadline(float("nan")))
     assert client.count() == 0
+
+
+def test_each_write_returns_its_timestamp_and_is_visible_to_queries(client):
+    client.indexes.ensure("numbers", "value", prefix="n", on="number=$")
+    lease = client.leases.grant(600).id
+    for write, expected in [
+        (lambda: client.put("n", "1"), [1]),
+        (lambda: client.add("n", 1).commit_ts, [2]),
+        (lambda: client.compare_and_swap("n", "2", "3").commit_ts, [3]),
+        (lambda: client.delete("n").commit_ts, []),
+        (lambda: client.transact(lambda txn: txn.put("n", "4")).commit_ts, [4]),
+        (lambda: client.delete_prefix("n").commit_ts, []),
+        (lambda: client.put("n", "5", lease=lease), [5]),
+        (lambda: client.leases.revoke(lease), []),
+    ]:
+        before, commit_ts, page = client.get("n"), write(), client.query("numbers").page()
+        assert [item.fields["number"] for item in page.items] == expected
+        assert client.get("n", at=commit_ts - 1) == before != client.get("n", at=commit_ts)
+
+
+def test_lookups_and_duplicates_have_exact_values(client):
+    iccid = 89490200001234567890
+    client.indexes.ensure("cards", "unique", prefix="card/", on=["$.net nocase", "$.iccid"])
+
+    def register(txn):
+        assert txn.lookup("cards", "a", iccid) is None
+        txn.put_json("card/1", {"net": "A", "iccid": iccid})
+        return txn.lookup("cards", "a", iccid).key
+
+    assert client.transact(register).value == client.lookup("cards", "A", iccid).key == b"card/1"
+    assert client.lookup("cards", "A", iccid + 1) is None
+    error = pytest.raises(kvorum.DuplicateError, client.put_json, "card/2", {"net": "a", "iccid": iccid}).value
+    assert (error.index, error.value, error.other_key) == ("cards", ["a", iccid], b"card/1")

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::{Batch, BatchResult, Client, Row, ScanOptions};
+use crate::{Batch, BatchResult, Client, Row, ScanOptions, Written};
 use kvorum_protocol::validate;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, key_after};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
 
 /// The maximum number of keys that are read and deleted at a time.
 const PAGE_KEYS: u64 = 1000;
@@ -29,7 +29,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
-    /// let deleted = client.delete_prefix("session/").await?;
+    /// let deleted = client.delete_prefix("session/").await?.value;
     /// println!("{deleted} sessions deleted");
     /// # Ok(())
     /// # }
@@ -41,7 +41,7 @@ impl Client {
     ///
     /// After an error, some of the keys may have been deleted. The error message contains the number of keys
     /// that are known to be deleted. Call this again to delete the rest.
-    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64> {
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Written<u64>> {
         validate::bound("prefix", prefix.as_ref())?;
         let range = KeyRange::prefix(prefix.as_ref().to_vec());
         self.delete_range(range, |_| ()).await
@@ -53,10 +53,10 @@ impl Client {
     ///
     /// # Errors
     /// As for [`delete_prefix`](Self::delete_prefix).
-    pub async fn delete_range(&self, range: KeyRange, mut progress: impl FnMut(u64)) -> Result<u64> {
+    pub async fn delete_range(&self, range: KeyRange, mut progress: impl FnMut(u64)) -> Result<Written<u64>> {
         let mut deleted = 0;
         match self.delete_pages(ScanOptions::within(range), &mut deleted, &mut progress).await {
-            Ok(()) => Ok(deleted),
+            Ok(commit_ts) => Ok(Written { value: deleted, commit_ts }),
             Err(error) if deleted == 0 => Err(error),
             Err(error) => Err(Error {
                 message: format!(
@@ -73,15 +73,16 @@ impl Client {
         options: ScanOptions,
         deleted: &mut u64,
         progress: &mut impl FnMut(u64),
-    ) -> Result<()> {
+    ) -> Result<Timestamp> {
         options.key_range()?;
         let mut options = options.keys_only().limit_rows(PAGE_KEYS).limit_bytes(PAGE_KEY_BYTES);
         let began = self.timestamp().await?;
+        let mut last_commit = began;
         loop {
             // Read each page at a new timestamp. If all pages were read at one timestamp, the versions at
             // this timestamp could be garbage-collected before the last page is read.
             let rows = self.scan(options.clone()).collect_rows().await?;
-            let Some(last) = rows.last() else { return Ok(()) };
+            let Some(last) = rows.last() else { return Ok(last_commit) };
             options.start = key_after(&last.key);
             let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
             let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
@@ -90,7 +91,8 @@ impl Client {
                 let count = self.in_one_shard(left);
                 match self.delete_batch(&left[..count]).await {
                     Ok(existed) => {
-                        *deleted += existed;
+                        *deleted += existed.value;
+                        last_commit = existed.commit_ts;
                         left = &left[count..];
                         progress(*deleted);
                     }
@@ -112,11 +114,14 @@ impl Client {
     }
 
     /// Deletes keys in one shard and returns how many of them existed.
-    async fn delete_batch(&self, keys: &[Bytes]) -> Result<u64> {
+    async fn delete_batch(&self, keys: &[Bytes]) -> Result<Written<u64>> {
         let batch = keys.iter().fold(Batch::new(), |batch, key| batch.then_delete(key));
-        let results = self.batch_in_one_shard(&batch).await?.results;
+        let outcome = self.batch_in_one_shard(&batch).await?;
         let existed = |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });
-        Ok(results.iter().filter(existed).count() as u64)
+        Ok(Written {
+            value: outcome.results.iter().filter(existed).count() as u64,
+            commit_ts: outcome.commit_ts,
+        })
     }
 }
 
@@ -150,10 +155,10 @@ mod tests {
             .delete_range(KeyRange::prefix("user/"), |deleted| progress.push(deleted))
             .await
             .expect("deleted");
-        assert_eq!((deleted, progress), (1500, vec![1000, 1500]));
+        assert_eq!((deleted.value, progress), (1500, vec![1000, 1500]));
         assert_eq!(keys(&client).await, ["a", "user", "user.", "user0", "z"]);
-        assert_eq!(client.delete_prefix("user/").await.expect("nothing there"), 0);
-        assert_eq!(client.delete_prefix("").await.expect("over three shards"), 5);
+        assert_eq!(client.delete_prefix("user/").await.expect("nothing there").value, 0);
+        assert_eq!(client.delete_prefix("").await.expect("over three shards").value, 5);
         assert_eq!(client.delete_prefix([b'x'; 5000]).await.expect_err("too long").kind, ErrorKind::Invalid);
     }
 
@@ -183,7 +188,7 @@ mod tests {
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(write));
             }
         };
-        assert_eq!(client.delete_range(KeyRange::prefix("b"), others).await.expect("deleted"), 1001);
+        assert_eq!(client.delete_range(KeyRange::prefix("b"), others).await.expect("deleted").value, 1001);
         assert_eq!(keys(&client).await, ["b0000", "b9999"]);
     }
 
@@ -205,7 +210,7 @@ mod tests {
                 state.shards.push(right);
             }
         };
-        assert_eq!(client.delete_range(KeyRange::prefix(""), split).await.expect("deleted"), 9);
+        assert_eq!(client.delete_range(KeyRange::prefix(""), split).await.expect("deleted").value, 9);
         assert_eq!(keys(&client).await, [""; 0]);
     }
 
@@ -216,11 +221,11 @@ mod tests {
         fill(&client, "b", 2).await;
         fill(&client, "k", 2).await;
         let refuse = |deleted| {
-            assert_eq!(deleted, 2);
+            assert_eq!(deleted.value, 2);
             cluster.inject(2, [NodeFault::Reply(ErrorKind::Denied)]);
         };
         let error = client.delete_range(KeyRange::prefix(""), refuse).await.expect_err("denied");
         assert!(error.kind == ErrorKind::Denied && error.message.contains("2 keys were deleted"), "{error}");
-        assert_eq!(client.delete_prefix("").await.expect("the rest"), 2);
+        assert_eq!(client.delete_prefix("").await.expect("the rest").value, 2);
     }
 }

@@ -43,6 +43,16 @@ pub struct AddResult {
     pub value: i64,
 }
 
+/// The result of a write, and its timestamp.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Written<T> {
+    /// The result, as the call describes it.
+    pub value: T,
+    /// The commit timestamp of the call's last write. If nothing was written, a timestamp during the call.
+    pub commit_ts: Timestamp,
+}
+
 /// The result of [`Client::compare_and_swap`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CasResult {
@@ -63,6 +73,15 @@ pub enum CasResult {
 }
 
 impl CasResult {
+    /// Returns the timestamp of the change, or at which the condition was not met.
+    pub fn commit_ts(&self) -> Timestamp {
+        match self {
+            Self::Written(PutResult { commit_ts, .. })
+            | Self::Deleted { commit_ts }
+            | Self::Mismatch { commit_ts, .. } => *commit_ts,
+        }
+    }
+
     /// Returns whether the condition was met and the change was made.
     pub fn swapped(&self) -> bool {
         !matches!(self, Self::Mismatch { .. })

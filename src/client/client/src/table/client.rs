@@ -5,7 +5,9 @@ use serde::de::DeserializeOwned;
 
 use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
-use crate::{Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions};
+use crate::{
+    Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions, Written,
+};
 use kvorum_types::tuple::{AsKey, TupleKey};
 use kvorum_types::{Record, Result, Timestamp};
 
@@ -124,8 +126,9 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     }
 
     /// Writes a row unless it exists. Returns whether it was written.
-    pub async fn insert(&self, key: impl AsKey<K>, value: &V) -> Result<bool> {
-        Ok(self.compare_and_swap(key, Expect::Absent, value).await?.swapped())
+    pub async fn insert(&self, key: impl AsKey<K>, value: &V) -> Result<Written<bool>> {
+        let result = self.compare_and_swap(key, Expect::Absent, value).await?;
+        Ok(Written { value: result.swapped(), commit_ts: result.commit_ts() })
     }
 
     /// Writes a row if it meets the condition, like [`Client::compare_and_swap`].
@@ -139,7 +142,11 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     ///
     /// `change` receives `None` if the row does not exist. It may be called several times. The row keeps its lease or its
     /// expiry.
-    pub async fn update(&self, key: impl AsKey<K>, mut change: impl FnMut(Option<V>) -> V) -> Result<V> {
+    pub async fn update(
+        &self,
+        key: impl AsKey<K>,
+        mut change: impl FnMut(Option<V>) -> V,
+    ) -> Result<Written<V>> {
         let key = self.table.key(key);
         let until = self.client.connection.deadline.until()?;
         let client = self.client.with_deadline_at(until.into_std());
@@ -148,7 +155,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
             let value = change(decode_found(&key, held.clone())?);
             let encoded = encode(&key, &value)?;
             match replace(&client, &key, encoded, held).await? {
-                Ok(()) => return Ok(value),
+                Ok(commit_ts) => return Ok(Written { value, commit_ts }),
                 Err(current) => held = current,
             }
         }
@@ -173,12 +180,12 @@ async fn replace(
     key: &[u8],
     value: Bytes,
     old: Option<Record>,
-) -> Result<Result<(), Option<Record>>> {
+) -> Result<Result<Timestamp, Option<Record>>> {
     if old.as_ref().is_none_or(Record::is_permanent) {
         let expect = old.map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
         return Ok(match client.compare_and_swap(key, expect, Some(value)).await? {
             CasResult::Mismatch { current, .. } => Err(current),
-            _ => Ok(()),
+            done => Ok(done.commit_ts()),
         });
     }
     let (value, old) = (&value, &old);
@@ -189,5 +196,6 @@ async fn replace(
         }
         txn.replace(key, value.clone(), old.as_ref()).map(Ok)
     };
-    Ok(Box::pin(client.transact(attempt)).await?.value)
+    let committed = Box::pin(client.transact(attempt)).await?;
+    Ok(committed.value.map(|()| committed.commit_ts))
 }

@@ -35,9 +35,9 @@ async fn a_row_is_a_tuple_with_a_json_value() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let names = client.table(NAMES);
-    assert!(names.insert(1, &"ann".into()).await.unwrap());
-    assert!(!names.insert(1, &"bob".into()).await.unwrap());
-    assert_eq!(names.update(1, |name| name.unwrap() + "a").await.unwrap(), "anna");
+    assert!(names.insert(1, &"ann".into()).await.unwrap().value);
+    assert!(!names.insert(1, &"bob".into()).await.unwrap().value);
+    assert_eq!(names.update(1, |name| name.unwrap() + "a").await.unwrap().value, "anna");
     assert_eq!(names.get_record(1).await.unwrap().unwrap().version, 2);
     assert_eq!(client.get(tuple::pack(("names", 1))).await.unwrap().unwrap().value, "\"anna\"");
     names.delete(1).await.unwrap();

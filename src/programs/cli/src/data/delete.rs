@@ -84,9 +84,14 @@ async fn delete_prefix(
         }
     }
     let bar = progress::bar(total, progress::Unit::Keys);
-    let deleted = client.delete_range(range, |deleted| bar.set_position(deleted)).await?;
+    let kvorum_client::Written { value: deleted, commit_ts, .. } =
+        client.delete_range(range, |deleted| bar.set_position(deleted)).await?;
     bar.finish_and_clear();
-    context.answer(deleted > 0, format!("deleted {deleted} keys"), json!({ "deleted": deleted }))
+    context.answer(
+        deleted > 0,
+        format!("deleted {deleted} keys"),
+        json!({ "deleted": deleted, "commit_ts": commit_ts.0 }),
+    )
 }
 
 async fn count(client: &Client, range: &KeyRange) -> Result<u64> {

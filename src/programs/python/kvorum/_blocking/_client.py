@@ -9,7 +9,7 @@ from typing import Any, Literal, TypeVar
 from .. import _convert, _native
 from .._json import Scalar
 from .._table import K, Table, V
-from .._types import Committed, Event, Expiry, Key, Record, Since, Value
+from .._types import Committed, Event, Expiry, Key, Record, Since, Value, Written
 from ._calls import Stream, finish
 from ._indexes import Indexes, Query
 from ._leases import Leases
@@ -201,6 +201,20 @@ class Client:
         """
         return [_convert.record(found) for found in finish(self._native.get_many(_convert.keys(keys), at))]
 
+    def lookup(self, index: str, *values: Scalar) -> Record | None:
+        """Returns the row that has a value in a unique index, or `None`. Like `get`, it sees all acknowledged writes.
+
+        Args:
+            index: The name of an index of the kind `unique`.
+            *values: A value for each field of the index, which is converted as in `put_json`. For a field that is a
+                list, one element. At most 64 KiB in total.
+
+        Raises:
+            InvalidError: The index doesn't exist or is not unique, or a value is `None` or doesn't match its field.
+            UnavailableError: The index is still being built, or no node replied before the deadline.
+        """
+        return _convert.record(finish(self._native.lookup(index, _convert.to_json(values))))
+
     def counter(self, key: Key) -> int:
         """Returns the value of a counter (see `add`), or 0 if the key doesn't exist.
 
@@ -303,7 +317,7 @@ class Client:
         """
         return self.put(key, _convert.to_json(value), lease=lease, ttl_s=ttl_s, expiry=expiry)
 
-    def delete(self, key: Key) -> bool:
+    def delete(self, key: Key) -> Written[bool]:
         """Deletes a key, and returns whether it existed.
 
         Raises:
@@ -312,9 +326,9 @@ class Client:
             UnavailableError, ConflictError: The shard was unavailable, or the key stayed locked. Nothing was written.
             InvalidError: The key is empty or exceeds 4,096 bytes.
         """
-        return finish(self._native.delete(_convert.key(key)))
+        return Written(*finish(self._native.delete(_convert.key(key))))
 
-    def delete_prefix(self, prefix: Key) -> int:
+    def delete_prefix(self, prefix: Key) -> Written[int]:
         """Deletes the keys that `scan` would return for a prefix, and returns their number. `b""` selects all keys.
 
         This is not a transaction: it deletes up to 1,000 keys at a time, and the deadline applies to each step. Keys
@@ -323,9 +337,9 @@ class Client:
         Raises:
             Error: As for `scan` and `delete`. Some keys may have been deleted: repeat the call to delete the rest.
         """
-        return finish(self._native.delete_prefix(_convert.key_range(prefix)))
+        return Written(*finish(self._native.delete_prefix(_convert.key_range(prefix))))
 
-    def add(self, key: Key, delta: int) -> int:
+    def add(self, key: Key, delta: int) -> Written[int]:
         """Atomically adds to a counter, and returns the sum.
 
         Args:
@@ -339,9 +353,9 @@ class Client:
             InvalidError: The value is not a counter, the sum overflows, or the key is empty or too long.
             OverflowError: `delta` doesn't fit into 64 bits.
         """
-        return finish(self._native.add(_convert.key(key), delta))
+        return Written(*finish(self._native.add(_convert.key(key), delta)))
 
-    def compare_and_swap(self, key: Key, expected: Value | None, value: Value | None) -> bool:
+    def compare_and_swap(self, key: Key, expected: Value | None, value: Value | None) -> Written[bool]:
         """Atomically changes a key if it has the expected value, and returns whether it did.
 
         Args:
@@ -350,14 +364,14 @@ class Client:
             value: The new value of at most 2 MiB, or `None` to delete the key.
 
         Raises:
-            UndeterminedError: The swap may have taken effect, or may still do so. If a repeated call returns `False`,
+            UndeterminedError: The swap may have taken effect, or may still do so. If a repeated call has no effect,
                 the first one may have succeeded: read the key.
             UnavailableError, ConflictError: The shard was unavailable, or the key stayed locked. Nothing was written.
             DuplicateError: The write would violate a unique index.
             InvalidError: The key or a value is outside the limits.
         """
         old, new = (None if data is None else _convert.value(data) for data in (expected, value))
-        return finish(self._native.compare_and_swap(_convert.key(key), old, new))
+        return Written(*finish(self._native.compare_and_swap(_convert.key(key), old, new)))
 
     def transact(
         self, body: Callable[[Txn], T], *, read_only: bool = False, max_attempts: int | None = None
@@ -400,6 +414,7 @@ class Client:
         group_by: str | Iterable[str] | None = None,
         aggregates: Iterable[Literal["count", "sum", "min", "max"]] = (),
         with_rows: bool = False,
+        freshness: Literal["own-writes", "latest", "stale"] = "own-writes",
         at_least: int = 0,
         page_size: int = 100,
     ) -> Query:
@@ -421,11 +436,13 @@ class Client:
             group_by: The fields to group by. With an empty list, all rows form one group.
             aggregates: The aggregates to return for each group.
             with_rows: Whether to return the value of each row, in `QueryItem.value`.
-            at_least: A commit timestamp. Indexes lag behind writes; the query waits until the index includes this one.
+            freshness: Indexes lag behind writes. The query waits for the acknowledged writes of this client
+                (`own-writes`), for those of all clients and processes (`latest`), or for none (`stale`).
+            at_least: A commit timestamp, such as that of another process's write, for which the query also waits.
             page_size: The maximum number of items in a page, from 1 to 10,000. It doesn't limit the whole result.
 
         Raises:
-            ValueError: An aggregate is unknown, or a parameter is NaN or infinite.
+            ValueError: An aggregate or `freshness` is unknown, or a parameter is NaN or infinite.
         """
         options = {
             "filter": filter,
@@ -437,6 +454,7 @@ class Client:
             "group_by": None if group_by is None else _convert.strings(group_by),
             "aggregates": _convert.strings(aggregates),
             "with_rows": with_rows,
+            "freshness": freshness,
             "at_least": at_least,
             "page_size": page_size,
         }

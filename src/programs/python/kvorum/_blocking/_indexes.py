@@ -169,7 +169,7 @@ class Query:
 
         Raises:
             InvalidError: The query or the token is invalid, or the index doesn't exist or can't serve the query.
-            UnavailableError: The index is still being built, or didn't reach `at_least` before the deadline.
+            UnavailableError: The index is still being built, or lacked the awaited writes at the deadline.
             TooOldError: The versions at the token's timestamp have been garbage-collected. Start at the first page.
         """
         items, *rest = finish(self._prepare().page(token))

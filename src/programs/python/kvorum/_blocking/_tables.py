@@ -5,8 +5,9 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic
 
 from .. import _convert
+from .._json import Scalar
 from .._table import K, Table, TableItem, TablePage, TableRecord, V
-from .._types import Expiry
+from .._types import Expiry, Written
 from ._calls import Stream
 from ._indexes import Query
 
@@ -31,6 +32,11 @@ class _TableReader(Generic[K, V]):
         """Like `get`, but also returns the version and the timestamps."""
         record = self._source.get(self._table.key(key))
         return None if record is None else TableRecord(self._table.decode_value(record.key, record.value), record)
+
+    def lookup(self, index: str, *values: Scalar) -> tuple[K, V] | None:
+        """Returns the key and the value of the row with a unique value, like `Client.lookup`."""
+        record = self._source.lookup(index, *values)
+        return None if record is None else self._table._row(record)
 
     def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Reads up to 10,000 values at one timestamp, and returns them in the order of the keys."""
@@ -92,23 +98,24 @@ class TableClient(_TableReader[K, V]):
             self._table.key(key), self._table.encode_value(value), lease=lease, ttl_s=ttl_s, expiry=expiry
         )
 
-    def insert(self, key: K, value: V) -> bool:
+    def insert(self, key: K, value: V) -> Written[bool]:
         """Writes a row unless it exists, like `Client.compare_and_swap`. The result is true if it was written."""
         return self._source.compare_and_swap(self._table.key(key), None, self._table.encode_value(value))
 
-    def update(self, key: K, change: Callable[[V | None], V]) -> V:
+    def update(self, key: K, change: Callable[[V | None], V]) -> Written[V]:
         """Runs `TableTxn.update` in its own transaction. `change` may be called several times."""
-        return (self._source.transact(lambda txn: txn.table(self._table).update(key, change))).value
+        committed = self._source.transact(lambda txn: txn.table(self._table).update(key, change))
+        return Written(committed.value, committed.commit_ts)
 
-    def add(self: "TableClient[K, int]", key: K, delta: int) -> int:
+    def add(self: "TableClient[K, int]", key: K, delta: int) -> Written[int]:
         """Adds to a value in a table of integers, like `Client.add`."""
         return self._source.add(self._table.key(key), delta)
 
-    def delete(self, key: K) -> bool:
+    def delete(self, key: K) -> Written[bool]:
         """Deletes a row, like `Client.delete`. The result is true if it existed."""
         return self._source.delete(self._table.key(key))
 
-    def delete_prefix(self, prefix: tuple[object, ...]) -> int:
+    def delete_prefix(self, prefix: tuple[object, ...]) -> Written[int]:
         """Deletes the rows whose keys begin with these elements, like `Client.delete_prefix`. `()` selects all rows."""
         return self._source.delete_prefix(self._table._select(prefix))
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from .. import _convert, _native
+from .._json import Scalar
 from .._table import K, Table, V
 from .._types import Committed, Expiry, Key, Record, Value
 from ._calls import Stream, finish
@@ -91,6 +92,17 @@ class Txn:
             Error: As for `get`.
         """
         return [_convert.record(found) for found in finish(self._native.get_many(_convert.keys(keys)))]
+
+    def lookup(self, index: str, *values: Scalar) -> Record | None:
+        """Like `Client.lookup`, including the transaction's own writes.
+
+        The transaction is retried if the row changes before the commit, or if there is none and a key takes the value.
+
+        Raises:
+            TooOldError: The index was built after the first read. Let it propagate: the transaction is retried.
+            Error: As for `Client.lookup` and `get`.
+        """
+        return _convert.record(finish(self._native.lookup(index, _convert.to_json(values))))
 
     def counter(self, key: Key) -> int:
         """Returns the value of a counter, including this transaction's additions. A missing key counts as 0.

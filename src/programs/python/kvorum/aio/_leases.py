@@ -56,11 +56,11 @@ class Leases:
         """
         await finish(self._native.hold_lease(id))
 
-    async def revoke(self, id: int) -> bool:
-        """Ends a lease, and deletes its keys. Returns `False` if it had already ended or never existed.
+    async def revoke(self, id: int) -> int | None:
+        """Ends a lease, and deletes its keys. Returns the commit timestamp, or `None` if there was no such lease.
 
         Raises:
-            UndeterminedError: The lease may have been revoked. Repeat the call, which may then return `False`.
+            UndeterminedError: The lease may have been revoked. Repeat the call, which may then return `None`.
             DeniedError: The lease belongs to another user, or the caller may not write one of its keys.
         """
         return await finish(self._native.revoke_lease(id))
