@@ -170,7 +170,7 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
         }
         let written = client.put(key(number % KEYS), row((1 << 40) + number, &mut random)).await?;
         let from = Instant::now();
-        let page = client.query("bench_value").limit(1).at_least(written.commit_ts).page().await?;
+        let page = client.query("bench_value").limit(1).page().await?;
         if page.watermark < written.commit_ts {
             return Err("the result of a query doesn't include the client's own write".into());
         }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
@@ -110,7 +111,7 @@ impl GroupChange {
 #[derive(Clone, Debug, Default)]
 pub struct CombinedDeltas {
     /// The changes by user key. Rows whose changes cancel each other out are removed.
-    rows: HashMap<Box<[u8]>, ContributionChange>,
+    rows: HashMap<Box<[u8]>, ContributionChange, RandomState>,
     pub(super) user_key_bytes: usize,
     /// The approximate size of the keys and values to write.
     pub(super) size_bytes: usize,
@@ -193,7 +194,7 @@ impl CombinedDeltas {
     /// `Invalid` if the change of a sum overflows, which takes more than 10^10 rows.
     pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
         let overflow = || Error::invalid("the combined changes of an index group overflow");
-        let mut groups = HashMap::new();
+        let mut groups = HashMap::with_hasher(RandomState::default());
         let sides = self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]);
         for (row, count) in sides.flat_map(|(row, count)| row.parts().iter().map(move |part| (part, count))) {
             let RowContribution::Group { key, summand } = row else { continue };

@@ -27,13 +27,17 @@ impl<'t> JsonMembers<'t> {
     /// Returns `None` unless the text is a valid object whose names have no escapes.
     pub(super) fn scan(text: &'t [u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() <= MAX_TEXT_BYTES)?;
-        kvorum_types::json::check_names(text.as_bytes()).ok()?;
+        // Without an early exit, the compiler can vectorise this loop.
+        let is_unusual = text.bytes().fold(false, |found, byte| found | (byte == b'$') | (byte == b'\\'));
+        if is_unusual {
+            kvorum_types::json::check_names(text.as_bytes()).ok()?;
+        }
         let mut parser = serde_json::Deserializer::from_str(text);
         let members = parser.deserialize_map(Self(Vec::with_capacity(8))).ok()?;
         // In raw values, `serde_json` checks neither the depth nor the pairs of surrogates.
         let is_nested = members.0.iter().any(|(_, value)| value.get().starts_with(['{', '[']));
         let is_deep = is_nested && JsonShape::of(text.as_bytes()).depth > MAX_DEPTH;
-        let has_surrogates = text.contains('\\') && (text.contains("\\ud") || text.contains("\\uD"));
+        let has_surrogates = is_unusual && (text.contains("\\ud") || text.contains("\\uD"));
         (parser.end().is_ok() && !is_deep && !has_surrogates).then_some(members)
     }
 

@@ -410,7 +410,10 @@ impl ProjectionBatch {
             Some(text) => text.writes(stored)?.into_iter().collect(),
             None => self.combined.into_entries(),
         };
-        let mut writes: Vec<TxnWrite> = rows.into_iter().map(|(key, value)| write(key, value)).collect();
+        // The rows are in key order, so that the commit needn't sort them again.
+        let mut writes =
+            vec![write(checkpoint_key(self.definition.version_id()), Some(self.checkpoint.encode()))];
+        writes.extend(rows.into_iter().map(|(key, value)| write(key, value)));
         for (key, change) in groups {
             let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
             writes.push(write(key, value));
@@ -420,7 +423,6 @@ impl ProjectionBatch {
             let internal = [&prefix[..], &key].concat().into();
             writes.push(write(internal, letter.map(|letter| codec::encode(&letter).into())));
         }
-        writes.push(write(checkpoint_key(self.definition.version_id()), Some(self.checkpoint.encode())));
         Ok((writes, self.checkpoint))
     }
 
