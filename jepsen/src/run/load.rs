@@ -68,7 +68,7 @@ struct LoadClient {
     node: usize,
     renew_at: Instant,
     level: WorkloadReadLevel,
-    /// The latest commit timestamp of the client's own writes.
+    /// The latest commit timestamp of the writes through `client`.
     own_commit: Option<u64>,
 }
 
@@ -333,7 +333,7 @@ impl LoadClient {
             (Ok(client), _) => {
                 self.renew_at = Instant::now()
                     + self.connections.random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
-                self.node = first;
+                (self.node, self.own_commit) = (first, None);
                 let client =
                     client.with_deadline(self.inner.deadline).with_read_policy(self.inner.level.policy());
                 Ok(self.client.insert(client).clone())

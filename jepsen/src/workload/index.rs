@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions};
+use kvorum::client::{
+    Freshness, IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions, Timestamp,
+};
 use kvorum::{Client, Error};
 use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
 use kvorum_protocol::convert::index_spec_from_proto;
@@ -20,7 +22,8 @@ use tokio::time::{Instant, sleep};
 
 use super::outcome::RequestResult;
 use super::{RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
-use crate::check::{BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM, TEAMS, team};
+use crate::check::documents::{self, BY_NAME, BY_TAG, BY_WORDS, Document, TITLE_WEIGHT, TOTAL_HITS};
+use crate::check::{BY_TEAM, COUNT_BY_TEAM, INDEXES, SUM_BY_TEAM, TEAMS, team};
 use crate::history::{Function, IndexContents, MicroOp, OpValue, QueryArgs, SubscriptionArgs};
 
 const ROWS: u32 = 40;
@@ -42,9 +45,7 @@ pub struct IndexWorkload {
 
 impl Workload for IndexWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
-        [BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM]
-            .map(|name| WorkloadRequest::with_key(name, Function::Create, OpValue::Nil))
-            .to_vec()
+        INDEXES.map(|name| WorkloadRequest::with_key(name, Function::Create, OpValue::Nil)).to_vec()
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
@@ -98,7 +99,7 @@ impl Workload for IndexWorkload {
             ]
         };
         let whole = [WorkloadRequest::new(Function::Read, OpValue::Nil)];
-        [BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM].into_iter().flat_map(of_index).chain(whole).collect()
+        INDEXES.into_iter().flat_map(of_index).chain(whole).collect()
     }
 
     fn hot_key(&self) -> String {
@@ -151,7 +152,7 @@ impl IndexWorkload {
 }
 
 fn index(rng: &mut SmallRng) -> &'static str {
-    [BY_TEAM, BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM][rng.random_range(0..4)]
+    INDEXES[rng.random_range(0..INDEXES.len())]
 }
 
 fn query(rng: &mut SmallRng) -> WorkloadRequest {
@@ -163,13 +164,17 @@ fn query(rng: &mut SmallRng) -> WorkloadRequest {
 }
 
 fn spec(name: &str) -> Result<IndexSpec, Error> {
+    let index = |kind| IndexSpec::new(name, kind);
+    let on_team = |kind| index(kind).on("$.team").missing(MissingFieldPolicy::Skip);
     Ok(match name {
-        BY_TEAM => IndexSpec::new(name, IndexKind::Value).on("$.team").on("$.number"),
-        COUNT_BY_TEAM => IndexSpec::new(name, IndexKind::Count).on("$.team"),
-        SUM_BY_TEAM => IndexSpec::new(name, IndexKind::Sum).on("$.team").measure("$.number"),
+        BY_TEAM => on_team(IndexKind::Value).on("$.number"),
+        COUNT_BY_TEAM => on_team(IndexKind::Count),
+        SUM_BY_TEAM => on_team(IndexKind::Sum).measure("$.number"),
+        BY_TAG => index(IndexKind::Value).on("$.tags[*]").covering("$.number"),
+        BY_NAME => index(IndexKind::Value).on("$.name nocase").on("$.number").filter("active = true"),
+        BY_WORDS => index(IndexKind::Text).on("$.title").on("$.body").covering("$.active"),
         other => return Err(Error::invalid(format!("unknown index {other:?}"))),
-    }
-    .missing(MissingFieldPolicy::Skip))
+    })
 }
 
 /// Creates an index, and waits for up to [`BUILD_TIMEOUT`] until it is built.
@@ -189,14 +194,29 @@ async fn create(client: &Client, name: &str) -> RequestResult {
 /// Queries an index, in one or several pages.
 async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResult {
     let mut query = client.query(name).limit(PAGES[rand::random_range(0..PAGES.len())]);
-    if let Some(group) = args.group {
-        query = query.filter(kvorum::client::field("team").eq(group));
-    }
-    if let Some(at_least) = args.at_least {
-        query = query.at_least(kvorum::client::Timestamp(at_least));
-    }
+    let (filter, _) = documents::filter(name, args.group);
+    query = match (name, args.group) {
+        (BY_WORDS, group) => {
+            query.search(documents::search(group)).weight("title", TITLE_WEIGHT).filter(filter)
+        }
+        (BY_TAG | BY_NAME, _) | (_, None) => query.filter(filter),
+        (_, Some(team)) => query.filter(kvorum::client::field("team").eq(team)),
+    };
+    query = match (args.at_least, rand::random_range(0..4)) {
+        (None, _) => query.freshness(Freshness::Stale),
+        (Some(ts), 0) => query.freshness(Freshness::Stale).at_least(Timestamp(ts)),
+        (Some(_), 1) => query.freshness(Freshness::Latest),
+        // The client must remember its last commit by itself.
+        (Some(_), _) => query,
+    };
     let page = query.all(usize::MAX).await?;
-    let found = page.items.iter().map(|item| found(name, item)).collect::<Result<_, Error>>()?;
+    let mut found = page.items.iter().map(|item| found(name, item)).collect::<Result<Vec<_>, Error>>()?;
+    match name {
+        BY_TAG | BY_NAME => found.sort_by_key(|(_, number)| *number),
+        BY_WORDS => found.chunk_by_mut(|a, b| a.1 == b.1).for_each(<[_]>::sort),
+        _ => {}
+    }
+    found.extend(page.total_hits.map(|hits| (TOTAL_HITS.to_owned(), hits as i64)));
     Ok((OpValue::Results(found), Some(page.watermark.0)))
 }
 
@@ -206,7 +226,8 @@ fn found(index: &str, item: &QueryItem) -> Result<(String, i64), Error> {
     let number = |field: Option<&JsonValue>| field.and_then(JsonValue::as_i64);
     let group = || number(item.field("team")).map(|team| team.to_string());
     let parts = match index {
-        BY_TEAM => (item.key.as_deref().map(text), number(item.field("number"))),
+        BY_WORDS => (item.key.as_deref().map(text), item.score().map(documents::rounded_score)),
+        BY_TEAM | BY_TAG | BY_NAME => (item.key.as_deref().map(text), number(item.field("number"))),
         COUNT_BY_TEAM => (group(), number(item.json.get("count"))),
         _ => (group(), number(item.json.get("sum"))),
     };
@@ -288,13 +309,16 @@ fn values(rows: &[Row]) -> Result<BTreeMap<String, i64>, Error> {
     rows.iter().map(|row| Ok((text(&row.key), parse_row(&row.record.value)?))).collect()
 }
 
-/// Formats a row as it is stored. Rows without a team are not indexed.
+/// Formats a row as it is stored.
 fn format_row(value: i64) -> String {
-    match team(value) {
-        Some(team) => json!({ "team": team, "number": value }),
-        None => json!({ "number": value }),
+    let Document { tags, name, is_active, title, body, .. } = Document::of(value);
+    let mut row = json!({
+        "number": value, "tags": tags, "name": name, "active": is_active, "title": title, "body": body.join(" "),
+    });
+    if let Some(team) = team(value) {
+        row["team"] = team.into();
     }
-    .to_string()
+    row.to_string()
 }
 
 /// Parses a stored row.

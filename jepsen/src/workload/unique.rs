@@ -1,11 +1,13 @@
 //! The `unique` workload: rows in all shards compete for a few addresses of a unique index, which is rebuilt regularly.
+//! The index is partial, is on a list, and ignores case.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{Activation, Batch, Expect, IndexKind, IndexSpec, ScanOptions, Timestamp};
+use kvorum::client::{Activation, Batch, Expect, IndexKind, IndexSpec, ScanOptions, Txn};
 use kvorum::{Client, Error};
+use kvorum_protocol::v1;
 use kvorum_types::codec::keyspace;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -13,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::outcome::RequestResult;
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
-use crate::check::unique::{ADDRESSES, REJECTED, address};
+use crate::check::unique::{ADDRESSES, REJECTED, address, addresses, is_active};
 use crate::history::{Function, MicroOp, OpValue};
 
 const INDEX: &str = "by_address";
@@ -45,12 +47,17 @@ impl Workload for UniqueWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         let rows = match rng.random_range(0..500) {
             0 => return WorkloadRequest::with_key(INDEX, Function::Create, OpValue::Nil),
-            1..150 => return WorkloadRequest::new(Function::Read, OpValue::Nil),
+            1..110 => return WorkloadRequest::new(Function::Read, OpValue::Nil),
+            110..150 => 0,
             150..400 => 1,
             _ => 2,
         };
         let mut steps: Vec<_> = (0..rows).map(|_| self.step(rng)).collect();
         steps.dedup_by(|a, b| a.key() == b.key());
+        if steps.is_empty() || rng.random_ratio(1, 3) {
+            let number = self.writes.load(Ordering::Relaxed) * ADDRESSES + rng.random_range(0..ADDRESSES);
+            steps.insert(rng.random_range(0..=steps.len()), MicroOp::read(address(number).to_string()));
+        }
         WorkloadRequest::new(Function::Txn, OpValue::Txn(steps))
     }
 
@@ -63,9 +70,7 @@ impl Workload for UniqueWorkload {
         Box::pin(async move {
             let done = match (request.f, &request.value) {
                 (Function::Create, _) => create_or_rebuild(client).await,
-                (_, OpValue::Txn(steps)) => {
-                    write(client, steps).await.map(|ts| (request.value.clone(), Some(ts.0)))
-                }
+                (_, OpValue::Txn(steps)) => execute(client, steps).await,
                 _ => read(client).await,
             };
             match done {
@@ -94,7 +99,8 @@ impl Workload for UniqueWorkload {
 
 async fn create_or_rebuild(client: &Client) -> RequestResult {
     if client.connection().indexes().await?.is_empty() {
-        let spec = IndexSpec::new(INDEX, IndexKind::Unique).on("$.address");
+        let spec =
+            IndexSpec::new(INDEX, IndexKind::Unique).on("$.addresses[*] nocase").filter("active = true");
         client.with_deadline(std::time::Duration::from_secs(30)).indexes().ensure(spec).await?;
     } else {
         client.indexes().rebuild(INDEX, None, Activation::WhenBuilt).await?;
@@ -103,12 +109,20 @@ async fn create_or_rebuild(client: &Client) -> RequestResult {
 }
 
 fn row(number: i64) -> String {
-    json!({ "address": address(number), "number": number }).to_string()
+    let host = if number / ADDRESSES % 2 == 0 { "host" } else { "HOST" };
+    let addresses: Vec<_> = addresses(number).iter().map(|address| format!("{address}@{host}")).collect();
+    json!({ "addresses": addresses, "active": is_active(number), "number": number }).to_string()
 }
 
-/// Writes with a single command, a batch or a transaction.
-async fn write(client: &Client, steps: &[MicroOp]) -> Result<Timestamp, Error> {
-    Ok(match (steps, rand::random_range(0..3)) {
+fn parse_row(value: &Bytes) -> Result<i64, Error> {
+    let number = serde_json::from_slice::<Json>(value).ok().and_then(|json| json.get("number")?.as_i64());
+    let number = number.filter(|number| *value == row(*number));
+    number.ok_or_else(|| Error::corrupt(format!("a key holds {value:?}, which no client wrote")))
+}
+
+/// Executes the steps with a single command, a batch or a transaction.
+async fn execute(client: &Client, steps: &[MicroOp]) -> RequestResult {
+    let commit_ts = match (steps, rand::random_range(0..3)) {
         ([MicroOp::Write { key, value }], 0) => client.put(key, row(*value)).await?.commit_ts,
         ([MicroOp::Write { key, value }], 1) => {
             let batch = Batch::new()
@@ -118,28 +132,43 @@ async fn write(client: &Client, steps: &[MicroOp]) -> Result<Timestamp, Error> {
             client.batch(batch).await?.commit_ts
         }
         ([MicroOp::Delete { key }], 0 | 1) => client.delete(key).await?.commit_ts,
+        ([MicroOp::Read { key, .. }], 0 | 1) => return lookup(client, key).await,
         _ => {
-            let committed = client.transact(|txn| async move {
-                steps.iter().try_for_each(|step| match step {
-                    MicroOp::Write { key, value } => txn.put(key, row(*value)),
-                    other => txn.delete(other.key()),
-                })
-            });
-            committed.await?.commit_ts
+            let committed = client.transact(|txn| execute_in(txn, steps)).await?;
+            return Ok((OpValue::Txn(committed.value), Some(committed.commit_ts.0)));
         }
-    })
+    };
+    Ok((OpValue::Txn(steps.to_vec()), Some(commit_ts.0)))
+}
+
+async fn execute_in(txn: Txn, steps: &[MicroOp]) -> Result<Vec<MicroOp>, Error> {
+    let mut done = steps.to_vec();
+    for (position, step) in steps.iter().enumerate() {
+        match step {
+            MicroOp::Write { key, value } => txn.put(key, row(*value))?,
+            MicroOp::Read { key, .. } => {
+                let found = txn.lookup(INDEX, format!("{key}@Host")).await?;
+                done[position] =
+                    MicroOp::read_one(key, found.map(|row| parse_row(&row.record.value)).transpose()?);
+            }
+            other => txn.delete(other.key())?,
+        }
+    }
+    Ok(done)
+}
+
+async fn lookup(client: &Client, address: &str) -> RequestResult {
+    let request = v1::UniqueLookup { value_json: format!("\"{address}@Host\""), ..Default::default() };
+    let found = client.connection().lookup(INDEX, request).await?;
+    let number = found.record.map(|record| parse_row(&record.value)).transpose()?;
+    Ok((OpValue::Txn(vec![MicroOp::read_one(address, number)]), Some(found.at_ts)))
 }
 
 async fn read(client: &Client) -> RequestResult {
     let at = client.timestamp().await?;
     let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
-    let numbers = rows.iter().map(|found| {
-        let value = &found.record.value;
-        let number = serde_json::from_slice::<Json>(value).ok().and_then(|json| json.get("number")?.as_i64());
-        let number = number.filter(|number| *value == row(*number));
-        let number =
-            number.ok_or_else(|| Error::corrupt(format!("a key holds {value:?}, which no client wrote")))?;
-        Ok((String::from_utf8_lossy(&found.key).into_owned(), number))
-    });
+    let numbers = rows
+        .iter()
+        .map(|found| Ok((String::from_utf8_lossy(&found.key).into_owned(), parse_row(&found.record.value)?)));
     Ok((OpValue::Map(numbers.collect::<Result<_, Error>>()?), Some(at.0)))
 }

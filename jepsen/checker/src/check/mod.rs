@@ -28,7 +28,7 @@ pub use bank::BankChecker;
 pub use changelog::ChangelogChecker;
 pub use counter::CounterChecker;
 pub use etcd::EtcdChecker;
-pub use index::{BY_TEAM, COUNT_BY_TEAM, IndexChecker, SUM_BY_TEAM, TEAMS, team};
+pub use index::{BY_TEAM, COUNT_BY_TEAM, INDEXES, IndexChecker, SUM_BY_TEAM, TEAMS, documents, team};
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
 pub use register::RegisterChecker;

@@ -1,32 +1,56 @@
-//! Checker for the `unique` workload: no two rows ever have the same address, and only duplicates are rejected.
+//! Checker for the `unique` workload: no two rows ever have the same address, only duplicates are rejected, and lookups
+//! find the row with an address.
 
 use std::collections::HashMap;
 
 use super::result::Findings;
 use super::{CheckOptions, CheckResult, Checker, show};
-use crate::history::{ClientCall, Function, History, MicroOp, OpType, OpValue};
+use crate::history::{ClientCall, Function, History, MicroOp, OpType, OpValue, ReadValue};
 
 const DUPLICATE: &str = "duplicate-value";
 const WRONG_ROW: &str = "wrong-row";
 const FALSE_REJECTION: &str = "false-rejection";
+const WRONG_LOOKUP: &str = "wrong-lookup";
+const STALE_LOOKUP: &str = "stale-lookup";
 
 /// The number of addresses that clients use at a time.
 pub const ADDRESSES: i64 = 8;
 /// The start of the error of a write that the index has rejected.
 pub const REJECTED: &str = "duplicate";
 
-/// Returns the address in the row with this number. The addresses change regularly, because a write with an unknown
+/// Returns the first address in the row with this number. The addresses change regularly, because a write with an unknown
 /// outcome can explain every later rejection of its address.
 pub fn address(number: i64) -> i64 {
     number / (400 * ADDRESSES) * ADDRESSES + number % ADDRESSES
 }
 
-/// Checks `txn` (writes and deletes rows, each number once) and `read` (returns all rows at a timestamp).
+/// Returns all addresses in a row. Every fifth row has two.
+pub fn addresses(number: i64) -> Vec<i64> {
+    if number / ADDRESSES % 5 == 4 {
+        vec![address(number), address(number ^ 1)]
+    } else {
+        vec![address(number)]
+    }
+}
+
+/// Whether a row matches the filter of the index. Other rows may have any addresses.
+pub fn is_active(number: i64) -> bool {
+    number / ADDRESSES % 7 != 6
+}
+
+fn owned_addresses(number: Option<i64>) -> Vec<i64> {
+    number.filter(|number| is_active(*number)).map(addresses).unwrap_or_default()
+}
+
+/// Checks `txn` (writes and deletes rows, each number once) and `read` (returns all rows at a timestamp). A read within a
+/// `txn` is a lookup: its key is an address, and its result is the number of the row.
 ///
 /// - `duplicate-value`: a read returns two rows with the same address.
 /// - `wrong-row`: a row is neither from the last acknowledged write before the read, nor from a write with an unknown
 ///   outcome. So a write was lost, was applied twice, or took effect although it was rejected.
 /// - `false-rejection`: a write was rejected although no other row can have had its address at that time.
+/// - `wrong-lookup`: a lookup doesn't match the rows at its transaction's commit, with the transaction's earlier writes.
+/// - `stale-lookup`: a lookup has a lower timestamp than a write that was acknowledged before it began.
 #[derive(Clone, Debug)]
 pub struct UniqueChecker(pub CheckOptions);
 
@@ -36,9 +60,31 @@ struct RowWrites<'a> {
     /// Sorted by commit timestamp.
     acknowledged: Vec<(ClientCall<'a>, Option<i64>)>,
     unknown: Vec<(ClientCall<'a>, Option<i64>)>,
+    /// The highest timestamp at which a read has returned each number.
+    last_seen: HashMap<i64, Option<u64>>,
 }
 
 impl RowWrites<'_> {
+    /// Returns the numbers that the row can have had at the timestamp of a call, without the call's own write.
+    fn possible_at(&self, call: &ClientCall<'_>) -> Vec<Option<i64>> {
+        let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= call.timestamp());
+        let last =
+            self.acknowledged[..earlier].iter().rfind(|(write, _)| write.invoke.index != call.invoke.index);
+        let last = last.and_then(|(_, number)| *number);
+        // If a later read still returns this number, no write with an unknown outcome has replaced it.
+        if last.and_then(|number| self.last_seen.get(&number)).is_some_and(|at| *at >= call.timestamp()) {
+            return vec![last];
+        }
+        let unknown = self.unknown.iter().filter(|(write, _)| write.start < call.end);
+        unknown.map(|(_, number)| *number).chain([last]).collect()
+    }
+
+    /// Whether a write was acknowledged before a call began, but has a higher timestamp.
+    fn is_missed_by(&self, call: &ClientCall<'_>) -> bool {
+        let last = self.acknowledged.iter().rfind(|(write, _)| write.end < call.start);
+        last.is_some_and(|(write, _)| write.timestamp() > call.timestamp())
+    }
+
     fn explains(&self, read: &ClientCall<'_>, found: Option<i64>) -> bool {
         let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= read.timestamp());
         self.acknowledged[..earlier].last().and_then(|(_, number)| *number) == found
@@ -48,14 +94,21 @@ impl RowWrites<'_> {
     fn may_have(&self, wanted: i64, during: &ClientCall<'_>) -> bool {
         let first = self.acknowledged.iter().rposition(|(write, _)| write.end < during.start).unwrap_or(0);
         let mut possible = self.acknowledged[first..].iter().chain(&self.unknown);
-        possible.any(|(write, number)| write.start < during.end && number.map(address) == Some(wanted))
+        possible.any(|(write, number)| write.start < during.end && owned_addresses(*number).contains(&wanted))
     }
 }
 
 fn writes<'a>(call: &ClientCall<'a>) -> Vec<(&'a str, Option<i64>)> {
     let OpValue::Txn(steps) = call.argument() else { return Vec::new() };
-    let number = |step: &MicroOp| if let MicroOp::Write { value, .. } = step { Some(*value) } else { None };
-    steps.iter().map(|step| (step.key(), number(step))).collect()
+    steps.iter().filter_map(written).collect()
+}
+
+fn written(step: &MicroOp) -> Option<(&str, Option<i64>)> {
+    match step {
+        MicroOp::Write { key, value } => Some((key, Some(*value))),
+        MicroOp::Delete { key } => Some((key, None)),
+        _ => None,
+    }
 }
 
 impl Checker for UniqueChecker {
@@ -64,13 +117,19 @@ impl Checker for UniqueChecker {
     }
 
     fn anomalies(&self) -> &'static [&'static str] {
-        &[DUPLICATE, WRONG_ROW, FALSE_REJECTION]
+        &[DUPLICATE, WRONG_ROW, FALSE_REJECTION, WRONG_LOOKUP, STALE_LOOKUP]
     }
 
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
         let mut rows: HashMap<&str, RowWrites<'_>> = HashMap::new();
         for call in history.calls() {
+            if let Some(OpValue::Map(found)) = call.response() {
+                for (key, number) in found {
+                    let seen = rows.entry(key.as_str()).or_default().last_seen.entry(*number).or_default();
+                    *seen = call.timestamp().max(*seen);
+                }
+            }
             for (key, number) in writes(&call) {
                 let row = rows.entry(key).or_default();
                 match call.outcome() {
@@ -83,9 +142,11 @@ impl Checker for UniqueChecker {
         for row in rows.values_mut() {
             row.acknowledged.sort_by_key(|(write, _)| write.timestamp());
         }
-        let mut rejections = 0;
+        let acknowledged: usize = rows.values().map(|row| row.acknowledged.len()).sum();
+        let (mut rejections, mut lookups) = (0, 0);
         for call in history.calls() {
             check_read(&call, &rows, &mut findings);
+            lookups += check_lookups(&call, &rows, &mut findings);
             if call.complete.and_then(|op| op.error.as_ref()).is_some_and(|error| error.starts_with(REJECTED))
             {
                 rejections += 1;
@@ -93,10 +154,12 @@ impl Checker for UniqueChecker {
             }
         }
         findings.add("rejected duplicates", rejections);
+        findings.add("lookups", lookups);
         findings.require_successes(history);
         findings.require("a successful read", findings.count(OpType::Ok, Function::Read), self.0.min_ok);
-        findings.require("a successful write", findings.count(OpType::Ok, Function::Txn), self.0.min_ok);
+        findings.require("a successful write", acknowledged as u64, self.0.min_ok);
         findings.require("a rejected duplicate", rejections, self.0.min_ok);
+        findings.require("a successful lookup", lookups, self.0.min_ok);
         findings.finish()
     }
 }
@@ -105,7 +168,9 @@ fn check_read(read: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findin
     let Some(OpValue::Map(found)) = read.response() else { return };
     let mut owners = HashMap::new();
     for (key, number) in found {
-        if let Some(other) = owners.insert(address(*number), key) {
+        for other in
+            owned_addresses(Some(*number)).into_iter().filter_map(|address| owners.insert(address, key))
+        {
             findings.anomaly(DUPLICATE, || {
                 (
                     read.indexes(),
@@ -125,7 +190,7 @@ fn check_read(read: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findin
 
 fn check_rejection(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) {
     let own: HashMap<_, _> = writes(call).into_iter().collect();
-    let addresses: Vec<i64> = own.values().flatten().copied().map(address).collect();
+    let addresses: Vec<i64> = own.values().copied().flat_map(owned_addresses).collect();
     let is_duplicate = addresses.iter().enumerate().any(|(position, wanted)| {
         addresses[..position].contains(wanted)
             || rows.iter().any(|(key, row)| !own.contains_key(*key) && row.may_have(*wanted, call))
@@ -135,4 +200,35 @@ fn check_rejection(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, f
             (call.indexes(), format!("{}\nNo other row had one of these addresses.", show::call(call)))
         });
     }
+}
+
+/// Returns the number of lookups in a call.
+fn check_lookups(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) -> u64 {
+    let Some(OpValue::Txn(steps)) = call.response() else { return 0 };
+    let (mut own, mut lookups) = (HashMap::<&str, Option<i64>>::new(), 0);
+    for step in steps {
+        own.extend(written(step));
+        let MicroOp::Read { key: address, seen } = step else { continue };
+        let has_address =
+            |number| address.parse::<i64>().is_ok_and(|it| owned_addresses(number).contains(&it));
+        let mut possible = rows
+            .iter()
+            .map(|(key, row)| own.get(*key).map_or_else(|| row.possible_at(call), |own| vec![*own]));
+        let is_right = match *seen {
+            ReadValue::One(number) => {
+                has_address(Some(number)) && possible.any(|row| row.contains(&Some(number)))
+            }
+            _ => possible.all(|row| !row.into_iter().all(has_address)),
+        };
+        let explain =
+            |text: &str| (call.indexes(), format!("{}\nThe lookup of {address} {text}.", show::call(call)));
+        if !is_right {
+            findings.anomaly(WRONG_LOOKUP, || explain("doesn't match the rows at this timestamp"));
+        }
+        if rows.values().any(|row| row.is_missed_by(call)) {
+            findings.anomaly(STALE_LOOKUP, || explain("is older than an acknowledged write"));
+        }
+        lookups += 1;
+    }
+    lookups
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::collect::{AnsweredQuery, IndexOps, RowSnapshot};
 use super::model::{CommittedTxn, IndexModel};
-use super::{BY_TEAM, COUNT_BY_TEAM, DIFFERS, Findings, MISSED, STALE, SUM_BY_TEAM, WRONG, WRONG_ROWS};
+use super::{DIFFERS, Findings, INDEXES, MISSED, STALE, WRONG, WRONG_ROWS};
 use crate::check::show;
 use crate::history::{ClientCall, IndexContents};
 
@@ -93,7 +93,7 @@ fn check_query(
     counts: &mut ComparisonCounts,
 ) {
     let (index, group) = (answered.call.key(), answered.query.group);
-    if ![BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM].contains(&index) {
+    if !INDEXES.contains(&index) {
         findings.caveat(format!("A query of the unknown index {index:?} succeeded."));
         return;
     }

@@ -5,6 +5,7 @@
 
 mod collect;
 mod compare;
+pub mod documents;
 mod model;
 
 use super::result::Findings;
@@ -20,6 +21,9 @@ pub const BY_TEAM: &str = "by_team";
 pub const COUNT_BY_TEAM: &str = "count_by_team";
 /// The name of the index that contains the sum of the values of each team.
 pub const SUM_BY_TEAM: &str = "sum_by_team";
+/// All indexes. The checker's model of the last three is in [`documents`].
+pub const INDEXES: [&str; 6] =
+    [BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM, documents::BY_TAG, documents::BY_NAME, documents::BY_WORDS];
 /// The number of teams, including team 0. Rows of team 0 are treated as rows without a team.
 pub const TEAMS: i64 = 6;
 
@@ -36,7 +40,7 @@ const DIFFERS: &str = "index-differs";
 const WRONG_ROWS: &str = "wrong-rows";
 const UNWRITTEN: &str = "unwritten-transaction";
 
-/// Checks five kinds of operations: `txn` writes and deletes rows; `query` queries one of the three indexes;
+/// Checks five kinds of operations: `txn` writes and deletes rows; `query` queries one of the indexes;
 /// `dump` reads the stored contents of an index, and computes the expected contents; `read` scans all rows at
 /// a timestamp; `consume` receives changelog events.
 ///

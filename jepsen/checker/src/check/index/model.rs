@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::collect::{IndexOps, ObservedTxn, Writes};
+use super::documents::{self, BY_NAME, BY_TAG, BY_WORDS};
 use super::{BY_TEAM, COUNT_BY_TEAM, Findings, UNWRITTEN, team};
 use crate::check::show;
 use crate::history::ClientCall;
@@ -108,6 +109,9 @@ impl<'a> IndexModel<'a> {
 
     /// Returns the expected results of a query, in the order of the index.
     pub fn found(&self, index: &str, group: Option<i64>) -> Vec<(String, i64)> {
+        if matches!(index, BY_TAG | BY_NAME | BY_WORDS) {
+            return documents::results(index, group, &self.now);
+        }
         let is_requested = |team: i64| group.is_none_or(|group| group == team);
         if index == BY_TEAM {
             let mut found: Vec<(i64, i64, &str)> = self
