@@ -5,6 +5,7 @@ mod command;
 mod consistency;
 mod ensure;
 mod large;
+mod lookups;
 mod read_your_writes;
 mod search;
 mod splits;

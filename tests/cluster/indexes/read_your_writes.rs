@@ -1,17 +1,16 @@
-//! Checks that clients can find their own writes in an index: a query with the timestamp of a commit always
-//! includes this commit.
+//! Checks that queries include the writes that their freshness requires.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use kvorum::Client;
-use kvorum::client::{Filter, IndexKind, IndexSpec, field};
+use kvorum::client::{Batch, Expect, Filter, Freshness, IndexKind, IndexSpec, field};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{create, wait_ready};
-use crate::support::Cluster;
+use crate::support::{Cluster, TIMEOUT};
 
 /// The number of commits, each of which is followed by a query. KVORUM_TEST_INDEX_QUERIES overrides it.
 const QUERIES: u64 = 1_000;
@@ -27,15 +26,14 @@ async fn write_and_query(client: Client, number: u64, rounds: u64) -> Vec<Durati
         let written = client.put(&key, row).await.expect("written").commit_ts;
         let began = Instant::now();
         let filter = field("team").eq(format!("team {number}")).and(field("round").eq(round));
-        let page = client.query("by_team").filter(filter).at_least(written).page().await.expect("queried");
+        let page = client.query("by_team").filter(filter).page().await.expect("queried");
         times.push(began.elapsed());
         let keys: Vec<&[u8]> = page.items.iter().filter_map(|item| item.key.as_deref()).collect();
         assert_eq!(keys, [key.as_bytes()], "client {number}, round {round}, committed at {written}");
         assert!(page.watermark >= written);
         if round.is_multiple_of(16) {
             let filter = Filter::bind("team = ?", [format!("team {number}").into()]);
-            let page =
-                client.query("per_team").filter(filter).at_least(written).page().await.expect("queried");
+            let page = client.query("per_team").filter(filter).page().await.expect("queried");
             assert_eq!(page.items[0].count(), Some(round));
         }
     }
@@ -118,4 +116,44 @@ async fn all_pages_reflect_one_timestamp() {
             assert_eq!(found.value.as_deref(), Some(row(&other).as_bytes()), "{key} in round {round}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_query_includes_each_kind_of_own_write() -> kvorum::Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let (client, other) = (cluster.client().await.with_deadline(TIMEOUT), cluster.client().await);
+    let kinds = [IndexKind::Value, IndexKind::Count, IndexKind::Text];
+    // No entry depends on the value, so most writes don't change the indexes.
+    create(&client, kinds.map(|kind| IndexSpec::new(kind.name(), kind).prefix("n/").on("key")).into()).await;
+    for kind in kinds {
+        wait_ready(&client, kind.name()).await;
+    }
+    let queries = [
+        client.query("value").with_rows(),
+        client.query("count"),
+        client.query("text").search("x").with_rows(),
+        other.query("value").with_rows().freshness(Freshness::Latest),
+    ];
+    let check = async |ts: kvorum::client::Timestamp, expected: Option<&str>| {
+        for page in futures::future::try_join_all(queries.iter().map(|query| query.page())).await? {
+            assert!(page.watermark >= ts && page.items.len() == usize::from(expected.is_some()), "{page:?}");
+            assert!(
+                page.items.iter().all(|item| item.key.is_none() || item.value_text() == Ok(expected)),
+                "{page:?}"
+            );
+        }
+        kvorum::Result::<()>::Ok(())
+    };
+    check(client.put("n/x", "1").await?.commit_ts, Some("1")).await?;
+    check(client.add("n/x", 1).await?.commit_ts, Some("2")).await?;
+    check(client.compare_and_swap("n/x", Expect::Present, Some("3".into())).await?.commit_ts(), Some("3"))
+        .await?;
+    check(client.delete("n/x").await?.commit_ts, None).await?;
+    check(client.batch(Batch::new().then_put("n/x", "4")).await?.commit_ts, Some("4")).await?;
+    let across_shards = client.transact(async |txn| txn.put("a", "").and(txn.put("n/x", "5"))).await?;
+    check(across_shards.commit_ts, Some("5")).await?;
+    check(client.delete_prefix("n/").await?.commit_ts, None).await?;
+    let lease = client.leases().grant(Duration::from_secs(600)).await?.id;
+    check(client.put_with_lease("n/x", "6", lease).await?, Some("6")).await?;
+    check(client.leases().revoke(lease).await?.expect("revoked"), None).await
 }

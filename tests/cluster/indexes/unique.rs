@@ -33,6 +33,8 @@ fn assert_duplicate<T: std::fmt::Debug>(result: Result<T>, value: &str, other: &
     for part in ["index numbers".to_owned(), format!("number = {value}"), format!("{other:?}")] {
         assert!(error.message.contains(&part), "{error}");
     }
+    let duplicate = error.duplicate.expect("details");
+    assert_eq!((duplicate.index.as_str(), duplicate.value), ("numbers", value.parse().ok()));
     assert_eq!(error.conflict.and_then(|conflict| conflict.key).expect("a key"), other);
 }
 

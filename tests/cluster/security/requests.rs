@@ -149,6 +149,12 @@ fn index_calls() -> Vec<Call> {
         call("Index/ListIndexes", READ_INDEX, ()),
         call("Index/GetIndex", READ_INDEX, message!(GetIndexRequest, name: "orders")),
         call("Index/Query", READ_INDEX, message!(QueryRequest, name: "orders", query: IndexQuery::default())),
+        call(
+            "Index/Lookup",
+            READ_INDEX,
+            message!(LookupRequest, name: "orders", lookup: UniqueLookup::default()),
+        )
+        .fails_with("not unique"),
         call("Index/ListDeadLetters", READ_INDEX, message!(ListDeadLettersRequest, name: "orders")),
         call("Index/ReplayDeadLetters", ADMIN_INDEX, message!(ReplayDeadLettersRequest, name: "orders")),
         call("Index/ResumeIndex", ADMIN_INDEX, message!(ResumeIndexRequest, name: "orders")),
