@@ -40,7 +40,7 @@ def check_values(client):
 def check_keys(client):
     keys = [(key, bytes.fromhex(stored)) for key, stored in cases("key")]
     for key, stored in keys:
-        assert client.add(key, 1) == 3 and unpack(stored) == key, key
+        assert client.add(key, 1).value == 3 and unpack(stored) == key, key
         expected = [packed for other, packed in keys if pack(other[: len(key)]) == stored]
         assert [record.key for record in client.scan(key)] == expected, key
         assert client.count(key) == len(expected), key
