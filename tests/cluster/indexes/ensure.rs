@@ -37,7 +37,7 @@ async fn concurrent_programs_can_ensure_an_index() {
     // If the index isn't ready before the deadline, the call fails. A later call waits until the index is
     // ready.
     client.indexes().rebuild("x", None, Activation::WhenBuilt).await.expect("started");
-    let short_client = client.with_deadline(Duration::from_millis(1));
+    let short_client = client.with_deadline_at(std::time::Instant::now() + Duration::from_millis(1));
     let error = short_client.indexes().ensure(spec("$.team")).await.expect_err("not in time");
     assert!(error.kind == ErrorKind::Unavailable && error.message.contains("call `ensure` again"), "{error}");
     let long_deadline_client = client.with_deadline(TIMEOUT);

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use kvorum_test_support::build_dir;
 
 use crate::examples::{self, output};
+use crate::security::SecureCluster;
 use crate::support::{Cluster, WITH_TEMPORAL, eventually};
 
 /// Returns a Python interpreter that has the package `kvorum`, and the tools for its tests.
@@ -31,6 +32,22 @@ fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
 #[test]
 fn the_package_passes_its_tests() {
     output(Command::new(interpreter()).args(["-m", "pytest", "--quiet", "src/programs/python/tests"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_survive_forks_and_report_denied_access() {
+    let mut pytest = Command::new(interpreter());
+    let cluster = SecureCluster::start(1, 1).await;
+    cluster.run("user create ada --password-stdin");
+    pytest.envs(cluster.command("root").get_envs().filter_map(|(name, value)| Some((name, value?))));
+    output(pytest.args([
+        "-m",
+        "pytest",
+        "--quiet",
+        "-p",
+        "no:cacheprovider",
+        "tests/cluster/python/connections.py",
+    ]));
 }
 
 #[test]

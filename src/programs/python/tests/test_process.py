@@ -1,4 +1,4 @@
-"""Ctrl-C, cancellation, forks and the end of the interpreter."""
+"""Ctrl-C, cancellation, closing, gevent, forks and the end of the interpreter."""
 
 import asyncio
 import os
@@ -59,8 +59,8 @@ def test_cancelled_waits_lose_no_changes(aio_client):
     assert asyncio.run(asyncio.wait_for(main(), 120)) == list(range(1, 51))
 
 
-def run(program, directory):
-    prelude = "import os, threading, kvorum.testing\nstore = kvorum.testing.TestStore()\n"
+def run(program, directory, prelude=""):
+    prelude += "import os, sys, time, threading, kvorum.testing\nstore = kvorum.testing.TestStore()\n"
     prelude += "client = store.client().with_deadline(60)\n"
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + textwrap.dedent(program)]
     ended = subprocess.run(
@@ -70,29 +70,110 @@ def run(program, directory):
     return ended.stdout
 
 
-def test_the_interpreter_exits_while_threads_use_the_client(tmp_path):
+def test_the_interpreter_exits_while_threads_are_in_the_native_module(tmp_path):
+    # This function is registered before kvorum is imported, so it runs last. It still needs the daemon threads.
+    prelude = "import atexit\natexit.register(lambda: wait_for_all_threads())\n"
     program = """
-        def work():
+        import uuid
+
+        class SlowNumber:
+            def __index__(self):
+                time.sleep(0.01)
+                return len(kvorum.tuples.pack((1,)))
+
+        class Garbage:
+            def __init__(self):
+                self.cycle = self
+            def __del__(self, sleep=time.sleep):
+                sleep(0.01)
+
+        class SlowExit:
+            def __del__(self, sleep=time.sleep):
+                sleep(0.1)
+
+        def collect_garbage(key=kvorum.tuples.pack(((1,),) * 5000)):
+            Garbage()
+            kvorum.tuples.unpack(key)
+
+        calls = [
+            lambda: client.transact(lambda txn: txn.add("n", 1)),
+            lambda: client.add("m", SlowNumber()),
+            lambda: client.get(""),
+            lambda: kvorum.tuples.unpack(kvorum.tuples.pack((uuid.uuid4(),) * 100)),
+            collect_garbage,
+        ]
+        finished = set()
+
+        def repeat(call):
             while True:
-                client.transact(lambda txn: txn.add("n", 1))
-        for _ in range(4):
-            threading.Thread(target=work, daemon=True).start()
-        while client.counter("n") < 10:
-            pass
+                try:
+                    call()
+                except kvorum.InvalidError:
+                    pass
+                finished.add(call)
+
+        def wait_for_all_threads():
+            finished.clear()
+            while len(finished) < len(calls):
+                time.sleep(0.01)
+
+        # While the interpreter is finalized, this gives all threads time to ask for the GIL.
+        sys.modules["slow_exit"] = SlowExit()
+        threading.Thread(target=client.subscribe().all, daemon=True).start()
+        for call in calls:
+            threading.Thread(target=repeat, args=[call], daemon=True).start()
     """
-    run(program, tmp_path)
+    run(program, tmp_path, prelude)
 
 
-def test_a_child_process_rejects_an_inherited_client(tmp_path):
+@pytest.mark.parametrize("prelude", ["", "import gevent.monkey\ngevent.monkey.patch_all()\n"], ids=["plain", "patched"])
+def test_waiting_greenlets_yield(tmp_path, prelude):
     program = """
-        if os.fork() == 0:
-            try:
-                client.get("k")
-            except RuntimeError as error:
-                print(error)
-        else:
-            assert os.wait()[1] == 0
-            client.put("k", "v")
-            store.close()
+        import gevent
+
+        def increment(txn):
+            before = txn.get_for_update("n").json()
+            gevent.sleep(0.01)
+            txn.put_json("n", before + 1)
+
+        client.put_json("n", 0)
+        endless = [client.subscribe().all, client.sagas.worker("idle").run]
+        waiting = [gevent.spawn(call) for call in endless]
+        gevent.joinall([gevent.spawn(client.transact, increment) for _ in range(4)], raise_error=True)
+        gevent.killall(waiting)
+        print(client.counter("n"))
     """
-    assert "connect again" in run(program, tmp_path)
+    assert run(program, tmp_path, prelude) == "4\n"
+
+
+def test_an_in_memory_store_stays_with_the_parent(tmp_path):
+    program = """
+        with store:
+            if os.fork() == 0:
+                try:
+                    client.get("k")
+                except RuntimeError as error:
+                    print(error)
+            else:
+                assert os.wait()[1] == 0
+                client.put("k", "v")
+    """
+    assert "can't be used after a fork" in run(program, tmp_path)
+
+
+def test_closing_ends_everything_that_waits(aio_client, client):
+    async def main():
+        async with aio_client.with_deadline(60):
+            query, lease = aio_client.query("any"), await aio_client.leases.grant(3600)
+            streams = [await aio_client.subscribe(), aiter(await aio_client.consumer("reader"))]
+            ending = asyncio.gather(aio_client.sagas.worker("idle").run(), *(stream.all() for stream in streams))
+            holding = asyncio.create_task(aio_client.leases.hold(lease.id))
+            await aio_client.put("k", "v")
+        await ending
+        for call in [holding, aio_client.get("k"), query.page(), aio_client.transact(print)]:
+            with pytest.raises(kvorum.InvalidError, match="closed"):
+                await call
+        await aio_client.close()
+
+    asyncio.run(asyncio.wait_for(main(), 120))
+    assert client.get("k").text() == "v"

@@ -68,3 +68,17 @@ def test_a_cancelled_worker_finishes_its_tasks(client, aio_client):
     assert client.get_json("cancelled") is False
     assert client.sagas.get("one").active_steps == ["pay"]
     assert client.sagas.cancel("one")
+
+
+def test_a_saga_needs_no_input(client):
+    client.sagas.define({"name": "ping", "version": 1, "steps": [{"name": "send", "activity": "send"}]})
+    client.sagas.start("ping", "ping-1")
+    worker, inputs = client.sagas.worker("ping"), []
+
+    @worker.activity("send")
+    def send(task):
+        worker.stop()
+        inputs.append(task.input_json())
+
+    worker.run()
+    assert inputs == [None]
