@@ -109,7 +109,8 @@ impl ObservedTimestamp {
         if fresh { self.observe_fresh(ts) } else { self.observe(ts) }
     }
 
-    fn record_write(&self, commit_ts: u64) -> u64 {
+    /// Records the commit timestamp of an acknowledged write, and returns it.
+    pub fn record_write(&self, commit_ts: u64) -> u64 {
         self.last_write.fetch_max(commit_ts, Ordering::Relaxed);
         commit_ts
     }

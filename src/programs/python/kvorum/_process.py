@@ -8,6 +8,7 @@ argument, create an exception, or start the garbage collector. So each one is ca
 """
 
 import atexit
+import functools
 import inspect
 import os
 import sys
@@ -16,8 +17,12 @@ import time
 import traceback
 from collections.abc import Callable
 from types import FrameType
+from typing import ParamSpec, TypeVar
 
 from . import _native
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 # Limits the wait for a thread that the application's own code blocks inside the native module, such as in `__del__`.
 EXIT_TIMEOUT_S = 5
@@ -29,8 +34,11 @@ _exiting_thread: int | None = None
 _pauses: list[_native.Pause | None] = []
 
 
-def _with_gate(function: Callable[..., object]) -> Callable[..., object]:
-    def call_native(*arguments: object, **keywords: object) -> object:
+def with_gate(function: Callable[P, T]) -> Callable[P, T]:
+    """Wraps a function that runs Rust code, either ours or pydantic's."""
+
+    @functools.wraps(function)
+    def call_native(*arguments: P.args, **keywords: P.kwargs) -> T:
         # A thread that is already inside must be able to leave.
         if _exiting_thread and _exiting_thread != threading.get_native_id() and _depth(sys._getframe()) == 1:
             _stop_thread()
@@ -39,7 +47,7 @@ def _with_gate(function: Callable[..., object]) -> Callable[..., object]:
     return call_native
 
 
-_GATE_CODE = _with_gate(object).__code__
+_GATE_CODE = with_gate(print).__code__
 
 
 def _stop_thread() -> None:
@@ -86,5 +94,5 @@ def install() -> None:
         for owner in [_native, *filter(inspect.isclass, vars(_native).values())]:
             for name, member in list(vars(owner).items()):
                 if inspect.isroutine(member) and not name.startswith("_"):
-                    setattr(owner, name, _with_gate(member))
+                    setattr(owner, name, with_gate(member))
         atexit.register(_GateCloser())

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
 from . import _convert, _json, tuples
+from ._process import with_gate
 from ._types import QueryItem, Record
 from .errors import CorruptError, InvalidError
 
@@ -101,6 +102,7 @@ class Table(Generic[K, V]):
             raise self._wrong_key(key)
         return self._select(elements)
 
+    @with_gate
     def decode_key(self, key: bytes) -> K:
         """The inverse of `key`, for the keys in changes and errors.
 
@@ -120,6 +122,7 @@ class Table(Generic[K, V]):
         decoded: K = elements if self._is_composite else elements[0]
         return decoded
 
+    @with_gate
     def encode_value(self, value: V) -> str:
         """Returns the JSON that is stored for a value.
 
@@ -135,6 +138,7 @@ class Table(Generic[K, V]):
             raise ValueError(f"the value can't be stored in table {self.name!r}: {error}") from error
         return text
 
+    @with_gate
     def decode_value(self, key: bytes, value: bytes) -> V:
         """The inverse of `encode_value`, for the values in changes.
 
@@ -164,6 +168,7 @@ class Table(Generic[K, V]):
         types = ", ".join(getattr(element, "__name__", str(element)) for element in self._key_types)
         return TypeError(f"{key!r} doesn't match the keys of table {self.name!r}, which consist of ({types})")
 
+    @with_gate
     def _select(self, elements: tuple[object, ...]) -> tuple[tuples.Element, ...]:
         """Returns the stored tuple for the first elements of a key."""
         if not isinstance(elements, tuple):

@@ -74,7 +74,14 @@ def test_the_interpreter_exits_while_threads_are_in_the_native_module(tmp_path):
     # This function is registered before kvorum is imported, so it runs last. It still needs the daemon threads.
     prelude = "import atexit\natexit.register(lambda: wait_for_all_threads())\n"
     program = """
-        import uuid
+        import dataclasses, uuid
+
+        @dataclasses.dataclass
+        class SlowRow:
+            def __post_init__(self):
+                time.sleep(0.01)
+
+        table = kvorum.Table("rows", int, SlowRow)
 
         class SlowNumber:
             def __index__(self):
@@ -101,6 +108,7 @@ def test_the_interpreter_exits_while_threads_are_in_the_native_module(tmp_path):
             lambda: client.get(""),
             lambda: kvorum.tuples.unpack(kvorum.tuples.pack((uuid.uuid4(),) * 100)),
             collect_garbage,
+            lambda: table.decode_value(b"", b"{}"),
         ]
         finished = set()
 

@@ -94,10 +94,10 @@ def test_prefixes_and_ranges_select_whole_elements(client):
     client.put("other/1", "")
     assert orders.scan(("ada",), reverse=True).all() == [(keys[1], ORDER), (keys[0], ORDER)]
     assert [key for key, _ in orders.scan(start=("ada", 10), end=("adam",))] == keys[1:3]
-    assert orders.delete_prefix(("ada",)) == 2
+    assert orders.delete_prefix(("ada",)).value == 2
     assert orders.get_many(keys) == [None, None, ORDER, ORDER]
     assert client.transact(lambda txn: txn.table(ORDERS).delete_prefix(())).value == 2
-    assert (client.delete_prefix("other/"), client.count()) == (1, 0)
+    assert (client.delete_prefix("other/").value, client.count()) == (1, 0)
 
 
 def test_transactions_have_typed_rows(aio_client):
@@ -129,3 +129,29 @@ def test_queries_compare_times_and_decimals_by_value(client):
             query = orders.query(field, f"{field} {operator} ?", getattr(operand, field))
             assert [(item.key, item.value) for item in query] == [(("ada", 2), second)]
             assert query.page().items == query.all()
+
+
+def test_tables_have_lookups_searches_expiries_and_queues(client):
+    class Job(pydantic.BaseModel):
+        id: UUID
+        title: str
+
+    table = Table("jobs", int, Job)
+    jobs, first, second = client.table(table), Job(id=ID, title="paint walls"), Job(id=UUID(int=8), title="sweep")
+    client.indexes.ensure("ids", "unique", prefix=table.prefix, on="$.id")
+    client.indexes.ensure("titles", "text", prefix=table.prefix, on="$.title")
+    jobs.put(1, first, ttl_s=3600)
+    jobs.put(2, second)
+    expiry = jobs.get_record(1).record.expiry
+    jobs.update(1, lambda job: job)
+    assert expiry is not None and jobs.get_record(1).record.expiry == expiry
+
+    assert jobs.lookup("ids", ID) == client.transact(lambda txn: txn.table(table).lookup("ids", ID)).value == (1, first)
+    page = jobs.query("titles", search="paint", highlight_words=5).page()
+    [hit] = page.items
+    assert (page.total_hits, hit.value, hit.highlights) == (1, first, {"title": "<mark>paint</mark> walls"})
+
+    def take(txn):
+        return txn.table(table).scan_skip_locked()
+
+    assert client.transact(lambda txn: take(txn) + client.transact(take).value).value == [(1, first), (2, second)]

@@ -143,7 +143,7 @@ class Client:
 
         Args:
             deadline_s: The limit in seconds for each call or transaction, including its retries. More than 300 counts
-                as 300, except in `Indexes.ensure`. With 0, calls raise `UnavailableError` before anything is sent.
+                as 300. With 0, calls raise `UnavailableError` before anything is sent.
 
         Raises:
             ValueError: `deadline_s` is not from 0 to 1e9.
