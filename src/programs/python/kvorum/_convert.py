@@ -1,7 +1,7 @@
 """Conversions between the public types and those of the native module."""
 
 import math
-from collections.abc import Collection, Mapping, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from typing import Any
 

@@ -130,7 +130,9 @@ pub(super) fn contribution(
     let group = |fields: Vec<Datum>| {
         row.index_key(INDEX_GROUP, &fields, b"").map(|key| RowContribution::Group { key, summand: sum })
     };
-    keys.map(group).exactly_one().unwrap_or_else(|all| all.try_collect().map(RowContribution::Several))
+    keys.map(group)
+        .exactly_one()
+        .unwrap_or_else(|all| all.collect::<Result<_, _>>().map(RowContribution::Several))
 }
 
 /// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field.
