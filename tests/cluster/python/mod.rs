@@ -100,3 +100,10 @@ async fn the_shop_stays_correct_while_nodes_are_killed() {
     let status = shop.wait().await.expect("the shop ends");
     assert!(status.success() && printed().contains("the audit passed\n"), "{status}: {}", printed());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_web_shop_works_under_a_forking_server() {
+    let python = interpreter();
+    let cluster = Cluster::start(1, 2).await;
+    output(&mut script(&python, "tests/cluster/python/web_shop_visit.py", &cluster));
+}
