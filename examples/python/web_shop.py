@@ -108,12 +108,13 @@ def register() -> Reply:
 @app.post("/session")
 def log_in() -> Reply:
     given = Credentials.model_validate_json(request.data)
-    found = customers.lookup("logins", given.email)
-    if found is None or not check_password_hash(found.value.password_hash, given.password):
-        abort(401, "wrong e-mail address or password")
-    token = secrets.token_urlsafe()
-    sessions.put(session_key(token), found.key, ttl_s=SESSION_TTL_S)
-    return {"token": token}, 201
+    if found := customers.lookup("logins", given.email):
+        customer_id, customer = found
+        if check_password_hash(customer.password_hash, given.password):
+            token = secrets.token_urlsafe()
+            sessions.put(session_key(token), customer_id, ttl_s=SESSION_TTL_S)
+            return {"token": token}, 201
+    abort(401, "wrong e-mail address or password")
 
 
 @app.get("/session")

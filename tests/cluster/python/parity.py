@@ -30,6 +30,12 @@ def check_values(client):
         for result in [client.get_json(keys[1])["v"], *(item.fields["v"] for item in items)]:
             assert result == expected and isinstance(result, bool) == isinstance(value, bool), (value, result)
         assert client.query("values", "v in ?", [items[0].fields["v"]]).all() == items, value
+        assert client.query("values", "v = ?", value, with_rows=True).all()[1].json() == {"v": expected}
+        if value is not None:
+            assert client.lookup("values", value, "cli").key == keys[0], value
+            with pytest.raises(kvorum.DuplicateError) as duplicate:
+                client.put_json(("values", -1, "rust"), {"v": value})
+            assert list(duplicate.value.value) == [expected, "rust"], value
     for invalid in [math.nan, math.inf, Decimal("NaN"), b"1"]:
         with pytest.raises((TypeError, ValueError)):
             client.query("values", "v = ?", invalid)

@@ -60,8 +60,8 @@ async fn values_and_keys_mean_the_same_in_all_clients() {
     let python = interpreter();
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
-    let spec = IndexSpec::new("values", IndexKind::Value).prefix(tuple::pack("values")).on("$.v");
-    client.indexes().ensure(spec).await.expect("created");
+    let spec = IndexSpec::new("values", IndexKind::Unique).prefix(tuple::pack("values")).on("$.v");
+    client.indexes().ensure(spec.on("writer=key-element:1")).await.expect("created");
     for (number, (text, _)) in (0_u32..).zip(cases("value")) {
         let row = format!(r#"{{"v": {text}}}"#);
         client.put(tuple::pack(("values", number, "rust")), json(&row).to_string()).await.expect("written");
@@ -95,6 +95,11 @@ async fn check_values(cluster: &Cluster, client: &Client) {
         assert!(rows.iter().all(|row| row["fields"]["v"] == json(result)), "{text}: {rows:?}");
         let page = console(cluster, "query", &[("index", "values"), ("where", &condition)]).await;
         assert_eq!(page["items"][2]["cells"][0]["json"], result, "{page}");
+        if text != "null" {
+            let row = client.lookup("values", (json(text), "python")).await.expect("looked up");
+            assert_eq!(row.expect("a row").key, keys[1], "{text}");
+            assert_eq!(keys_of(&run(cluster, &["lookup", "values", text, "rust"])), keys[2..], "{text}");
+        }
     }
 }
 

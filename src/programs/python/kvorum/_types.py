@@ -94,6 +94,10 @@ class Change:
     expiry: datetime | None = None
     """When the new value expires, in UTC."""
 
+    def json(self) -> Any:
+        """Parses the value like `Record.json`. Returns `None` if there is no value."""
+        return None if self.value is None else _json.loads(self.value)
+
 
 @dataclass(frozen=True, slots=True)
 class Event:
@@ -124,6 +128,10 @@ class QueryItem:
     """The BM25 score in a search. Higher is better."""
     highlights: dict[str, str]
     """With `highlight_words`: an excerpt of each matching field, as escaped HTML with the matches in `<mark>`."""
+
+    def json(self) -> Any:
+        """Parses the value like `Record.json`. Returns `None` if there is no value."""
+        return None if self.value is None else _json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)

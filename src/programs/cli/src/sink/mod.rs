@@ -130,6 +130,7 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
         builder = builder.rebuild();
     }
     if let Some(prefix) = &args.dead_letters {
+        input::check_plain_prefix("--dead-letters", prefix.as_encoded_bytes())?;
         builder = builder.dead_letters(input::bound(prefix, context.hex)?);
     }
     let (ranges, started) = (args.sink.ranges(context.hex)?, client.timestamp().await?);
