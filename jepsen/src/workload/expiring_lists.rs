@@ -47,8 +47,10 @@ pub(super) async fn check(txn: &Txn, key: &str, list: &Record) -> Result<()> {
 
 /// Fails while a marker exists. A final read is repeated until it succeeds, so a marker that stays fails the run.
 pub(super) async fn check_marker_deleted(client: &Client, key: &str) -> Result<()> {
-    match client.get(marker_key(key)).await? {
-        Some(_) => Err(Error::unavailable(format!("the marker of {key} has not been deleted"))),
-        None => Ok(()),
+    if client.get(marker_key(key)).await?.is_none() {
+        return Ok(());
     }
+    // After a snapshot, a node can take ten seconds to find the marker. The attempts must last longer than that.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    Err(Error::unavailable(format!("the marker of {key} has not been deleted")))
 }
