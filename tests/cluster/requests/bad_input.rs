@@ -427,7 +427,7 @@ async fn the_channel_between_nodes_rejects_other_processes() {
     let node = &cluster.nodes[0];
     let own = node.status().await.expect("a status");
     let stranger = Hello {
-        protocol_version: 12,
+        protocol_version: 13,
         cluster_id: own.cluster_id.clone(),
         from_node: 2,
         from_store: "00000000000000000000000000000007".to_owned(),

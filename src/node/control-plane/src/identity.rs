@@ -11,7 +11,7 @@ use kvorum_multiraft::{DiskSegments, SegmentLog};
 use kvorum_platform::fs::{OpenMode, file_system};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, Result, StoreId};
 
-pub const DATA_FORMAT: u32 = 13;
+pub const DATA_FORMAT: u32 = 14;
 pub const FILE_NAME: &str = "node.json";
 pub const COPY_NAME: &str = "node.copy.json";
 

@@ -12,7 +12,7 @@ use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeReco
 
 /// The version of the protocol between nodes. Nodes with different versions refuse to connect. To keep
 /// rolling upgrades possible, introduce new formats with a new [`ClusterVersion`] instead.
-pub const PROTOCOL_VERSION: u32 = 12;
+pub const PROTOCOL_VERSION: u32 = 13;
 
 #[derive(Clone)]
 pub struct LocalIdentity {

@@ -180,7 +180,7 @@ async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::C
 
 fn hello() -> Hello {
     Hello {
-        protocol_version: 12,
+        protocol_version: 13,
         cluster_id: CLUSTER.get().to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
