@@ -125,6 +125,28 @@ async function consumersAndIndexes(page) {
   await checkAccessibility(page);
 }
 
+async function searchAndExpiry(page) {
+  const { button, field, link, row, section, text } = controls(page);
+  const key = '("sim", 89490200001234567891)';
+  kvorum("put", key, '{"about":"<b>Prepaid</b> cards","tags":["Red","new"],"sold":false}', "--ttl=1h");
+  const definition = ["--kind=text", "--on=$.about", "--stemming=english", "--where=sold = false"];
+  const covering = ["--covering=id=key-element:0", "--covering=$.tags[*] nocase"];
+  kvorum("index", "create", "sims", '--prefix=("sim")', ...definition, ...covering, "--wait");
+  await section("Indexes").click();
+  await row("Indexes", "sims").getByText("where sold = false").waitFor();
+  await link("sims").click();
+  await field("Search").fill("card -phone");
+  await field("Where").fill('id = 89490200001234567891 and (tags = "RED" or tags = "blue")');
+  await button("Run query").click();
+  await text("1 hit as of").waitFor();
+  const hit = row("Results", "<b>Prepaid</b> cards");
+  assert.equal(await hit.locator("mark").innerText(), "cards");
+  assert.match(await hit.innerText(), /89490200001234567891\s+\["Red","new"\]/);
+  await checkAccessibility(page);
+  await link(key).click();
+  await text("Expires").waitFor();
+}
+
 /** An operator notices a paused saga, finds the cause, corrects the data, and retries the saga. */
 async function failedSaga(page) {
   const { button, field, link, row, section, text } = controls(page);
@@ -225,8 +247,8 @@ async function failedNode(page) {
 }
 
 await withPage(async (page) => {
-  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failedSaga, otherSagaActions];
-  for (const step of [...steps, workflows, hiddenPage, failedNode]) {
+  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, searchAndExpiry];
+  for (const step of [...steps, failedSaga, otherSagaActions, workflows, hiddenPage, failedNode]) {
     await step(page);
     console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);
   }
