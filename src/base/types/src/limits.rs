@@ -38,7 +38,7 @@ pub const MAX_CHANGES_WAIT_MS: u64 = 10_000;
 /// The maximum total size of the before-images that a page of changes contains for one transaction, in bytes.
 pub const MAX_BEFORE_IMAGE_BYTES: usize = MAX_VALUE_BYTES;
 /// An upper bound for the size of an encoded change without its key and values, in bytes.
-pub const CHANGE_OVERHEAD_BYTES: usize = 144;
+pub const CHANGE_OVERHEAD_BYTES: usize = 131;
 /// The maximum size of a page of changes, in bytes: the largest transaction with its before-images.
 pub const MAX_CHANGES_PAGE_BYTES: usize =
     MAX_TXN_BYTES + MAX_BEFORE_IMAGE_BYTES + MAX_TXN_KEYS * CHANGE_OVERHEAD_BYTES + 256 * 1024;

@@ -160,12 +160,13 @@ mod tests {
 
     #[test]
     fn the_overhead_of_a_change_is_an_upper_bound() {
-        let (ts, value) = (Timestamp(u64::MAX), Bytes::from(vec![0; limits::MAX_VALUE_BYTES]));
+        // Each version has its own timestamp, so version numbers have the same limit.
+        let (ts, value) = (Timestamp::MAX, Bytes::from(vec![0; limits::MAX_VALUE_BYTES]));
         let change = Change {
             key: vec![0; limits::MAX_KEY_BYTES].into(),
             value: Some(value.clone()),
             create_ts: ts,
-            version: u64::MAX,
+            version: ts.0,
             before: BeforeImage::Value(value),
             lease: u64::MAX,
             expiry: Expiry::from_unix_ms(limits::MAX_EXPIRY_UNIX_MS),
@@ -173,7 +174,7 @@ mod tests {
             replaced: Some(ReplacedVersion {
                 commit_ts: ts,
                 create_ts: ts,
-                version: u64::MAX,
+                version: ts.0,
                 lease: u64::MAX,
                 expiry: Expiry::from_unix_ms(limits::MAX_EXPIRY_UNIX_MS),
             }),
