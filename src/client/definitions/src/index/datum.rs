@@ -126,7 +126,9 @@ impl Datum {
             }
             Self::List(elements) => {
                 buffer.put_u8(LIST);
-                elements.iter().for_each(|element| element.encode(SortOrder::Asc, buffer));
+                for element in elements {
+                    element.encode(SortOrder::Asc, buffer);
+                }
                 buffer.put_u8(LIST_END);
             }
         }
