@@ -267,7 +267,7 @@ fn numbers_are_equal_if_their_values_are() {
 
 #[test]
 fn numbers_keep_all_digits_in_json() {
-    let json = |text: &str| Datum::Number(parsed(text)).to_json().to_string();
+    let json = |text: &str| parsed(text).to_json().to_string();
     assert_eq!(json("1.0"), "1");
     assert_eq!(json("3e38"), (3 * 10_u128.pow(38)).to_string());
     for text in ["18446744073709551616", "89490200001234567890", "0.1000000000000000055", "1e400"] {

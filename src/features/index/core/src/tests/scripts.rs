@@ -12,6 +12,7 @@ use crate::{
     QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_test_support::{self as testing, ScriptResult};
+use kvorum_types::json::JsonValue;
 
 #[derive(Default)]
 struct Script {
