@@ -115,8 +115,10 @@ async fn keys_expire_after_a_split_a_crash_and_a_restore() -> Result<()> {
     let kept = client.get_many(["a", "x"]).await?.records;
     let split = command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "m"]);
     assert!(split.status.success(), "{split:?}");
-    (0..3).for_each(|node| cluster.kill(node));
-    (0..3).for_each(|node| cluster.restart(node));
+    for node in 0..3 {
+        cluster.kill(node);
+        cluster.restart(node);
+    }
     wait_for_keys(&client, &["a", "x"]).await;
     cluster.assert_equal_replicas().await;
 

@@ -67,7 +67,9 @@ impl Txn {
             }
         }
         if options.keys_only {
-            rows.iter_mut().for_each(|row| row.record.value.clear());
+            for row in &mut rows {
+                row.record.value.clear();
+            }
         }
         Ok(rows)
     }

@@ -108,6 +108,7 @@ impl EtcdSnapshotFile {
                 lease: if self.lease_ttls_s.contains_key(&row.lease) { row.lease } else { 0 },
                 original_ts: row.mod_revision,
                 create_ts: row.create_revision,
+                expires_unix_ms: 0,
                 version: row.version,
             });
         }
