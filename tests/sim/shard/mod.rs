@@ -106,6 +106,7 @@ enum ReadPurpose {
     Publish,
 }
 
+#[allow(clippy::large_enum_variant, reason = "outputs are consumed at once")]
 pub enum ShardOutput {
     Outcome {
         to: ReplyTo,
