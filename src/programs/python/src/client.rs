@@ -112,7 +112,8 @@ impl NativeClient {
         )
     }
 
-    fn delete_prefix(&self, (prefix, start, end): RangeTuple) -> PyResult<NativeCall> {
+    fn delete_prefix(&self, range: RangeTuple) -> PyResult<NativeCall> {
+        let (prefix, start, end) = range;
         self.0.spawn(|client| async move {
             let done = match end {
                 Some(end) => {
