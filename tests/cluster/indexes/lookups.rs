@@ -80,8 +80,9 @@ async fn a_transaction_conflicts_if_the_result_of_its_lookup_changes() -> Result
     assert!(conflicts(&client, "ada", client.put("u/2", row("ada"))).await?, "a new owner");
     let after_rebuild = async {
         client.indexes().rebuild("mails", None, Activation::WhenBuilt).await?;
+        wait_ready(&client, "mails").await;
         eventually("the old version is deleted", async || {
-            let record = wait_ready(&client, "mails").await.record;
+            let record = client.connection().require_index("mails").await.map_err(|error| error.message)?;
             record.deleting_versions.is_empty().then_some(()).ok_or(format!("{record:?}"))
         })
         .await;
