@@ -221,7 +221,7 @@ mod tests {
         fill(&client, "b", 2).await;
         fill(&client, "k", 2).await;
         let refuse = |deleted| {
-            assert_eq!(deleted.value, 2);
+            assert_eq!(deleted, 2);
             cluster.inject(2, [NodeFault::Reply(ErrorKind::Denied)]);
         };
         let error = client.delete_range(KeyRange::prefix(""), refuse).await.expect_err("denied");
