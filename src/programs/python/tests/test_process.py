@@ -82,6 +82,7 @@ def test_the_interpreter_exits_while_threads_are_in_the_native_module(tmp_path):
                 time.sleep(0.01)
 
         table = kvorum.Table("rows", int, SlowRow)
+        table.decode_value(b"", b"{}")
 
         class SlowNumber:
             def __index__(self):

@@ -448,7 +448,7 @@ class Client:
             "filter": filter,
             "parameters": _convert.to_json([_convert.parameter(value) for value in parameters]),
             "search": search,
-            "weights": list((weights or {}).items()),
+            "weights": list(dict(weights or {}).items()),
             "highlight_words": highlight_words,
             "order_by": _convert.strings(order_by),
             "group_by": None if group_by is None else _convert.strings(group_by),

@@ -77,6 +77,8 @@ class Indexes:
             "missing": missing,
             "on_error": on_error,
         }
+        if progress is not None and not callable(progress):
+            raise _convert.wrong_type("progress", "a function", progress)
         progress = progress or _progress_logger(name)
         reports, built = self._native.ensure_index(spec)
         try:
