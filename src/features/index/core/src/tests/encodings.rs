@@ -160,7 +160,9 @@ proptest! {
             if let Some(read) = Datum::take(order, &mut input) {
                 let used = bytes.len() - input.len();
                 prop_assert_eq!(&encoded(&read, order)[..], &bytes[..used]);
-                prop_assert_eq!(parsed(&read.to_string()), read);
+                for element in read.elements() {
+                    prop_assert_eq!(&parsed(&element.to_string()), element);
+                }
             }
         }
     }
