@@ -78,6 +78,8 @@ async fn restores_and_truncation_lose_nothing(mut replica: Replica) -> Result<()
     let before = client.timestamp().await?;
     client.delete(key(2)).await?;
     eventually("the deletion is truncated", async || {
+        // The retention is counted back from the shard's last write.
+        client.add([&key(2)[..], b"-neighbour"].concat(), 1).await.expect("written");
         let count = client.connection().count_changes_after(&[KeyRange::single(key(2))], before).await;
         require(count.is_err_and(|error| error.oldest.is_some()), "it is still there")
     })
