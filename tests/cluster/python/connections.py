@@ -1,4 +1,4 @@
-"""Tests of forks and credentials. They need a cluster with TLS, and a user `ada` without permissions."""
+"""Tests of forks and credentials. They need a cluster with TLS, and a user `ada` who may only read keys."""
 
 import asyncio
 import logging

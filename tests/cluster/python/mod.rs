@@ -38,7 +38,9 @@ fn the_package_passes_its_tests() {
 async fn clients_survive_forks_and_report_denied_access() {
     let mut pytest = Command::new(interpreter());
     let cluster = SecureCluster::start(1, 1).await;
-    cluster.run("user create ada --password-stdin");
+    cluster.run("role create reader");
+    cluster.run("role grant reader read keys row/");
+    cluster.run("user create ada --role reader --password-stdin");
     pytest.envs(cluster.command("root").get_envs().filter_map(|(name, value)| Some((name, value?))));
     output(pytest.args([
         "-m",
