@@ -226,7 +226,7 @@ async fn invalid_index_requests_are_rejected() {
     wait_ready(&client, "x").await;
     assert_invalid(client.indexes().swap("x").await.expect_err("no version is being built"));
     assert_invalid(client.indexes().cancel_build("x").await.expect_err("no version is being built"));
-    for filter in ["a =", "b = 1", "a = 1 or a = 2"] {
+    for filter in ["a =", "b = 1", "a = 1 or"] {
         assert_invalid(client.query("x").filter(filter).page().await.expect_err(filter));
     }
     assert_invalid(client.query("x").limit(20_000).page().await.expect_err("a limit that is too large"));

@@ -52,7 +52,12 @@ impl VersionReader<'_> {
         let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
         let definition =
             self.store.definition(self.id, at, self.deadline).await?.ok_or_else(|| self.deleted())?;
-        let plan = plan(&definition, &query)?;
+        let plan = plan(&definition, &query);
+        if plan.is_err() {
+            // The query may be meant for a newer version. The client looks for it if this one was deleted.
+            self.stored_checkpoint(at).await?;
+        }
+        let plan = plan?;
         // Read all pages at the timestamp of the first page, which the page token contains.
         let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
