@@ -1,8 +1,8 @@
 //! Change events in [Debezium's envelope](https://debezium.io/documentation/reference/stable/connectors/postgresql.html).
 //!
 //! ```json
-//! {"op": "c", "before": null, "after": {"key": "order/7", "value": "pear"}, "ts_ms": 1795081717260,
-//!  "source": {"connector": "kvorum", "name": "orders", "snapshot": "false", "ts_ms": 1795081717260,
+//! {"op": "c", "before": null, "after": {"key": "order/7", "value": "pear"}, "ts_ms": 1795081717261,
+//!  "source": {"connector": "kvorum", "name": "orders", "snapshot": "false", "ts_ms": 1795081717261,
 //!             "commit_ts": 243270112301057, "last_in_transaction": true},
 //!  "transaction": {"id": "243270112301057", "total_order": 1, "data_collection_order": 1}}
 //! ```

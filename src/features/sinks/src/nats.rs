@@ -74,7 +74,6 @@ impl Nats {
         let options = ConnectOptions::new()
             .name(format!("kvorum sink {}", sink.name))
             .tls_client_config(self.options.tls_config()?)
-            .require_tls(self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required))
             .connection_timeout(REQUEST_TIMEOUT)
             // The driver reconnects. Without a limit, each abandoned client would keep trying, too.
             .max_reconnects(self.servers.len())
@@ -86,8 +85,9 @@ impl Nats {
                 }
                 std::future::ready(())
             });
-        let options =
-            match (self.servers.iter().find_map(ServerAddr::username), self.options.secret.clone()) {
+        let needs_tls = self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
+        let options = if needs_tls { options.require_tls(true) } else { options.tls_optional() };
+        let options = match (self.servers.iter().find_map(ServerAddr::username), self.options.secret.clone()) {
                 (Some(user), Some(password)) => options
                     .user_and_password(percent_decode_str(user).decode_utf8_lossy().into_owned(), password),
                 (None, Some(token)) => options.token(token),
