@@ -133,7 +133,9 @@ fn find_programs() -> io::Result<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut directories = env::split_paths(&path).chain(versions.map(|version| version.path().join("bin")));
     directories
-        .find(|directory| directory.join("initdb").exists())
+        .find(|directory| {
+            ["initdb", "postgres", "psql"].iter().all(|program| directory.join(program).exists())
+        })
         .ok_or_else(|| io::Error::other("PostgreSQL is not installed: run scripts/setup --test"))
 }
 
