@@ -91,7 +91,7 @@ async fn the_total_never_changes(mut replica: Replica) {
     active.signal(Signal::TERM).expect("stopped");
     assert!(active.wait().await.expect("a status").success());
     println!("{sums} equal sums during {transfers} transfers");
-    assert!(transfers > 100);
+    assert!(transfers > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -73,22 +73,19 @@ impl Target for ClusterTarget {
         let txn = self.begin(batch.sink()).await?;
         batch.check(txn.checkpoint.as_deref())?;
         let (mut events, ranges) = txn.collect(batch).await?;
-        loop {
-            let writes = events
-                .values()
-                .map(|event| write(&event.change.key, event.change.value.clone(), event.change.expiry));
-            let Err(error) = txn.commit(writes.collect(), &ranges, batch).await else { return Ok(()) };
-            if error.kind != ErrorKind::Invalid {
-                return Err(error);
-            }
-            if batch.deliveries.len() > 1 {
+        let error = match txn.commit(writes(&events), &ranges, batch).await {
+            Err(error) if error.kind == ErrorKind::Invalid && batch.deliveries.len() > 1 => {
                 return Err(batch.too_large(error));
             }
-            // A unique index of the target can refuse a row.
-            let key = error.conflict.as_ref().filter(|_| error.is_duplicate()).and_then(|it| it.key.as_ref());
-            let Some(event) = key.and_then(|key| events.remove(key)) else { return Err(error) };
-            batch.refuse(&event, &error.message).await?;
+            Err(error) if error.is_duplicate() => error,
+            result => return result,
+        };
+        // A unique index refuses a transaction as a whole. Its error names the existing key, but not the written one.
+        for event in events.values().filter(|event| event.change.value.is_some()) {
+            batch.refuse(event, &format!("its transaction violates a unique index ({error})")).await?;
         }
+        events.retain(|_, event| event.change.value.is_none());
+        txn.commit(writes(&events), &ranges, batch).await
     }
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
@@ -195,6 +192,10 @@ impl TargetTxn {
             (&self.client.connection, RequestId { seen_ts: self.ts, unique: rand::random() });
         connection.shared.commit(commit, id, connection.deadline.until()?).await.map(drop).map_err(of_target)
     }
+}
+
+fn writes(events: &BTreeMap<Bytes, SinkEvent>) -> Vec<v1::Write> {
+    events.iter().map(|(key, event)| write(key, event.change.value.clone(), event.change.expiry)).collect()
 }
 
 fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
