@@ -54,7 +54,7 @@ fn malformed_rows_are_rejected() {
     let longer: Bytes = [&raw[..], b"x"].concat().into();
     assert_eq!(VersionRow::decode(longer).expect_err("a tombstone with a value").kind, ErrorKind::Corrupt);
     for (place, byte, says) in
-        [(0, 4, "row format 4"), (10, 3, "malformed"), (1, 4, "malformed"), (1, 16, "malformed")]
+        [(0, 4, "row format 4"), (10, 3, "malformed"), (1, 4, "malformed"), (1, 32, "malformed")]
     {
         let mut raw = raw.to_vec();
         raw[place] = byte;
