@@ -113,7 +113,7 @@ async fn keys_expire_after_a_split_a_crash_and_a_restore() -> Result<()> {
         backups.run(on(&cluster), backup);
     }
     let kept = client.get_many(["a", "x"]).await?.records;
-    let split = command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "m"]);
+    let split = command(&cluster.nodes[0], &["cluster", "split", "0", "--at", "m"]);
     assert!(split.status.success(), "{split:?}");
     for node in 0..3 {
         cluster.kill(node);
