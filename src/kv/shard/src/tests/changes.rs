@@ -535,7 +535,7 @@ fn a_page_ends_before_a_transaction_that_does_not_fit() {
         up_to: model.state.closed,
         before_images: true,
         // Enough for three small changes with their overhead.
-        max_bytes: 400,
+        max_bytes: 3 * kvorum_types::limits::CHANGE_OVERHEAD_BYTES + 16,
         max_rows: usize::MAX,
         max_before_bytes: 1000,
     };
