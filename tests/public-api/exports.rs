@@ -106,9 +106,10 @@ impl WorkspaceItems {
         for (position, name) in path.iter().enumerate() {
             let inner = child(&found, name);
             let is_module = self.modules.contains_key(&inner);
-            // In `use field::field`, the first name is the module.
+            // In `use field::field`, the first name is a module or a crate.
+            let is_qualifier = position + 1 < path.len();
             let import = self.imports.get(&inner).filter(|target| {
-                !(target.len() == 1 && target[0] == *name || is_module && position + 1 < path.len())
+                !(target[0] == *name && (target.len() == 1 || is_qualifier) || is_module && is_qualifier)
             });
             found = match (name.as_str(), import.cloned()) {
                 ("self", _) => found,

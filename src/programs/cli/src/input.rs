@@ -131,7 +131,7 @@ mod tests {
 
     /// The arguments of type `OsString` that are not parsed with [`value`], such as keys and the command of
     /// `watch --exec`.
-    const NOT_VALUES: [&str; 6] = ["key", "prefix", "start", "end", "split_key", "exec"];
+    const NOT_VALUES: [&str; 7] = ["key", "prefix", "start", "end", "split_key", "dead_letters", "exec"];
 
     fn check_values(command: &clap::Command, found: &mut Vec<String>) {
         for argument in command.get_arguments() {
