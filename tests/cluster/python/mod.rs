@@ -104,6 +104,7 @@ async fn the_shop_stays_correct_while_nodes_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_web_shop_works_under_a_forking_server() {
     let python = interpreter();
     let cluster = Cluster::start(1, 2).await;
