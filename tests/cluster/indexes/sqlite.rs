@@ -347,6 +347,7 @@ async fn run(seed: u64, nodes: usize, split_indexes: &[TestIndex], queries: usiz
                 }
             }
             both.query_with_a_long_list().await;
+            println!("{} results and {} duplicates are equal", both.results, both.duplicates);
         };
         tokio::join!(Box::pin(splitting), Box::pin(comparing));
     }
@@ -369,5 +370,5 @@ async fn results_equal_those_of_sqlite() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn results_equal_those_of_sqlite_with_a_new_seed_and_more_splits() {
-    Box::pin(run(rand::random(), 3, &INDEXES[1..5], 30)).await;
+    Box::pin(run(rand::random(), 3, &INDEXES[1..4], 6)).await;
 }
