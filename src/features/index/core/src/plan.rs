@@ -304,13 +304,11 @@ fn grouping(
 /// Rejects groups that would count a row once for each element, or that need to know several elements of a row.
 fn check_list_groups(index: &str, list: &Field, filter: &FilterExpr, has_one_element: bool) -> Result<()> {
     let (name, required) = (&list.name, required_conditions(filter));
-    let problem = if required
-        .iter()
-        .filter(|one| list.is_called(&one.field) && one.listed_values().is_some())
-        .count()
-        > 1
-    {
-        "a group can't require several elements: query the rows of a value index".to_owned()
+    let names_elements =
+        required.iter().any(|one| list.is_called(&one.field) && one.listed_values().is_some());
+    let on_list = filter.conditions().iter().filter(|one| list.is_called(&one.field)).count();
+    let problem = if names_elements && on_list > 1 {
+        "a group can't depend on several elements: query the rows of a value index".to_owned()
     } else if has_one_element {
         return Ok(());
     } else {
