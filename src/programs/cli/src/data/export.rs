@@ -24,7 +24,7 @@ Examples:
 
 The export is a consistent snapshot. The format ndjson has one object per row: {\"key\":...,\"value\":...}. \
 Keys and values that are not UTF-8 are written in hexadecimal, as key_hex and value_hex. `kvorum import \
-FILE` restores exactly the same rows from it.";
+FILE` restores the same keys and values from it, but no expiries or leases.";
 
 /// The format of the exported file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -61,16 +61,24 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         progress::bar(None, progress::Unit::Keys)
     };
     let (mut rows, mut out) = (client.scan(options), output::stdout());
-    let mut is_first = true;
+    let (mut is_first, mut expiring_keys) = (true, 0_u64);
     while let Some(Row { key, record }) = rows.next().await.transpose()? {
         match args.format {
             ExportFormat::Ndjson => writeln!(out, "{}", exported_row(&key, &record.value, context.hex))?,
             ExportFormat::Lines => write_line(&mut out, &key, &record.value, context.hex, is_first)?,
         }
         is_first = false;
+        expiring_keys += u64::from(!record.is_permanent());
         bar.inc(1);
     }
     out.flush()?;
+    bar.finish_and_clear();
+    if expiring_keys > 0 {
+        output::note(format!(
+            "warning: the export omits the expiry or the lease of {expiring_keys} of its keys, so imported copies \
+             never expire: use `kvorum backup` to keep them"
+        ));
+    }
     Ok(Exit::Success)
 }
 
