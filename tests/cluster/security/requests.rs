@@ -293,7 +293,7 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         ("compare_and_swap", WRITE, Request::CompareAndSwap(swap())),
         ("add", WRITE, Request::Add(message!(AddRequest, key: "order/count", delta: 1))),
         ("batch", WRITE, Request::Batch(batch())),
-        ("scan_page that locks", WRITE, Request::ScanPage(locking_scan)),
+        ("scan_page", WRITE, Request::ScanPage(locking_scan)),
         ("scan_page", READ, Request::ScanPage(scan)),
         ("timestamp", ANY_GRANT, Request::Timestamp(TimestampRequest::default())),
         ("empty", ANY_GRANT, Request::Empty(EmptyRequest::default())),
