@@ -272,3 +272,16 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
     assert_fails(sink("bob", &trusted, "correct"), Denied, "kvorum.shop").await;
     source.run(sink("ada", &trusted, "correct")).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn another_stream_or_subject_needs_a_rebuild() {
+    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    source.run(nats.sink(&source)).await.stop().await;
+    let url = format!("nats://{}", nats.addresses[0]);
+    for (stream, subject) in [(Some("other".to_owned()), None), (None, Some("other".to_owned()))] {
+        let options = Options { stream, subject, ..Options::default() };
+        assert_fails(source.sink("shop", &url, &options), TooOld, "has changed").await;
+    }
+    source.run(nats.sink(&source)).await.stop().await;
+}

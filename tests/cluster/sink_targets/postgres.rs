@@ -253,3 +253,21 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
     source.run(sink(&valid)).await;
     assert_eq!(rows(&server).await, "k/a=1");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_rebuild_ignores_old_rows_and_an_impossible_one_keeps_the_checkpoint() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", r#""pear""#)]).await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    assert_fails(shop(&source, &server, &["x:text=$.["]).rebuild(), Invalid, "column x").await;
+    server.sql("CREATE TABLE child (key text REFERENCES shop DEFERRABLE)").await.unwrap();
+    assert_fails(shop(&source, &server, &[]).rebuild(), Invalid, "child_key_fkey").await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    assert_eq!(rows(&server).await, r#"k/a="pear""#);
+
+    server.sql("DROP TABLE child").await.unwrap();
+    source.put(&[("k/a", "1")]).await;
+    source.run(shop(&source, &server, &["n:integer=$"]).rebuild()).await.stop().await;
+    assert_eq!(server.sql("SELECT n FROM shop").await.unwrap(), "1");
+}

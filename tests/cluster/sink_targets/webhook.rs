@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use kvorum::client::sink::SinkBuilder;
-use kvorum_types::ErrorKind::{Denied, Invalid};
+use kvorum_types::ErrorKind::{Denied, Invalid, TooOld};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -139,4 +139,22 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     let requests = receiver.requests.lock();
     assert_eq!((requests.len(), summary(&requests[8].1).as_str()), (9, "c k/c"));
     assert!(requests[1..7].iter().all(|(headers, _)| headers["webhook-id"] == requests[1].0["webhook-id"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn another_address_needs_a_rebuild_but_another_token_does_not() {
+    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let options = credentials(receiver.certificates.path(), SECRET);
+    let sink = |suffix: &str| source.sink("shop", &format!("{}{suffix}", receiver.url), &options);
+    source.put(&[("k/a", "1")]).await;
+    receiver.statuses.lock().push_back(410);
+    assert_fails(sink("/mistyped"), Invalid, "410").await;
+    source.run(sink("")).await.stop().await;
+    assert_fails(source.sink("shop", "https://127.0.0.1:1/events", &options), TooOld, "--rebuild").await;
+    assert_fails(sink("/new"), TooOld, "--rebuild").await;
+    source.run(sink("?token=2")).await.stop().await;
+    source.run(sink("/new").rebuild()).await.stop().await;
+    let events: Vec<_> = receiver.requests.lock().iter().map(|(_, body)| summary(body)).collect();
+    assert_eq!(events, ["t", "t", "r k/a", "t", "r k/a"]);
 }

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // The simulation doesn't run this crate.
 
 pub mod debezium;
+mod destination;
 mod errors;
 mod nats;
 mod position;

@@ -29,7 +29,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
-use crate::{Options, parse_url};
+use crate::{Options, destination, parse_url};
 
 const POSITION_HEADER: &str = "Kvorum-Position";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,6 +45,8 @@ struct Session {
     jetstream: Context,
     server_version: String,
     subject: String,
+    /// Identifies the stream and the subject. The servers of a stream may change.
+    fingerprint: [u8; 4],
     /// The server reports a missing permission separately, and never answers the request.
     violation: Arc<OnceLock<String>>,
     last_sequence: u64,
@@ -87,7 +89,8 @@ impl Nats {
             });
         let needs_tls = self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
         let options = if needs_tls { options.require_tls(true) } else { options.tls_optional() };
-        let options = match (self.servers.iter().find_map(ServerAddr::username), self.options.secret.clone()) {
+        let options =
+            match (self.servers.iter().find_map(ServerAddr::username), self.options.secret.clone()) {
                 (Some(user), Some(password)) => options
                     .user_and_password(percent_decode_str(user).decode_utf8_lossy().into_owned(), password),
                 (None, Some(token)) => options.token(token),
@@ -104,7 +107,17 @@ impl Nats {
         let mut jetstream = jetstream::new(client);
         jetstream.set_timeout(REQUEST_TIMEOUT);
         let subject = self.options.subject.clone().unwrap_or_else(|| format!("kvorum.{}", sink.name));
-        Ok(Session { jetstream, server_version, subject, violation, last_sequence: 0, stored: None })
+        let stream = self.options.stream.as_ref().unwrap_or(&sink.name);
+        let fingerprint = destination::fingerprint(&format!("{stream} {subject}"));
+        Ok(Session {
+            jetstream,
+            server_version,
+            subject,
+            fingerprint,
+            violation,
+            last_sequence: 0,
+            stored: None,
+        })
     }
 }
 
@@ -182,6 +195,11 @@ impl Session {
         let message = message.expected_last_sequence(self.last_sequence);
         let sent = self.jetstream.send_publish(self.subject.clone(), message).await?;
         let acknowledgement = sent.await?;
+        // Older replicated servers report a duplicate of a mere proposal, which an election can still discard.
+        if acknowledgement.sequence == 0 {
+            let cause = std::io::Error::other("an earlier attempt to publish the message is not stored yet");
+            return Err(PublishError::with_source(PublishErrorKind::Other, cause));
+        }
         if !acknowledgement.duplicate {
             self.last_sequence = acknowledgement.sequence;
         }
@@ -228,7 +246,9 @@ impl Target for Nats {
         self.session = None;
         let mut session = self.connect(sink).await?;
         let name = self.options.stream.as_ref().unwrap_or(&sink.name);
-        let acknowledged = sink.receipt[..].try_into().map_or(0, u64::from_be_bytes);
+        let sequence =
+            destination::check(&sink.receipt, &session.fingerprint, "--to, --stream or --subject")?;
+        let acknowledged = sequence.try_into().map_or(0, u64::from_be_bytes);
         let stream = match session.find_stream(name).await? {
             Some(stream) => stream,
             None if acknowledged == 0 => {
@@ -288,6 +308,9 @@ impl Target for Nats {
     }
 
     fn receipt(&self) -> Bytes {
-        self.session.iter().flat_map(|session| session.last_sequence.to_be_bytes()).collect()
+        self.session
+            .iter()
+            .flat_map(|session| session.fingerprint.into_iter().chain(session.last_sequence.to_be_bytes()))
+            .collect()
     }
 }

@@ -5,6 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
 use kvorum_types::{Error, Result, printable};
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -16,7 +17,7 @@ use url::Url;
 
 use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
-use crate::{Options, parse_url};
+use crate::{Options, destination, parse_url};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
@@ -115,7 +116,8 @@ impl Target for Webhook {
         }
     }
 
-    async fn open(&mut self, _sink: &SinkInfo) -> Result<TargetState> {
+    async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
+        destination::check(&sink.receipt, &self.receipt(), "--to")?;
         let client = Client::builder()
             .tls_backend_preconfigured(self.options.tls_config()?)
             // A redirect can turn a POST into a GET, whose success would acknowledge the event.
@@ -156,5 +158,11 @@ impl Target for Webhook {
         self.delivered = None;
         let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
         check_status(&self.post(&batch.id(), body).await?, "the truncation event")
+    }
+
+    fn receipt(&self) -> Bytes {
+        // The user and the query are left out, because they usually hold credentials.
+        let address = format!("{}{}", self.describe(), self.url.path());
+        Bytes::copy_from_slice(&destination::fingerprint(&address))
     }
 }

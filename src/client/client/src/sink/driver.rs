@@ -133,7 +133,12 @@ impl Driver {
     /// Reads the checkpoint, and makes this run its owner.
     pub(crate) async fn open(&mut self) -> Result<()> {
         let (saved, receipt) = self.registration.as_deref().map(Registration::saved).unwrap_or_default();
-        self.sink.receipt = if self.sink.rebuild { Bytes::new() } else { receipt };
+        // A target that is about to be cleared has nothing to lose, so a mistyped address can still be corrected.
+        let is_clearing = matches!(
+            saved.as_deref().map(Checkpoint::decode),
+            Some(Ok(Checkpoint { position: Position::Clearing(_), .. }))
+        );
+        self.sink.receipt = if self.sink.rebuild || is_clearing { Bytes::new() } else { receipt };
         let state = self.target.open(&self.sink).await?;
         self.is_untracked = state == TargetState::Untracked;
         self.expected = match &state {

@@ -19,7 +19,6 @@ mod rows;
 mod schema;
 mod verify;
 
-use itertools::Itertools;
 use kvorum_client::sink::{Comparison, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
 use kvorum_types::Result;
 
@@ -103,8 +102,7 @@ impl Target for Postgres {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let (connection, layout) = self.begin(batch).await?;
-        let tables = layout.tables.iter().map(Table::quoted).join(", ");
-        connection.run(&format!("TRUNCATE {tables}")).await?;
+        schema::clear(&connection, &layout).await?;
         let update = "UPDATE kvorum_sinks SET layout = $2, watermark = NULL WHERE name = $1";
         connection.query(update, &[&batch.sink().name, &layout.describe()]).await?;
         self.commit(connection, layout).await

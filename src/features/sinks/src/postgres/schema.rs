@@ -34,10 +34,13 @@ pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) 
         Some(_) => None,
         None => Some(layout.describe()),
     };
-    for table in &layout.tables {
-        for column in layout.columns_of(table) {
-            add_column(connection, &table.quoted(), column).await?;
-        }
+    if sink.rebuild {
+        // A rebuild that can't clear the tables must fail before it replaces the checkpoint.
+        connection.run("SAVEPOINT rehearsal").await?;
+        clear(connection, layout).await?;
+        connection.run("ROLLBACK TO SAVEPOINT rehearsal; RELEASE SAVEPOINT rehearsal").await?;
+    } else {
+        add_columns(connection, layout).await?;
     }
     let names: Vec<&str> = layout.tables.iter().map(|table| table.name.as_str()).collect();
     let claim = "INSERT INTO kvorum_sinks (name, tables, layout) VALUES ($1, $2, $3)
@@ -48,6 +51,34 @@ pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) 
         None if has_rows => TargetState::Occupied,
         None => TargetState::Empty,
     })
+}
+
+/// Deletes all rows, and only then adds the missing columns, because the old rows might not suit their types.
+pub async fn clear(connection: &Connection, layout: &Layout) -> Result<()> {
+    const FOREIGN_KEYS: &str = "
+        WITH own AS (SELECT to_regclass(name)::oid AS id FROM unnest($1::text[]) AS listed (name))
+        SELECT format('%s of the table %s', conname, conrelid::regclass) FROM pg_constraint
+         WHERE conparentid = 0 AND confrelid IN (SELECT id FROM own) AND conrelid NOT IN (SELECT id FROM own)";
+    let tables: Vec<String> = layout.tables.iter().map(Table::quoted).collect();
+    let keys = connection.query(FOREIGN_KEYS, &[&tables]).await?;
+    if let Some(key) = keys.first() {
+        return Err(Error::invalid(format!(
+            "the foreign key {} prevents a rebuild, so no rows were deleted: drop it, and add it again afterwards",
+            get::<String>(key, 0)?
+        )));
+    }
+    let statement = format!("TRUNCATE {}", tables.join(", "));
+    connection.run(&statement).await?;
+    add_columns(connection, layout).await
+}
+
+async fn add_columns(connection: &Connection, layout: &Layout) -> Result<()> {
+    for table in &layout.tables {
+        for column in layout.columns_of(table) {
+            add_column(connection, &table.quoted(), column).await?;
+        }
+    }
+    Ok(())
 }
 
 /// A row of `kvorum_sinks` with a checkpoint.
