@@ -189,10 +189,12 @@ async fn the_commands_for_leases_and_etcd_print_what_their_documents_show() {
 async fn the_commands_for_tuples_print_what_their_document_shows() {
     const OTHER_CASES: &str = r#"```console
 $ kvorum put '("orders", "ada\x00x")' other >/dev/null
-$ kvorum delete --prefix '("orders", "ada")' --yes 2>&1 | grep -o 'Nothing was deleted'
-Nothing was deleted
+$ kvorum delete --prefix '("orders", "ada")' --yes
+deleted 2 keys
+$ kvorum get '("orders", "ada\x00x")'
+other
 $ kvorum --output json scan | grep -c key_tuple
-3
+1
 $ kvorum put '("orders", ada)' other 2>&1 | grep -o malformed
 malformed
 ```"#;
