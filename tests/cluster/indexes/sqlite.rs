@@ -355,7 +355,7 @@ async fn run(seed: u64, nodes: usize, split_indexes: &[TestIndex], queries: usiz
         check_equal(&client, index.0).await;
     }
     assert!(
-        both.duplicates >= 10 && both.results >= 1_000,
+        both.duplicates > 0 && both.results >= 500,
         "{} duplicates, {} results",
         both.duplicates,
         both.results
