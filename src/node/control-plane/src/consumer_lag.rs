@@ -35,7 +35,10 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
                 report(&member.lag, consumer);
             }
         }
-        for name in reported.difference(&names) { set(name, f64::NAN, f64::NAN); set_sink(name, None); }
+        for name in reported.difference(&names) {
+            set(name, f64::NAN, f64::NAN);
+            set_sink(name, None);
+        }
         reported = names;
     }
 }
@@ -65,7 +68,7 @@ fn report(history: &LagHistory, consumer: &LaggingConsumer) {
         consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64)
     };
     set(&consumer.record.name, seconds, entries);
-set_sink(&consumer.record.name, consumer.record.sink.as_ref().map(SinkReport::from_proto));
+    set_sink(&consumer.record.name, consumer.record.sink.as_ref().map(SinkReport::from_proto));
     history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);
 }
 

@@ -145,14 +145,23 @@ fn of_consumer(name: &str, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
 }
 
 fn of_sink(name: &str, sink: &SinkReport) -> Option<ConsoleProblem> {
- let error = sink.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
- let message = match sink.state {
-  SinkState::Failed => return Some(critical("consumers", format!("Sink {name} has failed{error}."), "consumer list", SINKS)),
-  SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => format!("Sink {name} is {}{error}.", sink.state.name()),
-  _ if sink.dead_letters > 0 => format!("Sink {name} has dead letters: {}.", sink.dead_letters),
-  _ => return None,
- };
- Some(warning("consumers", message, "consumer list", SINKS))
+    let error = sink.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    let message = match sink.state {
+        SinkState::Failed => {
+            return Some(critical(
+                "consumers",
+                format!("Sink {name} has failed{error}."),
+                "consumer list",
+                SINKS,
+            ));
+        }
+        SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => {
+            format!("Sink {name} is {}{error}.", sink.state.name())
+        }
+        _ if sink.dead_letters > 0 => format!("Sink {name} has dead letters: {}.", sink.dead_letters),
+        _ => return None,
+    };
+    Some(warning("consumers", message, "consumer list", SINKS))
 }
 
 fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
@@ -197,7 +206,9 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     let mut problems = Vec::new();
     if can_read(GrantScope::Consumer) {
         for record in consumers::records(&client).await? {
-problems.extend(record.sink.as_ref().and_then(|sink| of_sink(&record.name, &SinkReport::from_proto(sink))));
+            problems.extend(
+                record.sink.as_ref().and_then(|sink| of_sink(&record.name, &SinkReport::from_proto(sink))),
+            );
             problems.extend(of_consumer(&record.name, last(LagSource::Consumer(record.name.clone()))));
         }
     }
@@ -267,9 +278,17 @@ mod tests {
 
     #[test]
     fn the_documents_have_the_linked_sections() {
-        for link in
-            [HEALTH_CHECKS, REPLACE_NODE, SHARDS, CONSUMERS, SINKS, OVERLOAD, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS]
-        {
+        for link in [
+            HEALTH_CHECKS,
+            REPLACE_NODE,
+            SHARDS,
+            CONSUMERS,
+            SINKS,
+            OVERLOAD,
+            BAD_ROWS,
+            INDEX_LAG,
+            SAGA_OPERATIONS,
+        ] {
             let (file, anchor) = link.split_once('#').unwrap();
             let text = std::fs::read_to_string(format!("../../../{file}")).unwrap();
             let mut headings = text.lines().filter_map(|line| line.strip_prefix("## "));

@@ -150,9 +150,9 @@ const GAUGES: &[(&str, &str)] = &[
         "kvorum_consumer_lag_entries",
         "Approximate number of changes after the consumer's position, including those of other keys in its shards.",
     ),
-("kvorum_sink_up", "1 if a process runs the sink without errors, otherwise 0."),
-("kvorum_sink_error_code", "Exit code for the kind of the sink's last error, or 0 after a success."),
-("kvorum_sink_dead_letters", "Number of refused events in the sink's dead-letter list."),
+    ("kvorum_sink_up", "1 if a process runs the sink without errors, otherwise 0."),
+    ("kvorum_sink_error_code", "Exit code for the kind of the sink's last error, or 0 after a success."),
+    ("kvorum_sink_dead_letters", "Number of refused events in the sink's dead-letter list."),
     ("kvorum_index_lag_seconds", "Time by which the index's watermark is behind the current time."),
     (
         "kvorum_index_lag_entries",

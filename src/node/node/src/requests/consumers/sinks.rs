@@ -64,10 +64,13 @@ impl ConsumerState {
     }
 
     fn with_report(self, report: &v1::SinkReport, now: Timestamp) -> Result<Self> {
-if SinkState::from_name(&report.state).is_none() {
- let known = SinkState::ALL.map(SinkState::name).join(", ");
- return Err(Error::invalid(format!("unknown state {:?} of a sink; expected one of: {known}", report.state)));
-}
+        if SinkState::from_name(&report.state).is_none() {
+            let known = SinkState::ALL.map(SinkState::name).join(", ");
+            return Err(Error::invalid(format!(
+                "unknown state {:?} of a sink; expected one of: {known}",
+                report.state
+            )));
+        }
         match report.encoded_len() {
             0..=MAX_REPORT_BYTES => {
                 Ok(Self { sink: Some(report.encode_to_vec().into()), acknowledged: now, ..self })
@@ -104,14 +107,22 @@ mod tests {
     }
 
     fn open(old: Option<&ConsumerState>, process: u64, reset: bool, ms: u64) -> ConsumerState {
-        let report = v1::SinkReport { process, lease_ms: 100, state: "starting".into(), ..Default::default() };
+        let report =
+            v1::SinkReport { process, lease_ms: 100, state: "starting".into(), ..Default::default() };
         let open = v1::OpenConsumer { reset, ..Default::default() };
         ConsumerState::open_sink(old.cloned(), &open, &report, &[], at(ms)).unwrap()
     }
 
     fn report(old: ConsumerState, sequence: u64, lease_ms: u32, ms: u64) -> ConsumerState {
         let checkpoint = sequence.to_string().into();
-        let report = v1::SinkReport { process: 1, state: "retrying".into(), sequence, lease_ms, checkpoint, ..Default::default() };
+        let report = v1::SinkReport {
+            process: 1,
+            state: "retrying".into(),
+            sequence,
+            lease_ms,
+            checkpoint,
+            ..Default::default()
+        };
         old.report(&report, &Bytes::new(), at(ms)).unwrap()
     }
 
@@ -129,7 +140,9 @@ mod tests {
             assert_eq!((report.process, report.checkpoint), (2, Bytes::from(checkpoint)));
             assert!(new.check_epoch("s", old.epoch).is_err());
         }
-        for (state, ms, shown) in [(&held, 149, "retrying"), (&held, 150, "unreachable"), (&released, 999, "retrying")] {
+        for (state, ms, shown) in
+            [(&held, 149, "retrying"), (&held, 150, "unreachable"), (&released, 999, "retrying")]
+        {
             let mut records = [state.to_proto("s").unwrap()];
             mark_unreachable(&mut records, at(ms));
             assert_eq!(records[0].sink.as_ref().unwrap().state, shown);
