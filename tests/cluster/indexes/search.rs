@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexKind, IndexSpec, ScanOptions, Timestamp};
+use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::NodeId;
-use kvorum_types::codec::keyspace::index_version_range;
+use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix, index_version_range};
 use serde_json::{Value, json};
 
 use super::command::run;
@@ -117,4 +119,35 @@ async fn all_replicas_give_the_same_answer_across_splits() {
         compare_searches(&client).await.expect("compared");
         check_equal(&client, "items").await;
     }
+}
+
+/// Changes the manifest in the store of a stopped node, as if a program with other rules for words had written it.
+fn change_text_format(store: &std::path::Path, index_id: u64) {
+    let engine = RocksEngine::open(store, &RocksOptions::default()).expect("no other process uses it");
+    let key = index_prefix(index_id, 1, INDEX_GROUP).freeze();
+    let mut row = engine.get(Family::Current, &key).expect("read").expect("a manifest").to_vec();
+    let label = b"Unicode ";
+    let at = row.windows(label.len()).position(|bytes| bytes == label).expect("a version of Unicode");
+    row[at + label.len()] = b'0';
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Current, key, Bytes::from(row));
+    engine.write(batch, Durability::Synced).expect("written");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_with_other_rules_for_words_is_rebuilt() {
+    let mut cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    client.put("item/1", r#"{"text": "lamp"}"#).await.expect("written");
+    let spec = IndexSpec::new("items", IndexKind::Text).prefix("item/").on("$.text");
+    client.indexes().ensure(spec).await.expect("built");
+    let id = wait_ready(&client, "items").await.record.id;
+    assert!(cluster.terminate(0).await.success());
+    change_text_format(&cluster.nodes[0].data.join("store"), id);
+    cluster.restart(0);
+    eventually("searches work again", async || {
+        compare(&client, "lamp", |_| true).await.map_err(|error| error.to_string())
+    })
+    .await;
+    assert_eq!(wait_ready(&client, "items").await.record.active.map(|version| version.number), Some(2));
 }

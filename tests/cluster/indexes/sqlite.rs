@@ -370,5 +370,5 @@ async fn results_equal_those_of_sqlite() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn results_equal_those_of_sqlite_with_a_new_seed_and_more_splits() {
-    Box::pin(run(rand::random(), 3, &INDEXES[1..4], 6)).await;
+    Box::pin(run(rand::random(), 3, &INDEXES[1..5], 30)).await;
 }

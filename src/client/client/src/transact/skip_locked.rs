@@ -13,7 +13,7 @@ use kvorum_types::{Error, Result, limits};
 
 impl Txn {
     /// Locks and returns the first rows of a range that no other transaction has locked. It doesn't wait for the holders of
-    /// locks, so the workers of a queue get different jobs. The options need a limit of 1 to 256 rows.
+    /// locks, so the workers of a queue get different jobs. The options need a limit of at most 256 rows.
     ///
     /// The locks are those of [`get_for_update`](Self::get_for_update). The commit checks only the returned rows for
     /// conflicts, and not the range. Rows reflect the transaction's own writes, but keys that it has created are left out.

@@ -100,6 +100,12 @@ impl Field {
                 self.source
             )));
         }
+        if name.eq_ignore_ascii_case("not") {
+            return Err(Error::invalid(format!(
+                "a field can't be called {name:?}, which is an operator of filters: set another name with NAME={}",
+                self.source
+            )));
+        }
         match self.datum_type {
             Some(wanted) if wanted != DatumType::String && self.ignores_case => Err(Error::invalid(format!(
                 "the field {name} is a {}, so it can't be nocase: only strings have a case",

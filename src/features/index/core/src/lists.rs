@@ -78,17 +78,17 @@ impl QueryPlan {
     /// Whether this is the first entry of its row that the key filter selects, in the direction of the scan.
     pub(super) fn is_first_entry(&self, key: &[Datum], stored: &[Datum]) -> bool {
         let Some((at, field)) = self.definition.list_column() else { return true };
-        let (Some(current), Some(list)) = (key.get(at), self.comparable(&field.name, key, stored)) else {
-            return true;
-        };
+        let list = layout::value_fields(&self.definition).zip(stored).find(|(one, _)| one.name == field.name);
+        let (Some(current), Some((_, list))) = (key.get(at), list) else { return true };
         let is_selected = |element: &Datum| {
             self.key_filter.matches(|one: &FilterCondition| {
                 if one.field == field.name { one.matches(element) } else { self.meets(one, key, stored) }
             })
         };
         let ascends = (field.order == SortOrder::Asc) == (self.direction == Direction::Forward);
-        let is_earlier = |element: &&Datum| if ascends { *element < current } else { *element > current };
-        is_selected(current) && !list.elements().iter().filter(is_earlier).any(is_selected)
+        let is_earlier = |element: &Datum| if ascends { element < current } else { element > current };
+        let mut elements = list.elements().iter().map(|element| field.comparable(element));
+        is_selected(current) && !elements.any(|element| is_earlier(&element) && is_selected(&element))
     }
 }
 

@@ -229,12 +229,10 @@ impl PageResults {
         self.items.push(v1::IndexItem { key, json, value: None });
     }
 
-    pub fn is_full(&self) -> bool {
-        self.size_bytes >= MAX_ITEM_BYTES
-    }
-
     pub fn is_enough(&self) -> bool {
-        self.is_full() || self.rows_read >= MAX_ROWS_READ || self.began.elapsed() >= MAX_DURATION
+        self.size_bytes >= MAX_ITEM_BYTES
+            || self.rows_read >= MAX_ROWS_READ
+            || self.began.elapsed() >= MAX_DURATION
     }
 
     pub fn into_page(self, token: Option<Bytes>) -> v1::IndexPage {

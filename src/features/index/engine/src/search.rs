@@ -91,7 +91,7 @@ impl<'a> SearchDriver<'a> {
             }
             results.push(Some(hit.entry.key.clone()), &hit.to_json());
             last = Some(hit);
-            if results.is_full() {
+            if results.is_enough() {
                 break;
             }
         }

@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_secs(1);
 const OVERLAP_MS: u64 = 1_000;
 const COMPLETE_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a sweep is this multiple of the time for its reads. This limits the cost of a backlog that other nodes
-/// must delete, and of complete sweeps.
+/// must delete. For the interval between complete sweeps, the factor is applied twice.
 const PAUSE_FACTOR: u32 = 10;
 /// If a key is this late, its shard may have lost its leader while it was hibernating.
 const WAKE_AFTER_MS: u64 = 3_000;

@@ -228,6 +228,19 @@ fn an_index_from_other_libraries_is_neither_searched_nor_updated() {
     assert_eq!(store.apply(batch).unwrap_err().kind, ErrorKind::Unavailable);
 }
 
+#[test]
+fn a_search_fails_once_it_has_read_too_much() {
+    let store = store();
+    let planned = plan(&store.definition, &query("x", "", 1)).unwrap();
+    let page = Bytes::from(vec![0; 1 << 20]);
+    let read = |size_mib: u32| {
+        let rows = (0..size_mib).map(|n| (n.to_string().into(), page.clone())).collect();
+        SearchReader::start(&planned).unwrap().push(&rows)
+    };
+    assert_eq!(read(256), Ok(Vec::new()));
+    assert!(read(257).unwrap_err().message.contains("over the limit of 268435456"));
+}
+
 fn distinct_words(count: usize) -> String {
     (0..count).map(|n| format!("w{n}")).collect::<Vec<_>>().join(" ")
 }
