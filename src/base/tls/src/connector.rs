@@ -19,7 +19,7 @@ use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error};
 use crate::racing::first_success;
 use crate::resolver::Resolver;
 use kvorum_platform::net::TcpStream;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, error_chain};
 
 /// Opens gRPC connections. The default doesn't use TLS. Cheap to clone.
 #[derive(Clone, Default)]
@@ -205,8 +205,7 @@ pub fn is_untrusted(error: &Error) -> bool {
 /// `Invalid` if only this side uses TLS, and otherwise `Unavailable`.
 pub fn connection_error(error: &(dyn std::error::Error + 'static)) -> Error {
     // The outer messages only say that the connection failed. The HTTP/2 library keeps only the text of a TLS error.
-    let cause =
-        std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
+    let cause = error_chain::causes(error).last().unwrap_or(error).to_string();
     if cause.contains("invalid peer certificate") {
         Error::denied(format!("{UNTRUSTED} ({cause}): check the CA and the address"))
     } else if cause.contains("received fatal alert") {

@@ -15,6 +15,7 @@ mod constraint;
 pub mod counter;
 mod descriptor;
 mod error;
+pub mod error_chain;
 mod expiry;
 mod id;
 pub mod json;

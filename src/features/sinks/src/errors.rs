@@ -1,8 +1,8 @@
 //! Errors that all targets have in common. None of them quotes a URL, which might contain a secret.
 
 use std::error::Error as StdError;
-use std::io;
 
+use kvorum_types::error_chain::{causes, describe};
 use kvorum_types::{Error, ErrorKind};
 
 pub const SECRET_HINT: &str = "set --to-secret-file or KVORUM_TO_SECRET";
@@ -42,19 +42,4 @@ pub fn connection_failed(target: &str, error: &(dyn StdError + 'static)) -> Erro
         ) => Error::denied(format!("{message}. Check the host name, --to-tls-ca and --to-tls-cert")),
         _ => Error::unavailable(message),
     }
-}
-
-/// Returns the messages of an error and its causes, without repetitions.
-pub fn describe(error: &(dyn StdError + 'static)) -> String {
-    causes(error).map(ToString::to_string).fold(error.to_string(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    })
-}
-
-fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    // The `source` of an `io::Error` skips the error that it wraps.
-    std::iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
-        Some(error) => error.get_ref().map(|inner| inner as &(dyn StdError + 'static)),
-        None => error.source(),
-    })
 }

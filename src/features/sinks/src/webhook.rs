@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
-use kvorum_types::{Error, Result, printable};
+use kvorum_types::{Error, Result, error_chain, printable};
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Client, Response, StatusCode, redirect};
 use standardwebhooks::{
@@ -125,7 +125,9 @@ impl Target for Webhook {
             .user_agent(concat!("kvorum/", env!("CARGO_PKG_VERSION")))
             .timeout(REQUEST_TIMEOUT)
             .build()
-            .map_err(|error| Error::invalid(format!("can't set up HTTP: {}", errors::describe(&error))))?;
+            .map_err(|error| {
+                Error::invalid(format!("can't set up HTTP: {}", error_chain::describe(&error)))
+            })?;
         self.client = Some(client);
         Ok(TargetState::Untracked)
     }

@@ -35,7 +35,7 @@ use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result, error_chain, limits};
 
 /// The capacity of the queue, in calls. If the queue is full, callers wait until there is room.
 const QUEUE_CALLS: usize = 1024;
@@ -215,12 +215,6 @@ impl SessionCore {
         tokio::spawn(reader.run(replies.into_inner()));
         Ok(session)
     }
-}
-
-/// Returns the message of an error with all of its causes. The top-level message of a tonic error is only
-/// "transport error".
-fn error_chain(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", error_chain(cause)))
 }
 
 impl SessionState {
@@ -457,7 +451,7 @@ impl ReplyReader {
                     }
                 }
                 Ok(None) => break "the node ended the session".into(),
-                Err(status) => break format!("the stream broke: {}", error_chain(&status)).into(),
+                Err(status) => break format!("the stream broke: {}", error_chain::describe(&status)).into(),
             }
         };
     }

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use kvorum_types::error_chain::causes;
 use kvorum_types::{Error, ErrorKind};
 
 // `object_store` reports all failures of a listing as generic errors, and has no public type for their causes. So
@@ -28,10 +29,6 @@ const WRONG_SETTINGS: &[&str] = &[
     "builder error",
     "redirect without LOCATION",
 ];
-
-fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(Some(error as &dyn std::error::Error), |cause| cause.source())
-}
 
 fn mentions(error: &object_store::Error, texts: &[&str]) -> bool {
     causes(error).map(ToString::to_string).any(|message| texts.iter().any(|text| message.contains(text)))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use kvorum_client::sink::SinkInfo;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, error_chain};
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::DbError;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
@@ -66,7 +66,10 @@ impl Server {
         let (client, socket) = within(REQUEST_TIMEOUT, config.connect(tls)).await?;
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = socket.await {
-                tracing::warn!(error = errors::describe(&error), "the connection to PostgreSQL has ended");
+                tracing::warn!(
+                    error = error_chain::describe(&error),
+                    "the connection to PostgreSQL has ended"
+                );
             }
         }));
         let mut connection = Connection { client, lock: 0, _task: task };
@@ -150,7 +153,10 @@ impl Connection {
 
 pub fn get<T: FromSqlOwned>(row: &Row, column: usize) -> Result<T> {
     row.try_get(column).map_err(|error| {
-        Error::invalid(format!("a table of the sink has an unexpected column: {}", errors::describe(&error)))
+        Error::invalid(format!(
+            "a table of the sink has an unexpected column: {}",
+            error_chain::describe(&error)
+        ))
     })
 }
 
@@ -196,7 +202,7 @@ fn convert(error: &tokio_postgres::Error) -> Error {
 
 /// tokio-postgres reveals the kinds of its own errors only in their messages.
 fn convert_client_error(error: &tokio_postgres::Error) -> Error {
-    let text = errors::describe(error);
+    let text = error_chain::describe(error);
     if text.contains("password missing") {
         Error::denied(format!("PostgreSQL requires a password: {SECRET_HINT}"))
     } else if text.contains("server does not support TLS") {
