@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
@@ -18,6 +19,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::{Source, assert_fails, certificates, credentials, summary};
+use crate::incidents::require;
+use crate::support::{eventually, kvorum};
 
 const SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const OTHER_SECRET: &str = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB";
@@ -157,4 +160,21 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
     source.run(sink("/new").rebuild()).await.stop().await;
     let events: Vec<_> = receiver.requests.lock().iter().map(|(_, body)| summary(body)).collect();
     assert_eq!(events, ["t", "t", "r k/a", "t", "r k/a"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn no_event_of_a_replaced_process_follows_the_truncation() {
+    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let _replaced = source.run(receiver.sink(&source, SECRET).takeover_after(Duration::from_secs(5))).await;
+    let keys: Vec<String> = (0..9000).map(|number| format!("k/{number}")).collect();
+    source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
+    eventually("the batch has begun", async || require(receiver.requests.lock().len() > 1, "not yet")).await;
+    let rebuild = receiver.sink(&source, SECRET).rebuild().start().unwrap();
+    eventually("the snapshot has begun", async || require(rebuild.status().snapshot_rows > 0, "not yet"))
+        .await;
+    let mut operations: Vec<_> =
+        receiver.requests.lock().iter().map(|(_, body)| summary(body).remove(0)).collect();
+    operations.dedup();
+    assert_eq!(operations, ['t', 'c', 't', 'r']);
 }

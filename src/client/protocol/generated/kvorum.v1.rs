@@ -2115,6 +2115,10 @@ pub struct SinkReport {
     /// The state of such a target at the checkpoint. It is kept in the same way.
     #[prost(bytes = "bytes", tag = "11")]
     pub receipt: ::prost::bytes::Bytes,
+    /// The end of the leases that a `reset` has taken away. Until then, a replaced process may still be sending events. Set by
+    /// the node.
+    #[prost(uint64, tag = "12")]
+    pub replaced_until_ts: u64,
 }
 /// The stored state of a named consumer.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -141,6 +141,9 @@ impl Driver {
         self.sink.receipt = if self.sink.rebuild || is_clearing { Bytes::new() } else { receipt };
         let state = self.target.open(&self.sink).await?;
         self.is_untracked = state == TargetState::Untracked;
+        if let Some(registration) = self.registration.as_ref().filter(|_| state == TargetState::Untracked) {
+            registration.wait_for_replaced().await;
+        }
         self.expected = match &state {
             TargetState::Checkpoint(stored) => Some(stored.clone()),
             TargetState::Untracked => saved,

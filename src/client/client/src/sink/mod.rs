@@ -94,6 +94,9 @@ impl SinkBuilder {
 
     /// Makes the sink take over at once, delete the target's rows, and copy a new snapshot. Readers of the target see
     /// incomplete data until it is done. Once the rows are deleted, any later start continues the rebuild.
+    ///
+    /// If another process is sending to an [untracked](TargetState::Untracked) target, the rebuild first waits for up to
+    /// that process's [`takeover_after`](Self::takeover_after).
     pub fn rebuild(mut self) -> Self {
         self.rebuild = true;
         self

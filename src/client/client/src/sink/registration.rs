@@ -1,7 +1,8 @@
 //! The named consumer of a sink. It selects the active process with a lease, and stores the status for operators.
 //!
 //! For a target with transactions, the lease only keeps processes from interrupting each other: the checkpoint
-//! protects the data. For an untracked target, the consumer also stores the checkpoint.
+//! protects the data. For an untracked target, the consumer also stores the checkpoint, and the lease keeps the events in
+//! order. A rebuild takes the lease at once, but sends nothing to such a target before the replaced lease has expired.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::checkpoint::Position;
 use super::driver::Driver;
@@ -18,7 +19,7 @@ use crate::{Client, Cursor, CursorState};
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::retry::is_transient;
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The maximum interval of renewals, and of a standby's attempts to take over.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +45,8 @@ struct OwnRecord {
     cursor: Bytes,
     checkpoint: Bytes,
     receipt: Bytes,
+    /// Until then, a process that a rebuild has replaced may still be sending events.
+    replaced_until: Option<Instant>,
 }
 
 impl Registration {
@@ -99,16 +102,19 @@ impl Registration {
             opening: Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes()),
             sink: Some(report),
         };
-        let v1::ConsumerRecord { epoch, cursor, sink, .. } =
+        let v1::ConsumerRecord { epoch, cursor, sink, acknowledged_ts, .. } =
             self.client.change_consumer(What::Open(open)).await?;
         let own = sink.filter(|sink| sink.process == self.process);
         let is_active = own.is_some();
+        let remaining_ms = |ts| Timestamp(ts).ms().checked_sub(Timestamp(acknowledged_ts).ms());
         *self.record.lock() = own.map_or_else(OwnRecord::default, |own| OwnRecord {
             epoch,
             sequence: 0,
             cursor,
             checkpoint: own.checkpoint,
             receipt: own.receipt,
+            replaced_until: remaining_ms(own.replaced_until_ts)
+                .map(|ms| Instant::now() + Duration::from_millis(ms)),
         });
         let mut status = self.status.lock();
         status.state = if is_active { SinkState::Starting } else { SinkState::Standby };
@@ -119,7 +125,7 @@ impl Registration {
     /// Renews the lease. Returns `Ok` when it has expired, or another process has taken over.
     async fn renew(&self, mut expiry: Instant) -> Result<()> {
         loop {
-            sleep(self.interval()).await;
+            sleep_until(expiry.min(Instant::now() + self.interval())).await;
             let sent = Instant::now();
             if sent >= expiry {
                 return Ok(());
@@ -132,6 +138,19 @@ impl Registration {
                 Ok(Err(error)) if error.kind != ErrorKind::Denied => return Err(error),
                 _ => return Ok(()),
             }
+        }
+    }
+
+    /// Waits until the processes that a rebuild has replaced have stopped, even if they can't reach the cluster.
+    pub(super) async fn wait_for_replaced(&self) {
+        let replaced_until = self.record.lock().replaced_until;
+        if let Some(until) = replaced_until.filter(|until| *until > Instant::now()) {
+            let remaining = until - Instant::now();
+            tracing::info!(
+                sink = self.name,
+                "waiting {remaining:.1?} until the lease of the replaced process has expired"
+            );
+            sleep_until(until).await;
         }
     }
 

@@ -35,7 +35,7 @@ impl ConsumerState {
         ranges: &[KeyRange],
         now: Timestamp,
     ) -> Result<Self> {
-        let mut report = report.clone();
+        let mut report = v1::SinkReport { replaced_until_ts: 0, ..report.clone() };
         if let Some(old) = &old
             && let Some(last) = old.sink_report()?
         {
@@ -44,6 +44,8 @@ impl ConsumerState {
             if is_retry || (is_held && !open.reset) {
                 return Ok(old.clone());
             }
+            let replaced_until = if is_held { lease_end(&last, old.acknowledged) } else { Timestamp::ZERO };
+            report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
             if !open.reset {
                 (report.checkpoint, report.receipt) = (last.checkpoint, last.receipt);
                 (report.snapshot_rows, report.dead_letters) = (last.snapshot_rows, last.dead_letters);
@@ -57,10 +59,13 @@ impl ConsumerState {
         if !cursor.is_empty() {
             super::check_not_future(&Cursor::decode(cursor)?, now)?;
         }
-        if self.sink_report()?.is_some_and(|last| last.sequence >= report.sequence) {
+        let last = self.sink_report()?;
+        if last.as_ref().is_some_and(|last| last.sequence >= report.sequence) {
             return Ok(self);
         }
-        Self { cursor: cursor.clone(), ..self }.with_report(report, now)
+        let replaced_until_ts = last.map_or(0, |last| last.replaced_until_ts);
+        let report = v1::SinkReport { replaced_until_ts, ..report.clone() };
+        Self { cursor: cursor.clone(), ..self }.with_report(&report, now)
     }
 
     fn with_report(self, report: &v1::SinkReport, now: Timestamp) -> Result<Self> {
@@ -83,7 +88,11 @@ impl ConsumerState {
 }
 
 fn has_lease(report: &v1::SinkReport, reported: Timestamp, now: Timestamp) -> bool {
-    now.ms() < reported.ms() + u64::from(report.lease_ms)
+    now < lease_end(report, reported)
+}
+
+fn lease_end(report: &v1::SinkReport, reported: Timestamp) -> Timestamp {
+    Timestamp::from_ms(reported.ms() + u64::from(report.lease_ms))
 }
 
 /// Replaces the states of sinks whose processes have disappeared without a final report.
@@ -124,6 +133,19 @@ mod tests {
             ..Default::default()
         };
         old.report(&report, &Bytes::new(), at(ms)).unwrap()
+    }
+
+    #[test]
+    fn every_successor_learns_when_a_replaced_lease_ends() {
+        let until =
+            |state: &ConsumerState| Timestamp(state.sink_report().unwrap().unwrap().replaced_until_ts);
+        let held = open(None, 1, false, 10);
+        let replaced = open(Some(&held), 2, true, 20);
+        let released = report(replaced.clone(), 1, 0, 30);
+        for state in [replaced, open(Some(&released), 3, false, 40), open(Some(&released), 3, true, 40)] {
+            assert_eq!(until(&state), at(110));
+        }
+        assert_eq!(until(&open(Some(&report(held, 1, 0, 15)), 2, true, 20)), Timestamp::ZERO);
     }
 
     #[test]
