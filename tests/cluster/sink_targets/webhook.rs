@@ -178,3 +178,28 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
     operations.dedup();
     assert_eq!(operations, ['t', 'c', 't', 'r']);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
+    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let (url, dir) = (format!("{}/hunter2", receiver.url), receiver.certificates.path());
+    std::fs::write(dir.join("url"), format!("{url}\n")).unwrap();
+    receiver.statuses.lock().push_back(503);
+    for (line, variable, code) in [
+        ("sink run a --once --to-tls-ca ca.crt --to-file url", "", 0),
+        ("sink run b --once --to-tls-ca ca.crt", url.as_str(), 0),
+        ("sink run untrusted --once", url.as_str(), 7),
+        ("sink run missing --once", "", 2),
+        ("sink run --help", url.as_str(), 0),
+        ("consumer list --output json", "", 0),
+    ] {
+        let mut command = kvorum();
+        command.current_dir(dir).args(line.split(' ')).env("KVORUM_ENDPOINTS", &source.cluster.nodes[0].grpc);
+        command.env("KVORUM_TO", variable).env("KVORUM_TO_SECRET", SECRET);
+        let output = tokio::task::block_in_place(|| command.output()).unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.code() == Some(code) && !text.contains("hunter2"), "{line}: {text}");
+    }
+    assert_eq!(receiver.requests.lock().len(), 3);
+}

@@ -12,10 +12,7 @@ pub fn malformed_url(error: &(dyn StdError + 'static)) -> Error {
 }
 
 pub fn password_in_url() -> Error {
-    Error::invalid(format!(
-        "the target's URL contains a password, which other users can see in the list of processes: remove it, and \
-         {SECRET_HINT}"
-    ))
+    Error::invalid(format!("the target's URL contains a password: remove it, and {SECRET_HINT}"))
 }
 
 pub fn not_open() -> Error {

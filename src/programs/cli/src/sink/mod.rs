@@ -78,9 +78,10 @@ impl SinkArgs {
 
     async fn connect(&self, context: &CliContext) -> Result<(Client, SinkBuilder)> {
         let (ranges, options) = (self.ranges(context.hex)?, self.target.options(context.hex)?);
-        let target = match self.target.to.strip_prefix("kvorum://") {
+        let url = self.target.url()?;
+        let target = match url.strip_prefix("kvorum://") {
             Some(address) => cluster_target(address, options, context.deadline)?,
-            None => kvorum_sinks::open(&self.target.to, options)?,
+            None => kvorum_sinks::open(&url, options)?,
         };
         let client = context.client().await?;
         let builder = ranges.into_iter().fold(client.sink(&self.name, target), SinkBuilder::range);

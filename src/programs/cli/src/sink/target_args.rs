@@ -12,9 +12,12 @@ const MAX_SECRET_BYTES: usize = 64 * 1024;
 #[derive(clap::Args, Debug)]
 pub struct TargetArgs {
     /// The target: `postgres://USER@HOST/DATABASE`, `kvorum://HOST:PORT`, `nats://HOST:PORT`, or a webhook at
-    /// `https://HOST/PATH`.
+    /// `https://HOST/PATH`. By default, the URL is read from KVORUM_TO.
     #[arg(long, value_name = "URL")]
-    pub to: String,
+    to: Option<String>,
+    /// A file with the target's URL. Use this or KVORUM_TO if the URL is a secret, because other users can see arguments.
+    #[arg(long, value_name = "FILE", conflicts_with = "to")]
+    to_file: Option<PathBuf>,
     /// A file with the target's password or token, or with the webhook's signing secret. By default, the secret is read
     /// from KVORUM_TO_SECRET.
     #[arg(long, value_name = "FILE")]
@@ -53,6 +56,13 @@ pub struct TargetArgs {
 }
 
 impl TargetArgs {
+    /// Returns the URL, which may be a secret.
+    pub fn url(&self) -> Result<String> {
+        let in_file = self.to_file.as_deref().map(read_secret).transpose()?;
+        let url = self.to.clone().or(in_file).or_else(|| context::variable("KVORUM_TO"));
+        url.ok_or_else(|| Error::invalid("the target's URL is missing: set --to, --to-file or KVORUM_TO"))
+    }
+
     /// Reads the secret, and returns the options for [`kvorum_sinks::open`].
     pub fn options(&self, hex: bool) -> Result<Options> {
         let secret = self.to_secret_file.as_deref().map(read_secret).transpose()?;
@@ -80,8 +90,7 @@ fn parse_table(text: &str, hex: bool) -> Result<Table> {
 }
 
 fn read_secret(path: &Path) -> Result<String> {
-    let unusable =
-        |reason: String| Error::invalid(format!("can't read the secret in {}: {reason}", path.display()));
+    let unusable = |reason: String| Error::invalid(format!("can't read {}: {reason}", path.display()));
     let file = input::open(path).map_err(|error| unusable(error.to_string()))?;
     let bytes = input::read_limited(file, path, MAX_SECRET_BYTES)?;
     if bytes.len() > MAX_SECRET_BYTES {

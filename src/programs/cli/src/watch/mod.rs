@@ -38,7 +38,7 @@ Examples:
   kvorum watch --since $ts                            all changes after that timestamp
   kvorum --output json watch --before-images | jq .   one JSON object per event, with its cursor
   kvorum watch --since 01d1f...                       all changes after the event with this cursor
-  kvorum watch --envelope debezium                    one JSON object per change, as Debezium writes it
+  kvorum watch --envelope debezium                    one JSON object per change, in Debezium's envelope
 
 Transactions are printed in commit order. Each line is a change: commit timestamp, put or delete, key, \
 value.
