@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::{Source, assert_fails, certificates, credentials, summary};
-use crate::incidents::require;
+use crate::incidents::{metric, require};
 use crate::support::{eventually, kvorum};
 
 const SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
@@ -202,4 +202,23 @@ async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
         assert!(output.status.code() == Some(code) && !text.contains("hunter2"), "{line}: {text}");
     }
     assert_eq!(receiver.requests.lock().len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
+    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    for (prefix, count) in [("refused/shop/", 9950), ("k/", 51)] {
+        let keys: Vec<String> = (0..count).map(|number| format!("{prefix}{number:02}")).collect();
+        source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
+    }
+    receiver.statuses.lock().extend([200].into_iter().chain([422; 200]));
+    let sink = || receiver.sink(&source, SECRET).dead_letters("refused/");
+    assert_fails(sink(), Invalid, "k/50").await;
+    let scans =
+        metric(&source.cluster.nodes[0], r#"kvorum_requests_total{kind="scan",outcome="ok"}"#).await.unwrap();
+    assert!((1.0..50.0).contains(&scans), "{scans} scans");
+    // The batch is repeated, and its earlier dead letters don't count twice.
+    source.client.delete("refused/shop/00").await.unwrap();
+    assert_eq!(source.run(sink()).await.status().dead_letters, 10_000);
 }

@@ -27,6 +27,8 @@ pub(super) struct DeadLetters {
     /// The user's prefix, followed by the sink's name and a slash.
     prefix: Bytes,
     status: Arc<Mutex<SinkStatus>>,
+    /// Keeps a count from overwriting the effect of a concurrent addition.
+    counting: tokio::sync::Mutex<()>,
 }
 
 impl DeadLetters {
@@ -38,14 +40,17 @@ impl DeadLetters {
                 convert::printable(&prefix)
             )));
         }
-        Ok(Self { client: driver.client.clone(), prefix, status: Arc::clone(&driver.progress.status) })
+        let status = Arc::clone(&driver.progress.status);
+        Ok(Self { client: driver.client.clone(), prefix, status, counting: tokio::sync::Mutex::default() })
     }
 
     /// Stores an event. A repeated call writes the same key.
     pub(super) async fn add(&self, event: &SinkEvent, reason: &str) -> Result<()> {
         let (key, change) = ([&self.prefix[..], event.id().as_bytes()].concat(), &event.change);
         let refused = convert::printable(&change.key);
-        if self.count().await? >= MAX_DEAD_LETTERS && self.client.get(&key).await?.is_none() {
+        let is_new = self.client.get(&key).await?.is_none();
+        let seems_full = self.status.lock().dead_letters >= MAX_DEAD_LETTERS;
+        if is_new && seems_full && self.count().await? >= MAX_DEAD_LETTERS {
             return Err(Error::invalid(format!(
                 "the target refuses the key {refused}: {reason}. The sink has {MAX_DEAD_LETTERS} dead letters, which is \
                  the limit: process and delete the keys with the prefix {}, and run the sink again",
@@ -61,9 +66,11 @@ impl DeadLetters {
                 Err(_) => letter[format!("{field}_hex")] = hex::encode(bytes).into(),
             }
         }
+        let _counting = self.counting.lock().await;
         self.client.put(key, letter.to_string()).await?;
+        self.status.lock().dead_letters += u64::from(is_new);
         tracing::warn!(key = %refused, reason, "the target has refused a row, which is now a dead letter");
-        self.count().await.map(drop)
+        Ok(())
     }
 
     /// Keeps the number in the status up to date, because users delete the dead letters that they have processed.
@@ -76,7 +83,9 @@ impl DeadLetters {
         }
     }
 
-    async fn count(&self) -> Result<u64> {
+    /// Counts the stored dead letters, and updates the status.
+    pub(super) async fn count(&self) -> Result<u64> {
+        let _counting = self.counting.lock().await;
         let count = self.client.count(ScanOptions::prefix(&self.prefix)).await?;
         self.status.lock().dead_letters = count;
         Ok(count)

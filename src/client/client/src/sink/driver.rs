@@ -144,6 +144,10 @@ impl Driver {
         if let Some(registration) = self.registration.as_ref().filter(|_| state == TargetState::Untracked) {
             registration.wait_for_replaced().await;
         }
+        if let Some(dead_letters) = &self.dead_letters {
+            // Another process, or a write whose reply was lost, may have added some.
+            dead_letters.count().await?;
+        }
         self.expected = match &state {
             TargetState::Checkpoint(stored) => Some(stored.clone()),
             TargetState::Untracked => saved,
