@@ -8,6 +8,7 @@ use itertools::Itertools;
 use kvorum_client::sink::{Comparison, SinkInfo};
 use kvorum_types::{Error, Result};
 use serde_json::value::RawValue;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::connection::{Connection, TABLE_TIMEOUT, get, within};
 use super::layout::Layout;
@@ -32,7 +33,7 @@ pub async fn compare(
         let (key, text, table): (Vec<u8>, String, i32) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let is_in_place = text == key_text(&key) && layout.table_of(&key) == Some(table as usize);
         let value = get::<Option<String>>(&row, 3)?.unwrap_or_default();
-        comparison.row(&key, |source| is_in_place && is_same_json(source, &value).unwrap_or(false)).await?;
+        comparison.row(&key, |source| is_in_place && is_same_json(source, &value)).await?;
     }
     Ok(())
 }
@@ -48,31 +49,57 @@ fn all_rows(layout: &Layout) -> String {
 }
 
 /// Compares two documents as `jsonb` does. `serde_json::Value` would round numbers, and reject deep nesting.
-fn is_same_json(source: &[u8], stored: &str) -> serde_json::Result<bool> {
-    use serde_json::{from_slice, from_str};
-    let mut pending: Vec<(&RawValue, &RawValue)> = vec![(from_slice(source)?, from_str(stored)?)];
-    while let Some((left, right)) = pending.pop() {
-        let (left, right) = (left.get(), right.get());
-        let is_same = match left.as_bytes() {
-            _ if left == right => true,
-            [b'{', ..] => {
-                let [left, right]: [BTreeMap<String, &RawValue>; 2] = [from_str(left)?, from_str(right)?];
-                pending.extend(left.values().copied().zip(right.values().copied()));
-                left.keys().eq(right.keys())
+fn is_same_json(source: &[u8], stored: &str) -> bool {
+    digest(source).is_some_and(|source| Some(source) == digest(stored.as_bytes()))
+}
+
+type Digest = [u8; 16];
+
+/// Returns a hash of a document's meaning, or `None` if it is not JSON. The work doesn't depend on the depth of nesting.
+fn digest(document: &[u8]) -> Option<Digest> {
+    let mut rest = serde_json::from_slice::<&RawValue>(document).ok()?.get();
+    // The names and values in all open arrays and objects, and the index at which each of these begins.
+    let (mut items, mut starts) = (Vec::<Digest>::new(), Vec::<usize>::new());
+    while let Some(first) = rest.bytes().next() {
+        let mut token_bytes = 1;
+        match first {
+            b'[' | b'{' => starts.push(items.len()),
+            b']' | b'}' => {
+                let mut content: Vec<Digest> = items.drain(starts.pop()?..).collect();
+                if first == b'}' {
+                    // Of several members with the same name, the last one counts.
+                    let mut members = BTreeMap::<Digest, Digest>::new();
+                    members.extend(content.into_iter().tuples::<(_, _)>());
+                    content = members.into_iter().flat_map(|(name, value)| [name, value]).collect();
+                }
+                items.push(hash(first, content.as_flattened()));
             }
-            [b'[', ..] => {
-                let [left, right]: [Vec<&RawValue>; 2] = [from_str(left)?, from_str(right)?];
-                pending.extend(left.iter().copied().zip(right.iter().copied()));
-                left.len() == right.len()
+            b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' => {}
+            _ => {
+                let token =
+                    serde_json::Deserializer::from_str(rest).into_iter::<&RawValue>().next()?.ok()?.get();
+                items.push(scalar_digest(token)?);
+                token_bytes = token.len();
             }
-            [b'"', ..] => from_str::<String>(left)? == from_str::<String>(right)?,
-            _ => decimal(left).is_some_and(|left| Some(left) == decimal(right)),
-        };
-        if !is_same {
-            return Ok(false);
         }
+        rest = &rest[token_bytes..];
     }
-    Ok(true)
+    items.pop()
+}
+
+fn scalar_digest(token: &str) -> Option<Digest> {
+    Some(match token.bytes().next()? {
+        b'"' => hash(b'"', serde_json::from_str::<String>(token).ok()?.as_bytes()),
+        literal @ (b't' | b'f' | b'n') => hash(literal, &[]),
+        _ => {
+            let (is_negative, digits, exponent) = decimal(token)?;
+            hash(if is_negative { b'-' } else { b'+' }, format!("{digits}e{exponent}").as_bytes())
+        }
+    })
+}
+
+fn hash(kind: u8, content: &[u8]) -> Digest {
+    xxh3_128(&[&[kind], content].concat()).to_be_bytes()
 }
 
 /// Returns whether a JSON number is negative, its significant digits, and the exponent of the last one.
@@ -93,8 +120,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn documents_of_any_depth_are_compared() {
+        let nested = |number: &str| format!("{}{number}{}", r#"{"a":["#.repeat(30_000), "]}".repeat(30_000));
+        assert_eq!(
+            ["1.0", "2"].map(|number| is_same_json(nested("1").as_bytes(), &nested(number))),
+            [true, false]
+        );
+    }
+
+    #[test]
     fn documents_are_equal_only_if_they_have_the_same_meaning() {
-        let classes: [&[&str]; 14] = [
+        let classes: [&[&str]; 19] = [
             &["100", "1e2", " 100.00", "0.1E+3"],
             &["-100"],
             &["0", "-0.0", "0e7"],
@@ -104,7 +140,12 @@ mod tests {
             &["null"],
             &["true"],
             &["false"],
+            &["[]"],
+            &["{}"],
             &["[0]"],
+            &["[[0],0]"],
+            &["[0,[0]]"],
+            &[r#"["a",1,"b",[2]]"#],
             &["[0,0]", "[0, 0.0]"],
             &[r#"{"a":1,"b":[2]}"#, r#"{"b": [2.0], "a": 0, "a": 1}"#],
             &[r#"{"a":1,"b":[3]}"#],
@@ -112,11 +153,7 @@ mod tests {
         ];
         for (one, other) in classes.into_iter().cartesian_product(classes) {
             for (left, right) in one.iter().cartesian_product(other) {
-                assert_eq!(
-                    is_same_json(left.as_bytes(), right).unwrap_or(false),
-                    one == other,
-                    "{left} {right}"
-                );
+                assert_eq!(is_same_json(left.as_bytes(), right), one == other, "{left} {right}");
             }
         }
     }
