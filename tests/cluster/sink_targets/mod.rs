@@ -1,6 +1,7 @@
 //! The targets of sinks, with a real PostgreSQL, a real nats-server, and an HTTP server.
 
 mod nats;
+mod nats_proxy;
 mod postgres;
 mod webhook;
 

@@ -9,8 +9,10 @@ use kvorum::client::sink::SinkBuilder;
 use kvorum_launcher::{Ports, Process, Signal};
 use kvorum_sinks::Options;
 use kvorum_types::ErrorKind::{Denied, Invalid, TooOld};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::nats_proxy::{NatsProxy, PublishFault};
 use super::{Source, assert_ends, assert_fails, certificates, credentials, summary, wait_for_retry};
 use crate::support::{TIMEOUT, eventually};
 
@@ -284,4 +286,55 @@ async fn another_stream_or_subject_needs_a_rebuild() {
         assert_fails(source.sink("shop", &url, &options), TooOld, "has changed").await;
     }
     source.run(nats.sink(&source)).await.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
+    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let proxy = NatsProxy::start(nats.addresses[0].clone()).await;
+    let running = source.run(source.sink("shop", &proxy.url, &Options::default())).await;
+    let error = |code: u16, err_code: u16, description: &str| json!({ "stream": "shop", "seq": 0, "error": { "code": code, "err_code": err_code, "description": description } });
+    let mut expected = vec!["t".to_owned()];
+    for reply in [
+        error(400, 10071, "wrong last sequence: 1"),
+        error(409, 10158, "duplicate message id is in process"),
+        json!({ "stream": "shop", "seq": 0, "duplicate": true }),
+    ] {
+        for is_stored in [false, true] {
+            *proxy.fault.lock() = Some(PublishFault { reply: reply.clone(), is_stored });
+            let keys = ["a", "b"].map(|name| format!("k/{}{name}", expected.len()));
+            source.put(&keys.each_ref().map(|key| (key.as_str(), "v"))).await;
+            source.catch_up(&running).await;
+            expected.extend(keys.map(|key| format!("c {key}")));
+            assert!(proxy.fault.lock().is_none());
+            assert_eq!(nats.events().await, expected, "{reply}, stored: {is_stored}");
+        }
+    }
+}
+
+/// An atomic batch would be refused for its size, and for its known ids. NATS 2.9 ignores the setting.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids() {
+    for servers in [1, 3] {
+        let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
+        let stream =
+            nats.create(Config { discard: DiscardPolicy::New, max_messages: 4, ..Config::default() }).await;
+        let running = source.run(nats.sink(&source)).await;
+        let expected = put_many(&source, 1100).await;
+        wait_for_retry(&running).await;
+        running.stop().await;
+
+        let (client, mut config) = (nats.client().await, json!(stream.cached_info().config));
+        (config["allow_atomic"], config["max_msgs"]) = (true.into(), (-1).into());
+        let reply = client.request("$JS.API.STREAM.UPDATE.shop", config.to_string().into()).await.unwrap();
+        let reply: Value = serde_json::from_slice(&reply.payload).unwrap();
+        assert_eq!(reply["config"]["max_msgs"], -1, "{reply}");
+        assert_eq!(reply["config"]["allow_atomic"] == true, client.is_server_compatible(2, 12, 0));
+        // This message hides the sink's position, so the sink repeats the whole transaction.
+        nats.jetstream().await.publish("kvorum.shop", "other".into()).await.unwrap().await.unwrap();
+        source.run(nats.sink(&source)).await;
+        assert_eq!(nats.events().await, expected);
+    }
 }

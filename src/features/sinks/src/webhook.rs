@@ -168,3 +168,16 @@ impl Target for Webhook {
         Bytes::copy_from_slice(&destination::fingerprint(&address))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected value is from Python's `hmac`.
+    #[test]
+    fn the_signature_is_the_hmac_of_the_id_the_timestamp_and_the_body() {
+        let signer = signer(&format!("whsec_{}", "A".repeat(32))).unwrap();
+        let signature = signer.sign("shop-7-c0", 1_700_000_000, br#"{"op":"c"}"#).unwrap();
+        assert_eq!(signature, "v1,IMecepBCiNBAXUh77RK/aOoAjdmoBcui/AuLkDXQISg=");
+    }
+}
