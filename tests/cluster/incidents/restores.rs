@@ -266,6 +266,12 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
         .await
         .expect("created");
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
+    let (later, unavailable) = (Backups::new(), ErrorKind::Unavailable.exit_code().into());
+    assert!(
+        later
+            .fail(on(&cluster), "create --allow-unfinished", unavailable)
+            .contains("a restore is unfinished")
+    );
     assert!(backups.fail(on(&cluster), "abandon-restore", 2).contains("add --yes"));
     backups.runbook(&cluster.endpoints(), "restore-unfinished#Abandon the restore").await;
     assert!(stalled.resume().await.1.contains("abandoned this restore"));
@@ -277,7 +283,11 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
     assert!(backups.fail(on(&cluster), "restore --prefix 099", 2).contains("is unfinished"));
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("has the prefix"));
+    assert!(later.fail(on(&cluster), "create", unavailable).contains("--allow-unfinished"));
+    later.run(on(&cluster), "create --allow-unfinished");
+    later.fail(on(&cluster), "create --incremental", unavailable);
     backups.run(on(&cluster), "abandon-restore --prefix 0 --yes");
+    later.run(on(&cluster), "create --incremental");
     assert!(rows(&client, ScanOptions::all()).await == [("other".into(), "".into())]);
 
     client.delete("other").await.expect("deleted");

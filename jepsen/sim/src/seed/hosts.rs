@@ -358,7 +358,7 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
     kvorum_backup::create(
         BackupSource::Cluster(&client),
         location,
-        BackupOptions { kind, at: None, file_bytes: 4096 },
+        BackupOptions { kind, at: None, file_bytes: 4096, allow_unfinished: false },
         &|_, _, _| {},
     )
     .await?;

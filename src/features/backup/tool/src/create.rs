@@ -27,6 +27,8 @@ pub struct BackupOptions {
     pub at: Option<Timestamp>,
     /// A data file ends when its rows reach this size.
     pub file_bytes: usize,
+    /// Whether to create the backup although an import, or the restore of a prefix, is unfinished.
+    pub allow_unfinished: bool,
 }
 
 /// A finished backup.
@@ -46,19 +48,14 @@ pub struct CreatedBackup {
 /// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
 /// - `TooOld` if the cluster no longer has the required changes or versions, or was put back to an earlier state.
 /// - `Conflict` if another command has discarded or pruned the backup.
-/// - `Unavailable` if the cluster or the storage fails. The backup can then be continued.
+/// - `Unavailable` if the cluster or the storage fails. The backup can then be continued. Also while a restore or an
+///   import is unfinished.
 pub async fn create(
     source: BackupSource<'_>,
     location: &BackupLocation,
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    let restore_record = KeyRange::single(keyspace::RESTORE_PROGRESS.into());
-    if !source.read(&restore_record, Timestamp::ZERO).await?.rows.is_empty() {
-        return Err(Error::invalid(
-            "the cluster's data is incomplete, because a restore is unfinished: finish or abandon it first",
-        ));
-    }
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
     let copy = async |manifest| {
@@ -78,6 +75,7 @@ pub async fn create(
         Some(ts) => ts,
         None => source.timestamp().await?,
     };
+    check_no_restore(source, ts, options.allow_unfinished).await?;
     let (previous, mark, resume) = match options.kind {
         BackupKind::Full => (None, None, ResumePoint::SnapshotFrom(Vec::new())),
         BackupKind::Incremental => {
@@ -94,6 +92,27 @@ pub async fn create(
         mark,
     };
     copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+}
+
+/// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
+async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<()> {
+    let (mut range, mut first) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), None);
+    while first.is_none() && !range.is_empty() {
+        let page = source.read(&range, ts).await?;
+        first = page.rows.into_iter().next();
+        range.start = page.next.or(range.end.clone()).unwrap_or_default();
+    }
+    match first {
+        Some(record) if record.key == keyspace::RESTORE_PROGRESS => Err(Error::unavailable(
+            "the cluster's data is incomplete, because a restore is unfinished. Nothing was written: finish or abandon \
+             it first",
+        )),
+        Some(_) if !allow_unfinished => Err(Error::unavailable(
+            "some keys are missing, because an import or the restore of a prefix is unfinished. Nothing was written: \
+             finish or abandon it first, or add --allow-unfinished",
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that all backups in a location are of this cluster, and have the same key.

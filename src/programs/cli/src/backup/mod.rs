@@ -61,6 +61,9 @@ pub enum Command {
         /// With --data: continue even if some keys have no intact replica in these directories.
         #[arg(long, requires = "data")]
         allow_missing: bool,
+        /// Continue even if an import or the restore of a prefix is unfinished, so that some of its keys are missing.
+        #[arg(long)]
+        allow_unfinished: bool,
     },
     /// List the backups, and the times that they cover.
     List(LocationArgs),
@@ -135,9 +138,10 @@ fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     match command {
-        Command::Create { location, incremental, file_mib, data, allow_missing } => {
+        Command::Create { location, incremental, file_mib, data, allow_missing, allow_unfinished } => {
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
-            let options = BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20 };
+            let options =
+                BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20, allow_unfinished };
             let created = if data.is_empty() {
                 let (client, location) = (context.client().await?, location.open(!incremental)?);
                 let source = BackupSource::Cluster(&client);

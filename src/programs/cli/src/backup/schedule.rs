@@ -28,6 +28,9 @@ pub struct Args {
     /// Keep what is needed to restore any state of this period, and delete older backups. [default: keep all]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     keep: Option<Duration>,
+    /// Continue even if an import or the restore of a prefix is unfinished, so that some of its keys are missing.
+    #[arg(long)]
+    allow_unfinished: bool,
 }
 
 pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
@@ -73,7 +76,12 @@ async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -
     let last_full = entries.iter().rfind(|entry| entry.kind == BackupKind::Full && entry.manifest().is_ok());
     let mut needs_full = last_full.is_none_or(|full| full.ts <= timestamp_before(args.full_every));
     let create = async |kind| {
-        let options = BackupOptions { kind, at: Some(now), file_bytes: usize::from(DEFAULT_FILE_MIB) << 20 };
+        let options = BackupOptions {
+            kind,
+            at: Some(now),
+            file_bytes: usize::from(DEFAULT_FILE_MIB) << 20,
+            allow_unfinished: args.allow_unfinished,
+        };
         kvorum_backup::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {}).await
     };
     // Even if a full backup is due, first create an incremental one at the same timestamp. Otherwise, no backup would
