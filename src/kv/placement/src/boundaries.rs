@@ -38,7 +38,7 @@ pub(super) fn load_splits(
 ) -> Vec<PlacementDecision> {
     let nodes = cluster.available().count();
     // The load of both parts is unknown for some seconds after a split.
-    let loaded = view.shards.iter().filter(|shard| shard.is_loaded() || shard.requests_per_s.is_none());
+    let loaded = view.shards.iter().filter(|shard| shard.is_loaded() || shard.awaits_load());
     let loaded: usize = loaded.map(|shard| 1 + usize::from(shard.is_splitting)).sum();
     let mut shards = shards.to_vec();
     shards.sort_by_key(|shard| (Reverse((shard.busy_percent, shard.reads_per_s)), shard.id));

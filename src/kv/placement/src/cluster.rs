@@ -60,7 +60,7 @@ pub(super) struct ClusterLoad<'a> {
     pub(super) sizes: SizeLimits,
     /// The number of nodes that keep their replicas.
     pub(super) staying_nodes: usize,
-    /// Whether each shard has reported its size, and none is being split.
+    /// Whether each shard has reported its size or is stalled, and none is being split.
     pub(super) knows_sizes: bool,
 }
 
@@ -93,7 +93,10 @@ impl<'a> ClusterLoad<'a> {
                 load.leaders += 1;
             }
         }
-        let knows_sizes = view.shards.iter().all(|shard| shard.leader.is_some() && !shard.is_splitting);
+        let knows_sizes = view
+            .shards
+            .iter()
+            .all(|shard| shard.is_stalled || (shard.leader.is_some() && !shard.is_splitting));
         Self { nodes, policy, proximity: OracleProximity::new(view), sizes, staying_nodes, knows_sizes }
     }
 

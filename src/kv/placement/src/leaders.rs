@@ -87,7 +87,7 @@ pub(super) fn balance_load<'a>(
     movable: &[&'a PlacementShard],
 ) -> Option<LeaderChain<'a>> {
     let mut loads: BTreeMap<NodeId, u64> = cluster.available().map(|id| (id, 0)).collect();
-    for shard in all {
+    for shard in all.iter().filter(|shard| !shard.is_stalled) {
         // After a transfer, the load of the shard is unknown for some seconds. Wait until it is measured.
         *loads.get_mut(&shard.leader?)? += shard.requests_per_s?;
     }

@@ -138,7 +138,8 @@ impl<'a> Planner<'a> {
 
     /// Splits off a slice if nothing else can move. After a failure, an earlier slice may still be waiting.
     fn split_slice(&mut self, view: &ClusterView) {
-        if self.is_idle(view) && self.shards.len() == view.shards.len() && view.shards.len() < MAX_SHARDS {
+        let running = view.shards.iter().filter(|shard| !shard.is_stalled).count();
+        if self.is_idle(view) && self.shards.len() == running && view.shards.len() < MAX_SHARDS {
             self.decisions.extend(boundaries::slice(&self.cluster, view, &self.stable_shards()));
         }
     }
@@ -159,7 +160,7 @@ impl<'a> Planner<'a> {
 
     /// Gives an idle node a replica of the smallest loaded shard. Waits until all loads are known.
     fn share_load(&mut self, view: &ClusterView) {
-        if !self.is_idle(view) || view.shards.iter().any(|shard| shard.requests_per_s.is_none()) {
+        if !self.is_idle(view) || view.shards.iter().any(PlacementShard::awaits_load) {
             return;
         }
         let mut loaded = self.stable_shards();

@@ -92,6 +92,9 @@ pub struct PlacementShard {
     /// Whether the shard is in joint consensus: a change of its voters has begun, but is not complete.
     pub is_joint: bool,
     pub leader: Option<NodeId>,
+    /// Whether the shard has had no leader for much longer than an election takes. The planner then no longer waits for
+    /// its report.
+    pub is_stalled: bool,
     /// Whether a change of the shard's replicas is in progress. Must be true as soon as the shard's leader
     /// has accepted a change, so that the same change isn't planned twice.
     pub is_changing: bool,
@@ -134,6 +137,11 @@ impl PlacementShard {
     /// Returns whether the load is more than a third of that at which a shard is split.
     pub(super) fn is_loaded(&self) -> bool {
         self.busy_percent > MAX_BUSY_PERCENT / 3 || self.reads_per_s > MAX_READS_PER_S / 3
+    }
+
+    /// Returns whether the load is unknown, but will soon be measured.
+    pub(super) fn awaits_load(&self) -> bool {
+        self.requests_per_s.is_none() && !self.is_stalled
     }
 
     /// Returns the shard as it would be with a percentage of its data.

@@ -111,3 +111,25 @@ fn an_idle_node_receives_a_busy_shard() {
     let reason = "node 1 leads several busy shards, but node 2 has no replica of any busy shard";
     assert_eq!(decisions(1, "1, 2", &shards), [format!("1: move a replica from node 1 to node 2: {reason}")]);
 }
+
+#[test]
+fn every_rule_waits_for_an_election_but_not_for_a_stalled_shard() {
+    let cases: [(&str, u32, &[&str]); 7] = [
+        ("move", 1, &["1* mib=100", "1* mib=100"]),
+        ("slice", 1, &["1* mib=3000", "2* mib=1000"]),
+        ("split by share", 1, &["1* mib=3000"]),
+        ("split by load", 2, &["1* 2 busy=90 rate=9"]),
+        ("merge", 2, &["1* 2 rate=0", "1 2* rate=0 into=1"]),
+        ("transfer", 2, &["1* 2 rate=5000", "1* 2 rate=4000", "1 2* rate=100"]),
+        (
+            "idle node",
+            1,
+            &["1* busy=50 rate=9", "1* busy=50 rate=9", "1* mib=9000 rate=0", "2* mib=9000 rate=0"],
+        ),
+    ];
+    for (rule, replicas, shards) in cases {
+        let with =
+            |shard: &'static str| decisions(replicas, "1, 2, 3 down=9000", &[shards, &[shard]].concat());
+        assert_eq!([with("3").len(), with("3 stalled").len()], [0, 1], "{rule}");
+    }
+}

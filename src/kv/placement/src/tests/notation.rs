@@ -35,7 +35,7 @@ fn state(name: &str) -> OperatorState {
 
 /// Parses the replicas of a shard. In `1 2* 3 +4`, nodes 1 to 3 are voters, node 2 is the leader, and node 4
 /// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets `bytes`,
-/// `old=600` sets `old_bytes`,
+/// `old=600` sets `old_bytes`, `stalled` sets `is_stalled`,
 /// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `writes=9` sets `writes_per_s`,
 /// `rate=9` sets `requests_per_s`, `into=1`
 /// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists.
@@ -61,6 +61,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
             continue;
         }
         match (word, word.strip_prefix('+'), word.strip_suffix('*')) {
+            ("stalled", ..) => shard.is_stalled = true,
             ("joint", ..) => shard.is_joint = true,
             ("changing", ..) => shard.is_changing = true,
             ("splitting", ..) => (shard.is_changing, shard.is_splitting) = (true, true),

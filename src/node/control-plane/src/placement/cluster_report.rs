@@ -96,6 +96,7 @@ pub fn shards(
             learners: shard.learners.clone(),
             is_joint: shard.is_joint,
             leader: Some(*leader),
+            is_stalled: false,
             is_changing: shard.is_changing,
             is_splitting: shard.is_splitting,
             failed: shard.failed,
@@ -111,7 +112,10 @@ pub fn shards(
             is_automatic: !shard.is_start_fixed,
             merge_into: neighbours.get(&descriptor.id).copied(),
         },
-        None => PlacementShard::new(descriptor.id, descriptor.replicas),
+        None => PlacementShard {
+            bytes: median_bytes(&descriptor, reports),
+            ..PlacementShard::new(descriptor.id, descriptor.replicas)
+        },
     };
     (known.into_iter().map(shard).collect(), ranges)
 }

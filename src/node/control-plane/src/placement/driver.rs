@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::calls::{self, NodeReport, PlacementCommand};
 use super::cluster_report::{ClusterReport, shards};
+use super::leaderless::LeaderlessShards;
 use super::record::{PlacementEvent, PlacementRecord};
 use super::version;
 use kvorum_multiraft::LeaderToken;
@@ -89,11 +90,18 @@ struct LastContacts {
     /// When the leader term began.
     began: Instant,
     at: HashMap<NodeId, Instant>,
+    leaderless: LeaderlessShards,
 }
 
 impl LastContacts {
     fn new(term: Option<LeaderToken>) -> Self {
-        Self { term, collected: Instant::now(), began: Instant::now(), at: HashMap::new() }
+        Self {
+            term,
+            collected: Instant::now(),
+            began: Instant::now(),
+            at: HashMap::new(),
+            leaderless: LeaderlessShards::default(),
+        }
     }
 
     fn note_collection(&mut self, term: Option<LeaderToken>) {
@@ -392,7 +400,8 @@ impl DriverRound<'_> {
         }
         let is_settled = last.began.elapsed() >= BALANCE_AFTER;
         drop(last);
-        let (shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
+        let (mut shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
+        self.driver.replies.lock().leaderless.mark_stalled(&mut shards, Instant::now());
         let view = ClusterView { nodes: placed, shards, is_settled, version };
         Ok(ClusterReport { view, nodes, reports, ranges })
     }

@@ -20,6 +20,7 @@ mod cleanup;
 mod cluster_report;
 mod comparison;
 mod driver;
+mod leaderless;
 mod load;
 mod merge;
 mod record;
