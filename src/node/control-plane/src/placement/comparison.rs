@@ -14,8 +14,9 @@
 //! driver replaces them. Log entries that they have stored still count, because only the applied data is wrong.
 //!
 //! A shard is compared in parts, each at a new timestamp. So no view stays open for long, and garbage collection continues.
+//! After an error, the comparison pauses, continues with the next part, and repeats the failed one at the end.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 use futures::future::try_join_all;
@@ -39,10 +40,40 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// After each page of rows, the thread that computes a checksum pauses for this multiple of the time that the
 /// page has taken. It therefore needs at most a tenth of a core, and reads slowly from the disk.
 const PAUSE_FACTOR: u32 = 9;
+/// The pause after an error is the interval divided by this number. It doubles with each consecutive error.
+const RETRY_DIVISOR: u32 = 256;
+
+/// The progress of one comparison of a shard.
+struct ComparisonRound {
+    /// When the next round replaces this one.
+    end: Instant,
+    /// The parts that have not been compared.
+    parts: VecDeque<KeyRange>,
+    /// The time of the last error and the pause after it, unless a part has succeeded since.
+    failure: Option<(Instant, Duration)>,
+}
+
+impl ComparisonRound {
+    fn new(parts: Vec<KeyRange>, end: Instant) -> Self {
+        Self { end, parts: parts.into(), failure: None }
+    }
+
+    fn next_part(&mut self, now: Instant) -> Option<KeyRange> {
+        if self.failure.is_some_and(|(at, pause)| now < at + pause) { None } else { self.parts.pop_front() }
+    }
+
+    /// Postpones a part that has failed. Returns the pause before the next part.
+    fn postpone(&mut self, part: KeyRange, now: Instant, interval: Duration) -> Duration {
+        let pause = self.failure.map_or(interval / RETRY_DIVISOR, |(_, pause)| pause * 2);
+        self.parts.push_back(part);
+        self.failure = Some((now, pause));
+        pause
+    }
+}
 
 /// Once per `interval`, compares the replicas of each shard that this node leads.
 pub async fn run(member: Weak<Member>, interval: Duration) {
-    let mut due: HashMap<ShardId, Instant> = HashMap::new();
+    let mut rounds: HashMap<ShardId, ComparisonRound> = HashMap::new();
     let mut tick = tokio::time::interval(MAX_TICK.min(interval));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -51,24 +82,46 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
         let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
         let led: Vec<_> = led.collect();
         let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
-        due.retain(|shard, _| led_shards.contains(shard));
+        rounds.retain(|shard, _| led_shards.contains(shard));
         for replica in led {
             let shard = replica.group().id();
             // Begin at a random time, so that the comparisons of different shards are spread over the interval.
-            let next = due.entry(shard).or_insert_with(|| Instant::now() + interval.mul_f64(rand::random()));
-            if *next > Instant::now() {
-                continue;
-            }
-            *next = Instant::now() + interval;
-            if let Err(error) = find_diverged(&member, &replica).await {
-                tracing::info!(%shard, %error, "the comparison of the replicas failed; the next attempt is in {interval:?}");
+            let first =
+                || ComparisonRound::new(Vec::new(), Instant::now() + interval.mul_f64(rand::random()));
+            find_diverged(&member, &replica, rounds.entry(shard).or_insert_with(first), interval).await;
+        }
+    }
+}
+
+/// Compares the parts of a shard that are due, and marks the replicas that have diverged.
+async fn find_diverged(member: &Member, replica: &Replica, round: &mut ComparisonRound, interval: Duration) {
+    let shard = replica.group().id();
+    if round.end <= Instant::now() {
+        if !round.parts.is_empty() {
+            tracing::warn!(%shard, parts = round.parts.len(), "parts of the replicas could not be compared in {interval:?}");
+        }
+        match parts_of(replica).await {
+            Ok(parts) => *round = ComparisonRound::new(parts, Instant::now() + interval),
+            Err(error) => tracing::info!(%shard, %error, "can't begin to compare the replicas; retrying"),
+        }
+    }
+    while replica.check_leads().is_ok()
+        && let Some(part) = round.next_part(Instant::now())
+    {
+        // The shard may have been split in the meantime.
+        let Some(part) = part.intersect(&replica.group().state().descriptor.range) else { continue };
+        match mark_diverged(member, replica, &part).await {
+            Ok(true) => round.parts.clear(),
+            Ok(false) => round.failure = None,
+            Err(error) => {
+                let pause = round.postpone(part, Instant::now(), interval);
+                tracing::info!(%shard, %error, "the comparison of the replicas failed; it continues in {pause:?}");
             }
         }
     }
 }
 
-/// Compares the replicas of a shard that this node leads, and marks those that have diverged.
-async fn find_diverged(member: &Member, replica: &Replica) -> Result<()> {
+async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     let (engine, range) =
         (replica.group().engine().clone(), replica.group().state().descriptor.range.clone());
     let divide =
@@ -77,22 +130,15 @@ async fn find_diverged(member: &Member, replica: &Replica) -> Result<()> {
     // Begin at a random part, so that repeated interruptions don't always leave out the same keys.
     let first = rand::random::<u32>() as usize % parts.len().max(1);
     parts.rotate_left(first);
-    for part in parts {
-        replica.check_leads()?;
-        // The shard may have been split in the meantime.
-        let Some(part) = part.intersect(&replica.group().state().descriptor.range) else { continue };
-        if mark_diverged(member, replica, &part).await? {
-            break;
-        }
-    }
-    Ok(())
+    Ok(parts)
 }
 
 /// Marks the replicas that have diverged in `range`. Returns whether there are any.
 async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
     let shard = replica.group().id();
     let Some(mut nodes) = diverged(&checksums(member, replica, range).await?) else {
-        return Err(Error::unavailable("the replicas differ, but there is no majority with the same data"));
+        tracing::error!(%shard, "the replicas differ, but there is no majority with the same data");
+        return Ok(false);
     };
     if nodes.is_empty() {
         return Ok(false);
@@ -171,6 +217,23 @@ pub async fn answer_diverged(member: Arc<Member>, shard: ShardId) -> Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_part_is_retried_with_growing_pauses_and_does_not_block_the_others() {
+        let (start, interval) = (Instant::now(), Duration::from_secs(256));
+        let parts = ["a", "b", "c"].map(KeyRange::prefix);
+        let (mut round, mut attempts) = (ComparisonRound::new(parts.to_vec(), start + interval), Vec::new());
+        for second in 0..10 {
+            let now = start + Duration::from_secs(second);
+            while let Some(part) = round.next_part(now) {
+                attempts.push(format!("{}{second}", char::from(part.start[0])));
+                if part == parts[0] {
+                    round.postpone(part, now, interval);
+                }
+            }
+        }
+        assert_eq!(attempts, ["a0", "b1", "c1", "a1", "a3", "a7"]);
+    }
 
     #[test]
     fn replicas_diverge_from_the_majority() {
