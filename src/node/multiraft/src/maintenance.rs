@@ -28,6 +28,14 @@ impl MultiRaft {
         self.active_groups().iter().map(|group| group.core().log.bytes_after(group.applied_index())).sum()
     }
 
+    /// Gives up the copies of replicas that keep more than `max_bytes` of a log, so that [`shrink_log`](Self::shrink_log)
+    /// can free it. They start again, and skip the ranges that are unchanged.
+    pub fn release_log_of_copies(&self, max_bytes: u64) {
+        for group in self.groups() {
+            self.env.snapshot_sender.copies.release_log(&group, max_bytes);
+        }
+    }
+
     /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
     /// `max_copied_bytes` limits the space that this needs; see [`crate::SegmentLog::shrink`].
     ///

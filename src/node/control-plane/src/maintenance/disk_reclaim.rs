@@ -30,6 +30,8 @@ const GRACE: Duration = Duration::from_secs(5);
 const FOLLOW_UP: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CALLS: usize = 32;
+/// The log that a copy of a replica may keep on a full disk. Copies must still be able to finish, because they move data away.
+const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 
 /// Handles [`CALL`]. Returns a log index at which the history has been discarded.
 pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp)) -> Result<u64> {
@@ -128,6 +130,9 @@ impl DiskReclaimer {
 async fn shrink_log(member: &Member) -> Result<()> {
     let is_short = |usage: &DiskUsage| member.multiraft().log_bytes() > usage.spare_bytes() / 8;
     let Some(usage) = member.disk.own().usage.filter(is_short) else { return Ok(()) };
+    if member.disk.own().level == DiskLevel::Full {
+        member.multiraft().release_log_of_copies(MAX_COPY_LOG_BYTES);
+    }
     member.multiraft().shrink_log(member.multiraft().groups(), usage.available_bytes() / 4).await?;
     // The next step depends on whether this was enough. The first measurement may have begun too early.
     let mut measurements = member.disk.own.subscribe();

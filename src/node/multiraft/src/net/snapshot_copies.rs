@@ -2,7 +2,7 @@
 //!
 //! If the entries after a snapshot were purged during its transfer, the receiver would need another snapshot. While
 //! clients write, this could repeat forever. So they are kept until the receiver has caught up, or until they are larger
-//! than both the snapshot and `Timing::snapshot_log_bytes`.
+//! than both the snapshot and `Timing::snapshot_log_bytes`. A full disk lowers this limit.
 
 use std::sync::Arc;
 
@@ -117,6 +117,20 @@ impl ReplicaCopies {
         let copies = self.0.lock();
         let needed = copies.iter().filter(|copy| copy.group == group.id() && is_needed(copy));
         needed.filter_map(|copy| copy.purge_limit(group)).min()
+    }
+
+    /// Gives up the copies of a group that keep more than `max_bytes` of its log.
+    pub fn release_log(&self, group: &Group, max_bytes: u64) {
+        for copy in self.0.lock().iter().filter(|copy| copy.group == group.id() && is_needed(copy)) {
+            let kept_bytes = copy.purge_limit(group).map_or(0, |index| group.core().log.bytes_after(index));
+            if kept_bytes > max_bytes {
+                tracing::warn!(
+                    shard = %copy.group, kept_bytes,
+                    "the disk is too full for the log that a copy needs, so the copy must be repeated: add disk space, or write less"
+                );
+                copy.overtaken.cancel();
+            }
+        }
     }
 
     /// Returns the progress of a group's running transfers.

@@ -180,3 +180,19 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
     cluster.finish_copy().await;
     assert!(!replica.is_crowded());
 }
+
+#[tokio::test]
+async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
+    let (cluster, _) =
+        Cluster::with_half_a_copy(Timing { snapshot_stall: Duration::from_secs(300), ..timing() }).await;
+    let (sender, leader) = (cluster.multiraft(node(1)), cluster.group(node(1)));
+    cluster.write_keys(501..701).await;
+    let is_purged = async |max_bytes: u64| {
+        sender.release_log_of_copies(max_bytes);
+        sender.shrink_log(sender.groups(), u64::MAX).await.expect("shrinks");
+        leader.core().log.bounds().is_none_or(|(first, _)| first > 600)
+    };
+    assert!(!is_purged(1 << 20).await);
+    eventually("a purge", async || is_purged(1024).await).await;
+    cluster.finish_copy().await;
+}
