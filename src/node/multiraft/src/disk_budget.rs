@@ -121,9 +121,53 @@ impl Drop for SnapshotReservation<'_> {
     }
 }
 
+/// Keeps a snapshot that has run out of space from filling the disk again at once.
+///
+/// The sender's estimate of the size can be too high or too low, so it only selects the pause before the next attempt.
+#[derive(Default)]
+pub(super) struct SpaceBackoff {
+    failures: u32,
+    failed_at: Option<Instant>,
+}
+
+impl SpaceBackoff {
+    pub fn record_failure(&mut self, now: Instant) {
+        (self.failures, self.failed_at) = (self.failures.saturating_add(1), Some(now));
+    }
+
+    /// Returns `Unavailable` during the pause. `missing_bytes` is the space that is missing according to the estimate.
+    pub fn check(&self, missing_bytes: u64, now: Instant) -> Result<()> {
+        let Some(failed_at) = self.failed_at else { return Ok(()) };
+        let (first_s, max_s): (u64, u64) = if missing_bytes > 0 { (60, 3600) } else { (1, 600) };
+        let pause_s = first_s.saturating_mul(2_u64.saturating_pow(self.failures - 1)).min(max_s);
+        match (pause_s.saturating_sub((now - failed_at).as_secs()), missing_bytes) {
+            (0, _) => Ok(()),
+            (wait_s, 0) => Err(Error::unavailable(format!(
+                "the last snapshot didn't fit on the receiver's disk, and the next attempt is in {wait_s} s: free or add \
+                 disk space"
+            ))),
+            _ => Err(out_of_space(missing_bytes)),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_snapshot_that_never_fits_is_tried_rarely_whatever_its_estimate() {
+        let attempts_in_an_hour = |missing_bytes| {
+            let (mut backoff, start) = (SpaceBackoff::default(), Instant::now());
+            for now in (0..3600).map(|second| start + Duration::from_secs(second)) {
+                if backoff.check(missing_bytes, now).is_ok() {
+                    backoff.record_failure(now);
+                }
+            }
+            backoff.failures
+        };
+        assert_eq!([1, 0].map(attempts_in_an_hour), [6, 15]);
+    }
 
     #[test]
     fn only_uncommitted_entries_may_use_the_margin() {

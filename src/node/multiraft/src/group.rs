@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Env, RaftCore};
+use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::replica::state_machine::{ApplyProgress, ReplicaData};
@@ -56,6 +57,7 @@ pub struct Group {
     pub(super) progress: GroupProgress,
     /// The applied index at which a snapshot was refused because it doesn't fit next to the replica's rows.
     pub(super) crowded_at: Mutex<Option<u64>>,
+    pub(super) space_backoff: Mutex<SpaceBackoff>,
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     pub(super) closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
@@ -78,6 +80,7 @@ impl Group {
             activity: GroupActivity::new(),
             progress: GroupProgress::default(),
             crowded_at: Mutex::new(None),
+            space_backoff: Mutex::default(),
             closing,
             ended: CancellationToken::new(),
         });

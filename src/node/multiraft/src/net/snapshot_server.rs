@@ -11,6 +11,7 @@ use tonic::{Status, Streaming};
 
 use super::snapshot_transfer::{CHUNKS_WAITING, MAX_RANGE_BYTES, SnapshotRequest};
 use crate::core::Env;
+use crate::disk_budget::SpaceBackoff;
 use crate::registry::GroupRegistry;
 use crate::replica::bootstrap::check_free;
 use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, check_group};
@@ -139,10 +140,13 @@ impl SnapshotCall {
     }
 
     async fn stage(self, mut chunks: mpsc::Receiver<v1::SnapshotChunk>, remaining_bytes: u64) -> Result<()> {
-        self.check_crowding(remaining_bytes)?;
+        let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
+        self.check_crowding(missing_bytes)?;
+        self.group.space_backoff.lock().check(missing_bytes, Instant::now())?;
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.applied.state)?;
         while let Some(chunk) = chunks.recv().await {
             if let Err(error) = self.group.env.disk_budget.admit_chunk(chunk.encoded_len() as u64) {
+                self.group.space_backoff.lock().record_failure(Instant::now());
                 return self.give_up(error);
             }
             receiver.rows(&chunk.rows)?;
@@ -158,9 +162,8 @@ impl SnapshotCall {
     }
 
     /// Refuses a snapshot whose rest fits only without the replica's rows; see [`Group::is_crowded`].
-    fn check_crowding(&self, remaining_bytes: u64) -> Result<()> {
+    fn check_crowding(&self, missing_bytes: u64) -> Result<()> {
         let (engine, state) = (&**self.group.engine(), self.group.state());
-        let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         let old_bytes = || {
             mvcc::approximate_bytes(engine, state.stored_range())
                 + state.spans().history_bytes(engine, Timestamp::ZERO)
@@ -200,6 +203,7 @@ impl SnapshotCall {
             (group.env.run_blocking("checking a snapshot", assemble).await.map_err(aborted)?, Some(space))
         };
         received.lock = Some(lock);
+        *group.space_backoff.lock() = SpaceBackoff::default();
         let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
         let response =

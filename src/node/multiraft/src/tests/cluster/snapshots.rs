@@ -196,3 +196,22 @@ async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
     eventually("a purge", async || is_purged(1024).await).await;
     cluster.finish_copy().await;
 }
+
+#[tokio::test]
+async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
+    let (cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
+    let (sender, receiver) = (cluster.multiraft(node(1)), cluster.multiraft(node(2)));
+    receiver.set_disk_budget(Some(0), 0);
+    receiver.faults().heal();
+    eventually("the ranges to be discarded", async || {
+        receiver.env.engine.staged().expect("lists").is_empty()
+    })
+    .await;
+    receiver.set_disk_budget(Some(size_bytes / 2), 0);
+    let failures = || sender.env.snapshot_sender.failures(SHARD, node(2));
+    let before = failures();
+    eventually("another attempt", async || failures() >= before + 2).await;
+    assert_eq!(receiver.env.disk_budget.excess_bytes(size_bytes / 2), 0, "the attempt has used space");
+    receiver.set_disk_budget(None, 0);
+    cluster.finish_copy().await;
+}
