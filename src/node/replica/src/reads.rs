@@ -29,6 +29,9 @@ use kvorum_types::{
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The cost of a page in tokio's budget of 128 units. Short pages are read without waiting, so only this makes a scan yield.
+const PAGE_BUDGET_UNITS: usize = 16;
+
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadSource {
@@ -309,8 +312,9 @@ impl Replica {
         request: PageRequest,
         resolved: ResolvedTxns,
     ) -> Result<ReadAttempt<ScanPage>> {
-        // Otherwise, a loop over short pages might never yield.
-        tokio::task::coop::consume_budget().await;
+        for _ in 0..PAGE_BUDGET_UNITS {
+            tokio::task::coop::consume_budget().await;
+        }
         let replica = self.group.replica();
         let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
         // As with gets, a switch of threads would cost more than a short read from memory.
@@ -454,6 +458,16 @@ mod tests {
         assert_eq!([&kept, &moved].map(|key| commit_ts(&before, key)), [Ok(Some(written_at)), Ok(None)]);
         let expected = [Ok(Some(overwritten_at)), Err(ErrorKind::Moved)];
         assert_eq!([&kept, &moved].map(|key| commit_ts(&after, key)), expected);
+        single.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_loop_over_short_pages_yields_after_eight_of_them() {
+        let single = SingleReplica::start().await;
+        let request = PageRequest { max_rows: 1, ..PageRequest::new(KeyRange::all(), single.put("a").await) };
+        tokio::task::yield_now().await;
+        let page = || single.replica.scan_page(request.clone(), ResolvedTxns::new()).now_or_never();
+        assert_eq!(std::iter::from_fn(page).take(1000).flatten().count(), 8);
         single.stop().await;
     }
 
