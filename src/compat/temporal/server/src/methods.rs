@@ -15,7 +15,7 @@ use crate::service::{
     queues, schedules, worker_list, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
-use kvorum_types::Error;
+use kvorum_types::{Error, ErrorKind};
 use kvorum_workflow::{ApiError, ApiResult};
 
 /// The largest message that gRPC libraries accept.
@@ -205,9 +205,14 @@ impl TemporalApi {
         let call =
             TemporalCall { api: self.clone(), admitted: caller, router, access, subject: OnceLock::new() };
         let began = Instant::now();
-        let served = self.node.stopping().run_until_cancelled((method.handler)(&call, request)).await;
-        let response = served
-            .unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()));
+        let run = async {
+            let served = self.node.stopping().run_until_cancelled((method.handler)(&call, request)).await;
+            served.unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()))
+        };
+        if matches!(access, Admin | Cluster) {
+            return Box::pin(audited(&call, run)).await;
+        }
+        let response = run.await;
         if let Some(namespace) =
             call.subject.get().filter(|_| access == Read || method.path.contains("/Poll"))
             && began.elapsed() > MAX_PERMISSION_AGE
@@ -215,14 +220,20 @@ impl TemporalApi {
             // The caller may have lost its permission while the call was waiting.
             call.check(access, namespace).await?;
         }
-        if let (Admin | Cluster, Some(namespace)) = (access, call.subject.get()) {
-            let outcome = response.as_ref().map(|_| ()).map_err(|error| Error::invalid(&error.message));
-            // This returns the outcome, which is known already.
-            let _ = call
-                .admitted
-                .audited((call.admitted.head.path(), namespace), std::future::ready(outcome))
-                .await;
-        }
         response
     }
+}
+
+/// Runs an administrative call. Once it is authorized, it has an entry in the audit log, even if it is cancelled.
+async fn audited(call: &TemporalCall, run: impl Future<Output = ApiResult<Bytes>>) -> ApiResult<Bytes> {
+    let mut failure: Option<ApiError> = None;
+    let run = async {
+        run.await.map_err(|error| {
+            let kind = if error.is_temporary() { ErrorKind::Undetermined } else { ErrorKind::Invalid };
+            Error::new(kind, &failure.insert(error).message)
+        })
+    };
+    let (caller, action) = (&call.admitted.caller, call.admitted.head.path());
+    let response = call.api.node.audit().record_with_late_target(caller, action, &call.subject, run).await;
+    response.map_err(|error| failure.unwrap_or_else(|| error.into()))
 }

@@ -13,9 +13,10 @@
 mod budget;
 mod files;
 
+use std::borrow::Borrow;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -88,19 +89,32 @@ impl AuditLog {
 
     /// Runs an administrative action, and returns when its outcome is in the log. If the future is dropped, for
     /// example because the caller disconnects, the outcome is logged as `undetermined`.
-    pub async fn record<T>(
+    pub fn record<T>(
         &self,
         caller: &Caller,
         (action, target): (&str, &str),
         run: impl Future<Output = Result<T>>,
+    ) -> impl Future<Output = Result<T>> {
+        self.record_with_late_target(caller, action, OnceLock::from(target.to_owned()), run)
+    }
+
+    /// Like [`record`](Self::record), for an action that sets its `target` before it changes anything. If it never does,
+    /// nothing is logged.
+    pub async fn record_with_late_target<T>(
+        &self,
+        caller: &Caller,
+        action: &str,
+        target: impl Borrow<OnceLock<String>>,
+        run: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let Some(files) = &self.0 else { return run.await };
-        let mut unfinished = UnfinishedAction { files, entry: Some(entry(caller, action, target)) };
+        let mut unfinished =
+            UnfinishedAction { files, target: target.borrow(), entry: Some(entry(caller, action, "")) };
         let result = run.await;
         let error = result.as_ref().err();
         // After `Moved`, the client repeats the request on another node, which logs it.
         if let Some(entry) =
-            unfinished.entry.take().filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
+            unfinished.take_entry().filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
         {
             let (on_disk, written) = oneshot::channel();
             files.push_action(entry, error, Some(on_disk));
@@ -183,12 +197,21 @@ fn truncated(text: &str) -> &str {
 
 struct UnfinishedAction<'a> {
     files: &'a AuditFiles,
+    target: &'a OnceLock<String>,
     entry: Option<Value>,
+}
+
+impl UnfinishedAction<'_> {
+    fn take_entry(&mut self) -> Option<Value> {
+        let mut entry = self.entry.take()?;
+        entry["target"] = truncated(self.target.get()?).into();
+        Some(entry)
+    }
 }
 
 impl Drop for UnfinishedAction<'_> {
     fn drop(&mut self) {
-        if let Some(entry) = self.entry.take() {
+        if let Some(entry) = self.take_entry() {
             let error = Error::undetermined("the caller did not wait for the outcome");
             self.files.push_action(entry, Some(&error), None);
         }
@@ -242,6 +265,32 @@ mod tests {
         let of_eve = |text: &str| text.matches("console.put").count();
         assert!(of_eve(&excess) > 0 && of_eve(&actions) + of_eve(&excess) == 2_000, "no action is lost");
         assert!(denials.len() < 36 * 1024 && denials.contains("no grant") && !denials.contains("xxx"));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_action_is_logged_once_it_has_a_target() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
+        let log = AuditLog::open(path.clone()).unwrap();
+        for is_authorized in [false, true] {
+            let target = OnceLock::new();
+            let run = async {
+                if is_authorized {
+                    target.get_or_init(|| "shop".to_owned());
+                }
+                std::future::pending::<Result<()>>().await
+            };
+            assert!(
+                log.record_with_late_target(&Caller::THIS_NODE, "first", &target, run)
+                    .now_or_never()
+                    .is_none()
+            );
+        }
+        log.record(&Caller::THIS_NODE, ("second", "other"), async { Ok(()) }).await.unwrap();
+        let entries: Vec<Value> =
+            fs::read_to_string(path).unwrap().lines().map(|line| line.parse().unwrap()).collect();
+        let found: Value = entries.iter().map(|entry| json!([entry["target"], entry["outcome"]])).collect();
+        assert_eq!(found, json!([["shop", "undetermined"], ["other", "ok"]]));
     }
 
     #[tokio::test]
