@@ -294,7 +294,10 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
     let (source, nats) = (Source::start().await, Nats::start(1, "").await);
     let proxy = NatsProxy::start(nats.addresses[0].clone()).await;
     let running = source.run(source.sink("shop", &proxy.url, &Options::default())).await;
-    let error = |code: u16, err_code: u16, description: &str| json!({ "stream": "shop", "seq": 0, "error": { "code": code, "err_code": err_code, "description": description } });
+    let error = |code: u16, err_code: u16, description: &str| {
+        let error = json!({ "code": code, "err_code": err_code, "description": description });
+        json!({ "stream": "shop", "seq": 0, "error": error })
+    };
     let mut expected = vec!["t".to_owned()];
     for reply in [
         error(400, 10071, "wrong last sequence: 1"),

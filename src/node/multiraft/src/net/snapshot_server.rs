@@ -142,7 +142,8 @@ impl SnapshotCall {
     async fn stage(self, mut chunks: mpsc::Receiver<v1::SnapshotChunk>, remaining_bytes: u64) -> Result<()> {
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         self.check_crowding(missing_bytes)?;
-        self.group.space_backoff.lock().check(missing_bytes, Instant::now())?;
+        let allowed = self.group.space_backoff.lock().check(missing_bytes, Instant::now());
+        allowed.or_else(|error| self.give_up(error))?;
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.applied.state)?;
         while let Some(chunk) = chunks.recv().await {
             if let Err(error) = self.group.env.disk_budget.admit_chunk(chunk.encoded_len() as u64) {
