@@ -1,0 +1,68 @@
+# Functions for the subcommands of scripts/release. Use `source` after `set -euo pipefail`.
+# shellcheck shell=bash
+# shellcheck disable=SC2034 # The subcommands use the variables.
+
+# shellcheck source=scripts/lib/common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
+
+# The programs are in this directory, and the artifacts in its subdirectory artifacts.
+case $target_dir in
+  /*) dist=$target_dir/dist ;;
+  *) dist=$PWD/$target_dir/dist ;;
+esac
+
+# "yes" after the option --trial, which accepts programs that must not be distributed.
+trial=no
+
+# version_field FILE NAME: prints a line of `kvorum --version` without its name: "kvorum" for the version, or "commit:".
+version_field() {
+  "$1" --version | sed -n "s/^$2 //p"
+}
+
+# shared_libraries FILE: prints the paths of the libraries that a program or library loads, including the loader.
+shared_libraries() {
+  local libraries
+  if [ "$(uname)" = Darwin ]; then
+    otool -L "$1" | awk 'NR > 1 && $1 !~ /kvorum/ { print $1 }'
+    return
+  fi
+  libraries=$(ldd "$1") || fail "$1 is not a program or a library for this machine"
+  if grep 'not found' <<<"$libraries" >&2; then fail "$1 needs the libraries above: set LD_LIBRARY_PATH"; fi
+  sed -nE 's|^[^/]*(/.*) \(0x.*|\1|p' <<<"$libraries"
+}
+
+# extra_libraries FILE: like shared_libraries, but without the parts of libc and of macOS.
+extra_libraries() {
+  shared_libraries "$1" |
+    sed -E '\#/(ld-linux[^/]*|lib(c|m|dl|rt|pthread)\.so\.[0-9]+)$#d; \#^/usr/lib/.*\.dylib$#d; \#^/System/#d'
+}
+
+# check_libraries FILE: exits if a program or library needs more than libc, unless this is a trial.
+check_libraries() {
+  local extra
+  extra=$(extra_libraries "$1")
+  [ -z "$extra" ] || [ "$trial" = yes ] ||
+    fail "$1 needs more than libc: ${extra//$'\n'/ }. Build it with scripts/release build, or add --trial."
+}
+
+# check_program FILE: exits if this kvorum program must not be distributed, unless this is a trial.
+check_program() {
+  check_libraries "$1"
+  [ "$trial" = no ] || return 0
+  check_release "$1"
+  [ "$(version_field "$1" features:)" = "etcd, temporal, console, jemalloc" ] ||
+    fail "$1 lacks some of the default features: build it with scripts/release build, or add --trial"
+  [[ $(version_field "$1" commit:) =~ ^[0-9a-f]+$ ]] ||
+    fail "$1 was not built from a commit: commit your changes and build it again, or add --trial"
+}
+
+# artifact_version FILE: prints the version for the names of this program's artifacts.
+artifact_version() {
+  if [ "$trial" = yes ]; then echo "$(version_field "$1" kvorum)-trial"; else version_field "$1" kvorum; fi
+}
+
+# set_source_date: makes the tools use the time of the commit instead of the current time.
+set_source_date() {
+  SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct)}
+  export SOURCE_DATE_EPOCH
+}
