@@ -92,6 +92,18 @@ fn every_command_has_help_with_examples() {
 }
 
 #[test]
+fn every_command_has_a_manual_page() {
+    let temporary = tempfile::tempdir().expect("a directory");
+    let dir = temporary.path().join("man1").display().to_string();
+    assert!(run(&["manual", &dir]).status.success());
+    for command in COMMANDS.into_iter().chain(["cluster-init"]) {
+        let page = std::fs::read_to_string(format!("{dir}/kvorum-{command}.1")).expect(command);
+        assert!(page.contains(".SH SYNOPSIS") && page.contains("KVORUM_ENDPOINTS"), "{page}");
+    }
+    assert!(rejected(&["manual", &format!("{dir}/kvorum.1")]).contains("kvorum.1"));
+}
+
+#[test]
 fn invalid_usage_is_rejected() {
     assert!(rejected(&["put", "key"]).contains("not provided:\n  <VALUE>"));
     assert!(rejected(&["nonsense"]).contains("nonsense"));

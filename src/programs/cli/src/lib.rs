@@ -18,6 +18,7 @@ mod import;
 mod index;
 mod input;
 mod logging;
+mod manual;
 mod objects;
 mod output;
 mod progress;
@@ -163,6 +164,8 @@ enum Command {
     Login(access::login::Args),
     /// Print a completion script for a shell.
     Completion(completion::Args),
+    /// Write a manual page for each command.
+    Manual(manual::Args),
 }
 
 /// Runs the command in the process's arguments, and returns its exit code.
@@ -260,6 +263,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Role(command) => access::role::run(context, command).await,
         Command::Login(args) => access::login::run(context, args).await,
         Command::Completion(args) => completion::run(&mut Cli::command(), &args),
+        Command::Manual(args) => manual::run(context, Cli::command(), &args),
     }
 }
 
