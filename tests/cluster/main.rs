@@ -19,7 +19,6 @@ mod indexes;
 mod large_data;
 mod leases;
 mod observability;
-mod old_store;
 mod python;
 mod raw;
 mod requests;

@@ -145,9 +145,9 @@ async fn data_with_an_unknown_format_is_rejected_and_unchanged() {
 
     let file = node.data.join("node.json");
     let original = fs::read_to_string(&file).expect("the node's identity");
-    let newer = original.replacen("\"format\": ", "\"format\": 99", 1);
-    assert_ne!(newer, original, "the format was not replaced in {original}");
-    for (content, why) in [(newer.as_str(), "data format 99"), ("{", "damaged")] {
+    let edited = original.replacen("\"cluster_version\": ", "\"cluster_version\": 99", 1);
+    assert_ne!(edited, original, "the version was not replaced in {original}");
+    for (content, why) in [(edited.as_str(), "its checksum is wrong"), ("{", "damaged: EOF")] {
         fs::write(&file, content).expect("written");
         node.start();
         let exit = node.exit().await;

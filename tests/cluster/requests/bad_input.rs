@@ -427,22 +427,22 @@ async fn the_channel_between_nodes_rejects_other_processes() {
     let node = &cluster.nodes[0];
     let own = node.status().await.expect("a status");
     let stranger = Hello {
-        protocol_version: 13,
         cluster_id: own.cluster_id.clone(),
         from_node: 2,
         from_store: "00000000000000000000000000000007".to_owned(),
         to_node: 1,
         election_max_ms: 1000,
+        min_cluster_version: kvorum_types::ClusterVersion::OLDEST.0,
         max_cluster_version: kvorum_types::ClusterVersion::NEWEST.0,
         ..Default::default()
     };
     let cases = [
         ("no Hello", None, Code::InvalidArgument, "Hello"),
         (
-            "another protocol",
-            Some(Hello { protocol_version: 99, ..stranger.clone() }),
-            Code::FailedPrecondition,
-            "99",
+            "a development build",
+            Some(Hello { min_cluster_version: 0, ..stranger.clone() }),
+            Code::PermissionDenied,
+            "development build",
         ),
         (
             "another cluster",

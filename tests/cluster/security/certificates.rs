@@ -68,8 +68,13 @@ async fn nodes_with_foreign_expired_or_no_certificates_can_neither_join_nor_read
         let channel =
             GrpcDialer::new(files, None).expect("valid files").connect(address, TIMEOUT).await.ok()?;
         let node = Peer { store_id: "1".repeat(32), grpc_addr: "127.0.0.1:1".into(), ..Peer::default() };
-        let joined =
-            NodeClient::new(channel.clone()).join(JoinRequest { node: Some(node), forwarded: false }).await;
+        let joined = NodeClient::new(channel.clone())
+            .join(JoinRequest {
+                node: Some(node),
+                forwarded: false,
+                cluster_version: kvorum_types::ClusterVersion::NEWEST.0,
+            })
+            .await;
         let read =
             KvClient::new(channel).get(GetRequest { key: "secret".into(), ..GetRequest::default() }).await;
         Some((joined.is_ok(), read.is_ok()))

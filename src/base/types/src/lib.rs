@@ -51,4 +51,4 @@ pub use refusal::{Lock, MergeRefusalReason, Refusal};
 pub use timestamp::Timestamp;
 pub use tuple::escape::{escape, unescape};
 pub use txn::{AbortReason, Decision, PreparedShards, TxnCommand, TxnOutcome, TxnPart, TxnStatus, TxnWrite};
-pub use version::ClusterVersion;
+pub use version::{ClusterVersion, SupportedVersions};

@@ -2,28 +2,99 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Determines which commands and formats the nodes of a cluster may use.
+use crate::{Error, Result};
+
+/// The version of all formats and protocols: of data directories, backups, and the messages between nodes.
 ///
 /// During a rolling upgrade, old and new nodes run together. The new nodes don't use their new formats until
 /// the cluster version has been raised, which happens only when all nodes support the new version. The version
 /// never decreases.
 ///
-/// To introduce a format that older nodes can't read, add a constant, make it [`NEWEST`](Self::NEWEST), and
-/// write the format only if the cluster has at least this version.
+/// `docs/architecture/stored-formats.md` explains how to add a version.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, derive_more::Display, Serialize, Deserialize,
 )]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The version with which every cluster begins.
-    pub const OLDEST: Self = Self(1);
+    /// The version of the first release. A cluster has it until it stores another one.
+    pub const FIRST: Self = Self(1);
+    /// The oldest version that this build supports. New clusters begin with it.
+    pub const OLDEST: Self = Self::FIRST;
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::OLDEST;
+    pub const NEWEST: Self = Self::FIRST;
+
+    /// Converts a number that `sender` has sent.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` for 0, which means that the sender is a development build without this field.
+    pub fn sent_by(sender: &str, number: u32) -> Result<Self> {
+        if number == 0 {
+            return Err(Error::denied(format!(
+                "{sender} runs a development build from before the first release. Nothing was changed: run a \
+                 release of kvorum on all nodes"
+            )));
+        }
+        Ok(Self(number))
+    }
 }
 
 impl Default for ClusterVersion {
     fn default() -> Self {
-        Self::OLDEST
+        Self::FIRST
+    }
+}
+
+/// The cluster versions that a program supports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SupportedVersions {
+    /// The oldest supported version.
+    pub min: ClusterVersion,
+    /// The newest supported version.
+    pub max: ClusterVersion,
+}
+
+impl SupportedVersions {
+    /// All versions that this build supports.
+    pub const ALL: Self = Self::up_to(ClusterVersion::NEWEST);
+
+    /// Returns the versions of a node with `--max-cluster-version`.
+    pub const fn up_to(max: ClusterVersion) -> Self {
+        Self { min: ClusterVersion::OLDEST, max }
+    }
+
+    /// Converts the numbers that `sender` has sent.
+    ///
+    /// # Errors
+    ///
+    /// The error of [`ClusterVersion::sent_by`].
+    pub fn sent_by(sender: &str, min: u32, max: u32) -> Result<Self> {
+        Ok(Self { min: ClusterVersion::sent_by(sender, min)?, max: ClusterVersion(max) })
+    }
+
+    /// Checks that `program`, which supports these versions, can use `data`, which has `version`.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the program is too old or too new.
+    pub fn check(self, program: &str, data: &str, version: ClusterVersion) -> Result<()> {
+        let Self { min, max } = self;
+        let (limit, advice) = if version > max {
+            (
+                format!("up to {max}"),
+                "use a newer release of kvorum, without --max-cluster-version".to_owned(),
+            )
+        } else if version < min {
+            let advice =
+                format!("first upgrade the cluster to version {min} with an earlier release of kvorum");
+            (format!("from {min}"), advice)
+        } else {
+            return Ok(());
+        };
+        Err(Error::denied(format!(
+            "{data} has version {version}, but {program} supports only cluster versions {limit}. Nothing was \
+             changed: {advice}"
+        )))
     }
 }

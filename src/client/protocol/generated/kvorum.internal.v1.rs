@@ -31,6 +31,12 @@ pub struct ProbeReply {
     /// The members to which this node is connected.
     #[prost(message, repeated, tag = "10")]
     pub connected: ::prost::alloc::vec::Vec<Peer>,
+    /// See `Hello.min_cluster_version`.
+    #[prost(uint32, tag = "11")]
+    pub min_cluster_version: u32,
+    /// The newest cluster version that the node supports.
+    #[prost(uint32, tag = "12")]
+    pub max_cluster_version: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdoptRequest {
@@ -45,6 +51,9 @@ pub struct AdoptRequest {
     pub peers: ::prost::alloc::vec::Vec<Peer>,
     #[prost(message, repeated, tag = "5")]
     pub shards: ::prost::alloc::vec::Vec<super::super::v1::Shard>,
+    /// The version with which the cluster begins.
+    #[prost(uint32, tag = "6")]
+    pub cluster_version: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdoptReply {}
@@ -70,6 +79,9 @@ pub struct JoinRequest {
     /// Whether another member has forwarded this request. A forwarded request is not forwarded again.
     #[prost(bool, tag = "2")]
     pub forwarded: bool,
+    /// The cluster version from `Probe`, which the new node has accepted.
+    #[prost(uint32, tag = "3")]
+    pub cluster_version: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
@@ -89,8 +101,6 @@ pub struct RetireRequest {
 pub struct RetireReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
-    #[prost(uint32, tag = "1")]
-    pub protocol_version: u32,
     #[prost(string, tag = "2")]
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -118,6 +128,9 @@ pub struct Hello {
     /// The cluster version that the sender has stored. The receiver must support it.
     #[prost(uint32, tag = "11")]
     pub cluster_version: u32,
+    /// The oldest cluster version that the sender supports. Only development builds send 0.
+    #[prost(uint32, tag = "14")]
+    pub min_cluster_version: u32,
     /// The newest cluster version that the sender supports.
     #[prost(uint32, tag = "12")]
     pub max_cluster_version: u32,

@@ -67,7 +67,16 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
         ));
     }
     let cluster_id = client.connection().cluster_id();
-    Ok(Manifest { cluster_id, ts, previous: None, files: Vec::new(), resume: None, mark: None })
+    let cluster_version = client.connection().cluster_version().await.or_status()?;
+    Ok(Manifest {
+        cluster_version,
+        cluster_id,
+        ts,
+        previous: None,
+        files: Vec::new(),
+        resume: None,
+        mark: None,
+    })
 }
 
 /// With `--etcd-prefix`, a snapshot contains only what etcd's API shows.

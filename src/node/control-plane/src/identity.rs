@@ -1,17 +1,21 @@
 //! The identity of a node, stored in `node.json` in its data directory.
 //!
-//! The file is replaced atomically. It never changes after the node has joined a cluster, because a node
-//! keeps its ID forever. It has a checksum and a copy, because the data is useless without it.
+//! The file is replaced atomically. After the node has joined a cluster, only its cluster version changes, because a
+//! node keeps its ID forever. It has a checksum and a copy, because the data is useless without it.
+//!
+//! A program reads this file to find out whether it may touch the other files. So later releases may add fields, but
+//! must keep the existing ones, and the way in which the checksum is computed.
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_multiraft::{DiskSegments, SegmentLog};
+use kvorum_multiraft::{DiskSegments, SegmentLog, StoredVersion};
 use kvorum_platform::fs::{OpenMode, file_system};
-use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, Result, StoreId};
+use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, Result, StoreId, SupportedVersions};
 
-pub const DATA_FORMAT: u32 = 14;
+/// The field `format` in all releases. Development builds wrote numbers up to 14, and refuse any other number.
+const RELEASE_FORMAT: u32 = 100;
 pub const FILE_NAME: &str = "node.json";
 pub const COPY_NAME: &str = "node.copy.json";
 
@@ -29,24 +33,35 @@ pub struct Identity {
     pub store_id: StoreId,
     /// `None` until the node joins a cluster.
     pub membership: Option<Membership>,
+    /// The newest version whose formats the directory may contain.
+    pub version: ClusterVersion,
 }
 
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     format: u32,
+    /// Missing in the files of development builds.
+    cluster_version: Option<ClusterVersion>,
     store_id: String,
     cluster_id: Option<String>,
     node_id: Option<u64>,
     written_by: String,
-    /// A file of another format may lack this field, and must still be recognised.
+    /// The file of a development build may lack this field, and must still be recognised.
     #[serde(default)]
     checksum: String,
 }
 
 impl IdentityFile {
     fn expected_checksum(&self) -> String {
-        let ids = serde_json::json!([self.store_id, self.cluster_id, self.node_id]).to_string();
-        format!("{:016x}", xxhash_rust::xxh3::xxh3_64(ids.as_bytes()))
+        let fields = serde_json::json!([
+            self.format,
+            self.cluster_version,
+            self.store_id,
+            self.cluster_id,
+            self.node_id
+        ])
+        .to_string();
+        format!("{:016x}", xxhash_rust::xxh3::xxh3_64(fields.as_bytes()))
     }
 }
 
@@ -55,22 +70,49 @@ impl IdentityFile {
 /// # Errors
 ///
 /// The errors of [`read`]. `Unavailable` if the directory is not writable.
-pub fn open(data_dir: &Path) -> Result<Identity> {
+pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
     create_dir_durably(data_dir).map_err(|error| io_error("create the data directory", data_dir, &error))?;
-    let identity =
-        read(data_dir)?.unwrap_or_else(|| Identity { store_id: StoreId(rand::random()), membership: None });
-    if read_file(&data_dir.join(COPY_NAME)) != Ok(Some(identity.clone())) {
+    let new = || Identity { store_id: StoreId(rand::random()), membership: None, version: supported.min };
+    let identity = read(data_dir, supported)?.unwrap_or_else(new);
+    if [FILE_NAME, COPY_NAME].iter().any(|name| read_file(&data_dir.join(name)) != Ok(Some(identity.clone())))
+    {
         write(data_dir, &identity)?;
     }
     Ok(identity)
+}
+
+/// Returns the cluster version of a member, which stores each new version in `data_dir`.
+pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<StoredVersion> {
+    let (identity, data_dir) = (open(data_dir, supported)?, data_dir.to_owned());
+    let stored = identity.version;
+    let store = move |version| write(&data_dir, &Identity { version, ..identity.clone() });
+    Ok(StoredVersion::new(stored, supported, store))
+}
+
+/// Fails with `Denied` if the directory belongs to an unsupported version. Call this before anything in the directory is
+/// changed. [`open`] reports all other problems.
+pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()> {
+    for name in [FILE_NAME, COPY_NAME] {
+        match read_file(&data_dir.join(name)) {
+            Ok(Some(identity)) => {
+                let directory = format!("the data directory {}", data_dir.display());
+                supported.check("this program", &directory, identity.version)?;
+            }
+            Err(error) if error.kind == ErrorKind::Denied => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Reads the identity of a data directory without changing anything. Returns `None` if the directory is new.
 ///
 /// # Errors
 ///
-/// `Corrupt` if `node.json` is damaged, outdated or missing, or has an unknown format. `Unavailable` if it can't be read.
-pub fn read(data_dir: &Path) -> Result<Option<Identity>> {
+/// `Denied` if its version is not supported. `Corrupt` if `node.json` is damaged, outdated or missing. `Unavailable` if it
+/// can't be read.
+pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Identity>> {
+    check_version(data_dir, supported)?;
     let (path, copy_path) = (data_dir.join(FILE_NAME), data_dir.join(COPY_NAME));
     // A bad copy is replaced at the next start.
     let (original, copy) = (read_file(&path), read_file(&copy_path).ok().flatten());
@@ -83,10 +125,16 @@ pub fn read(data_dir: &Path) -> Result<Option<Identity>> {
             format!("{} has data but no {FILE_NAME}", data_dir.display())
         }
         Ok(Some(identity))
-            if member.is_some_and(|copy| *copy != identity)
-                || (identity.membership.is_none() && has_run()?) =>
+            if member.is_some_and(|copy| {
+                (copy.store_id, copy.membership) != (identity.store_id, identity.membership)
+            }) || (identity.membership.is_none() && has_run()?) =>
         {
             format!("{} is older than the data beside it, or belongs to another node", path.display())
+        }
+        Ok(Some(identity)) => {
+            // The versions differ after a crash between the two writes, or if one file was put back.
+            let version = member.map_or(identity.version, |copy| copy.version.max(identity.version));
+            return Ok(Some(Identity { version, ..identity }));
         }
         Err(error) if error.kind == ErrorKind::Corrupt && copy.is_some() => error.message,
         result => return result,
@@ -130,22 +178,18 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
     let text = String::from_utf8_lossy(bytes);
     let damaged = |why: String| Error::corrupt(format!("{} is damaged: {why}", path.display()));
     let stored: IdentityFile = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
-    if stored.format != DATA_FORMAT {
-        let advice = if stored.format < DATA_FORMAT {
-            "To move the data, create a backup with the version that wrote it, and restore the backup into a new \
-             cluster"
-        } else {
-            "Start the version that wrote it, or a newer one"
-        };
-        return Err(Error::corrupt(format!(
-            "{} has data format {}, but this version ({}) supports only format {DATA_FORMAT}. It was \
-             written by version {}. Nothing was changed. {advice}",
-            path.display(),
-            stored.format,
-            env!("CARGO_PKG_VERSION"),
-            stored.written_by
-        )));
-    }
+    let version = match stored.cluster_version {
+        Some(version) => version,
+        None if stored.format == RELEASE_FORMAT => return Err(damaged("it has no cluster_version".into())),
+        None => {
+            return Err(Error::denied(format!(
+                "{} was written by a development build from before the first release (data format {}). Nothing was \
+                 changed: copy the keys to a new cluster, with `kvorum export` of that build and `kvorum import`",
+                path.display(),
+                stored.format
+            )));
+        }
+    };
     if stored.checksum != stored.expected_checksum() {
         return Err(damaged("its checksum is wrong".into()));
     }
@@ -158,13 +202,14 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
         }
         _ => return Err(damaged("it must have both cluster_id and node_id (above 0), or neither".into())),
     };
-    Ok(Identity { store_id, membership })
+    Ok(Identity { store_id, membership, version })
 }
 
 /// Writes the identity durably.
 pub fn write(data_dir: &Path, identity: &Identity) -> Result<()> {
     let stored = IdentityFile {
-        format: DATA_FORMAT,
+        format: RELEASE_FORMAT,
+        cluster_version: Some(identity.version),
         store_id: identity.store_id.to_string(),
         cluster_id: identity.membership.map(|membership| membership.cluster_id.to_string()),
         node_id: identity.membership.map(|membership| membership.node_id.0),
@@ -222,43 +267,70 @@ mod tests {
     #[test]
     fn an_identity_is_created_once_and_kept() {
         let directory = tempfile::tempdir().expect("a directory");
-        let first = open(directory.path()).expect("created");
+        let first = open(directory.path(), SupportedVersions::ALL).expect("created");
         assert_eq!(first.membership, None);
-        assert_eq!(open(directory.path()).expect("read"), first);
+        assert_eq!(open(directory.path(), SupportedVersions::ALL).expect("read"), first);
         let joined = Identity { membership: Some(member()), ..first };
         write(directory.path(), &joined).expect("written");
         fs::create_dir(store_dir(directory.path())).expect("a store");
-        assert_eq!(open(directory.path()).expect("read"), joined);
+        assert_eq!(open(directory.path(), SupportedVersions::ALL).expect("read"), joined);
     }
 
     #[test]
-    fn damaged_incomplete_and_newer_directories_are_rejected() {
+    fn damaged_and_incomplete_directories_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
-        let identity = open(directory.path()).expect("created");
+        let identity = open(directory.path(), SupportedVersions::ALL).expect("created");
         write(directory.path(), &Identity { membership: Some(member()), ..identity }).expect("written");
         let intact = fs::read(directory.path().join(FILE_NAME)).expect("read");
         for bit in 0..8 * intact.len() {
             let mut flipped = intact.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let parsed = parse(&flipped, directory.path()).ok();
-            assert!(
-                parsed.is_none_or(|it| (it.store_id, it.membership) == (identity.store_id, Some(member())))
-            );
+            match parse(&flipped, directory.path()) {
+                Ok(parsed) => assert_eq!(parsed, Identity { membership: Some(member()), ..identity }),
+                Err(error) => assert_eq!(error.kind, ErrorKind::Corrupt, "{error}"),
+            }
         }
 
         let path = directory.path().join(FILE_NAME);
-        let newer = fs::read_to_string(&path).expect("read").replacen("\"format\": ", "\"format\": 99", 1);
-        fs::write(&path, newer).expect("written");
-        let error = open(directory.path()).expect_err("newer");
-        assert!(error.message.contains("data format 99"), "{error}");
-
         fs::write(&path, "{").expect("written");
-        assert!(open(directory.path()).is_err());
+        assert!(open(directory.path(), SupportedVersions::ALL).is_err());
 
         fs::remove_file(&path).expect("removed");
         fs::create_dir(store_dir(directory.path())).expect("a store");
-        let error = open(directory.path()).expect_err("node.json is missing");
+        let error = open(directory.path(), SupportedVersions::ALL).expect_err("node.json is missing");
         assert!(error.message.contains("no node.json"), "{error}");
+    }
+
+    #[test]
+    fn the_version_only_rises_and_excludes_programs_that_are_too_old_or_too_new() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, versions) = (directory.path(), |min, max| SupportedVersions {
+            min: ClusterVersion(min),
+            max: ClusterVersion(max),
+        });
+        let identity = open(path, versions(1, 3)).expect("created");
+        write(path, &Identity { membership: Some(member()), ..identity }).expect("written");
+        let first = fs::read(path.join(FILE_NAME)).expect("read");
+        let stored = stored_version(path, versions(1, 3)).expect("opened");
+        stored.raise(ClusterVersion(4)).expect_err("not supported");
+        open(path, versions(1, 1)).expect("a downgrade is still possible");
+        stored.raise(ClusterVersion(3)).expect("raised");
+        stored.raise(ClusterVersion(2)).expect("ignored");
+
+        let error = open(path, versions(4, 5)).expect_err("too new");
+        assert!(
+            error.message.contains("has version 3, but this program supports only cluster versions from 4")
+        );
+        for outdated in [FILE_NAME, COPY_NAME] {
+            fs::write(path.join(outdated), &first).expect("written");
+            let error = open(path, versions(1, 2)).expect_err("too old");
+            assert!(
+                error
+                    .message
+                    .contains("has version 3, but this program supports only cluster versions up to 2")
+            );
+            assert_eq!(open(path, versions(1, 5)).expect("opened").version, ClusterVersion(3));
+        }
     }
 
     #[test]

@@ -207,6 +207,8 @@ impl NodeLifecycle {
             http_addr: record.http_addr,
             zone: record.zone,
             cluster_version: self.member().map_or(0, |member| member.multiraft().version().get().0),
+            min_cluster_version: self.config.supported_versions().min.0,
+            max_cluster_version: self.config.supported_versions().max.0,
             process_id: raft::process_id(),
             connected: Vec::new(),
         }
@@ -302,9 +304,11 @@ impl NodeLifecycle {
             // An earlier call stored the membership, but could not start the node. Try to start it again.
             Some(_) => {}
             None => {
+                self.config.supported_versions().check("this node", "the cluster", assignment.version)?;
                 self.create_replicas(&assignment)?;
                 reached("first_replicas_created");
-                let identity = Identity { store_id: self.own.store, membership: Some(new) };
+                let identity =
+                    Identity { store_id: self.own.store, membership: Some(new), version: assignment.version };
                 identity::write(&self.config.data_dir, &identity)?;
                 self.membership.get_or_init(|| new);
             }
@@ -395,11 +399,16 @@ impl NodeLifecycle {
         if node.cluster_id.is_empty() || node.store_id == self.own.store.to_string() {
             return Ok(false);
         }
+        if node.cluster_version == 0 {
+            return Err(Error::unavailable(format!("the node at {addr} is starting or stopping")));
+        }
         let (cluster, version) = (node.cluster_id.parse()?, ClusterVersion(node.cluster_version));
-        raft::check_version(version, "this node", self.config.max_cluster_version)?;
-        let reply = peer_client::join(&self.security.connector, addr, &self.own, false).await?;
+        peer_client::check_version(addr, &node, version)?;
+        self.config.supported_versions().check("this node", "the cluster", version)?;
+        let reply = peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
         let peers = reply.peers.into_iter().map(peer_client::peer_from_proto).collect::<Result<Vec<_>>>()?;
-        let assignment = NodeAssignment { cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
+        let assignment =
+            NodeAssignment { version, cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
         self.adopt(assignment).await?;
         Ok(true)
     }

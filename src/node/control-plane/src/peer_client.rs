@@ -10,7 +10,7 @@ use kvorum_protocol::internal::v1::{
     AdoptRequest, JoinReply, JoinRequest, Peer, ProbeReply, ProbeRequest, RetireRequest,
 };
 use kvorum_tls::Connector;
-use kvorum_types::{Error, NodeId, NodeRecord, Result};
+use kvorum_types::{ClusterVersion, Error, NodeId, NodeRecord, Result, SupportedVersions};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,6 +48,13 @@ pub async fn probe_with(connector: &Connector, addr: &str, request: ProbeRequest
     })
 }
 
+/// Checks that the node at `addr` supports `version`, and is not a development build.
+pub fn check_version(addr: &str, reply: &ProbeReply, version: ClusterVersion) -> Result<()> {
+    let node = format!("the node at {addr}");
+    let supported = SupportedVersions::sent_by(&node, reply.min_cluster_version, reply.max_cluster_version)?;
+    supported.check(&node, "the cluster", version)
+}
+
 /// Sends a node its assignment in a new cluster.
 pub async fn adopt(connector: &Connector, addr: &str, assignment: AdoptRequest) -> Result<()> {
     let mut client = connect(connector, addr, ADOPT_TIMEOUT).await?;
@@ -60,10 +67,12 @@ pub async fn join(
     connector: &Connector,
     addr: &str,
     node: &NodeRecord,
+    version: ClusterVersion,
     forwarded: bool,
 ) -> Result<JoinReply> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let reply = client.join(JoinRequest { node: Some(peer_to_proto(node)), forwarded }).await;
+    let request = JoinRequest { node: Some(peer_to_proto(node)), forwarded, cluster_version: version.0 };
+    let reply = client.join(request).await;
     reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
 }
 

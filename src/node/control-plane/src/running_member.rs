@@ -13,7 +13,7 @@ use crate::membership::{own_record, rebuild};
 use crate::placement::{Placement, redundancy};
 use crate::replica_manager::ReplicaManager;
 use crate::store::OpenStore;
-use kvorum_multiraft::{ELECTION_INTERVAL, Group, MultiRaft, MultiRaftConfig, StoredVersion, Timing};
+use kvorum_multiraft::{ELECTION_INTERVAL, Group, MultiRaft, MultiRaftConfig, Timing};
 use kvorum_node::access::{self, DelegatedClients};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::disk_monitor::{self, DiskMonitor};
@@ -77,7 +77,8 @@ impl RunningMember {
         config: &NodeConfig,
         NodeResources { dialer, security, features, memory }: NodeResources,
     ) -> Result<Arc<Self>> {
-        let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
+        let version =
+            Arc::new(crate::identity::stored_version(&config.data_dir, config.supported_versions())?);
         let is_new_node = redundancy::is_new_node(&**engine)?;
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.gc().set_policy(gc_watermarks.clone());

@@ -111,7 +111,7 @@ pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
 pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, recover};
 pub use replica::state_machine::{ApplyProgress, NewShard, ReplicaData, ReplicaStateMachine};
 pub use status::{GroupStatus, Role};
-pub use stored_version::{StoredVersion, check_version};
+pub use stored_version::StoredVersion;
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 pub use types::{ApplyResponse, TypeConfig};

@@ -509,7 +509,7 @@ impl MultiRaft {
     /// # Errors
     ///
     /// `PERMISSION_DENIED` if the peer belongs to another cluster, or has lost its data.
-    /// `FAILED_PRECONDITION` if the peer expected another node, or uses another protocol version or lease
+    /// `FAILED_PRECONDITION` if the peer expected another node, or uses another lease
     /// length. After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
     pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
         Box::pin(accept(Arc::clone(&self.env.transport), self.registry.clone(), frames))

@@ -17,6 +17,12 @@ use crate::{Group, TypeConfig};
 use kvorum_platform::ErasedBox;
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
+kvorum_types::messages!(
+    append: (AppendEntriesRequest<TypeConfig>, openraft::raft::StreamAppendResult<TypeConfig>),
+    vote: (VoteRequest<TypeConfig>, openraft::raft::VoteResponse<TypeConfig>),
+    transfer_leader: (TransferLeaderRequest<TypeConfig>, openraft::raft::TransferLeaderResponse<TypeConfig>),
+);
+
 /// The groups of a node and the handler for calls from other nodes.
 pub(crate) struct GroupRegistry {
     pub env: ErasedBox<Arc<Env>>,

@@ -12,3 +12,5 @@ pub const GET_MAP: PeerCall<(), Protobuf<GetMapReply>> = PeerCall::new(CallKind:
 /// Executes an operation at the leader of the system shard. Retries use the same ID.
 pub const SYSTEM_OPERATION: PeerCall<(RequestId, Operation), Outcome> =
     PeerCall::new(CallKind::SystemOperation);
+
+kvorum_replica::peer_calls!(ALLOCATE_TIMESTAMPS, GET_MAP, SYSTEM_OPERATION);

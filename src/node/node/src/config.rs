@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvorum_multiraft::Timing;
 use kvorum_tls::TlsFiles;
-use kvorum_types::ClusterVersion;
+use kvorum_types::{ClusterVersion, SupportedVersions};
 
 /// How long the changelog and old versions of keys are kept. The oldest changes are deleted when the
 /// changelog exceeds either limit.
@@ -98,6 +98,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns the cluster versions that the node accepts.
+    pub fn supported_versions(&self) -> SupportedVersions {
+        SupportedVersions::up_to(self.max_cluster_version)
+    }
+
     /// Returns the default configuration with the given data directory.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {

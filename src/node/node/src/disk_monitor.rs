@@ -18,6 +18,9 @@ use kvorum_types::{NodeId, Result};
 
 /// Reports whether the disk of a node is full.
 pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallKind::DiskState);
+
+kvorum_replica::peer_calls!(CALL);
+
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the disk is within [`NEAR_BYTES`] of being full.
 const NEAR_INTERVAL: Duration = Duration::from_millis(25);

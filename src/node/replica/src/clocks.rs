@@ -22,6 +22,9 @@ use kvorum_types::{Error, NodeId, Result};
 
 /// Returns the clock of a node.
 pub const CALL: PeerCall<(), ClockSample> = PeerCall::new(CallKind::Clock);
+
+crate::peer_calls!(CALL);
+
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two rounds of calls while the oracle waits for clocks.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);

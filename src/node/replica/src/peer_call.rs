@@ -71,6 +71,11 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         Self(id, PhantomData)
     }
 
+    /// Returns the name of the call's golden file, and its types, for [`peer_calls!`](crate::peer_calls).
+    pub fn format(&self) -> (String, PhantomData<(Q, R)>) {
+        (format!("{}-{:?}", self.0 as u32, self.0), PhantomData)
+    }
+
     /// Calls a node, which may be this one. Returns the errors of [`MultiRaft::call`].
     pub fn send<'a>(
         &self,
@@ -82,6 +87,22 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         let reply = multiraft.call(to, self.0 as u32, codec::encode_message(request).into(), timeout);
         async move { codec::decode_message(&reply.await?, "the reply of another node") }
     }
+}
+
+/// Declares the calls of a module. Each gets a test that compares its request and its reply with a golden file.
+#[macro_export]
+macro_rules! peer_calls {
+    ($($call:ident),+ $(,)?) => {
+        #[cfg(test)]
+        #[allow(non_snake_case)]
+        mod call_formats {
+            $(#[test]
+            fn $call() {
+                let (name, types) = super::$call.format();
+                kvorum_test_support::formats::check_message_of(&name, types);
+            })+
+        }
+    };
 }
 
 type EncodedHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;

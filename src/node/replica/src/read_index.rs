@@ -36,6 +36,8 @@ use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 /// Requests read indexes from a leader.
 pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> = PeerCall::new(CallKind::ReadIndexClient);
 
+crate::peer_calls!(CALL);
+
 const MAX_QUERIES: usize = 1024;
 /// When the queries in a message have this number of keys, no more queries are added to the message.
 const MAX_KEYS: usize = 4096;

@@ -18,8 +18,8 @@ use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    ClusterId, ClusterVersion, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId,
-    Result, ShardDescriptor, ShardId, StoreId, Timestamp,
+    ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,
+    ShardDescriptor, ShardId, StoreId, Timestamp,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -87,7 +87,7 @@ async fn start_multiraft() -> Arc<MultiRaft> {
     let engine: SharedEngine = Arc::new(MemoryEngine::new());
     let log = Arc::new(MemorySegments::default());
     SegmentLog::create(log.as_ref()).expect("a log");
-    let version = Arc::new(StoredVersion::open(engine.clone(), ClusterVersion::NEWEST).expect("a version"));
+    let version = Arc::new(StoredVersion::in_memory());
     let node = NodeRecord {
         id: NODE,
         store: StoreId(1),

@@ -48,9 +48,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the data directory is damaged, incomplete or has an unknown format; `Invalid` for an
+    /// `Corrupt` if the data directory is damaged or incomplete; `Invalid` for an
     /// invalid address, an unusable certificate, or a public address without TLS; `Unavailable` if another process uses the directory or the port; `Denied` if the
-    /// cluster version is newer than [`NodeConfig::max_cluster_version`].
+    /// version of the directory is not one of [`NodeConfig::supported_versions`].
     pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             let (listener, addr) = bind("--listen", &config.listen).await?;
@@ -157,9 +157,10 @@ pub(crate) async fn open(
     files: FileBudget,
 ) -> Result<Arc<NodeLifecycle>> {
     check_memory_mib(config.memory_mib)?;
+    identity::check_version(&config.data_dir, config.supported_versions())?;
     kvorum_node::disk_space::free_space_for_start(&config.data_dir);
-    let identity =
-        identity::open(&config.data_dir).map_err(|error| store::with_advice(&config.data_dir, error))?;
+    let identity = identity::open(&config.data_dir, config.supported_versions())
+        .map_err(|error| store::with_advice(&config.data_dir, error))?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;
     let own = NodeRecord {
         id: NodeId(0),

@@ -8,5 +8,6 @@ pub mod ordered;
 mod versioned;
 
 pub use versioned::{
-    Stored, decode, decode_message, decode_prefix, encode, encode_into, encode_message, encode_message_into,
+    Replaces, Stored, decode, decode_message, decode_prefix, encode, encode_into, encode_message,
+    encode_message_into,
 };

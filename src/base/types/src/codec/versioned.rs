@@ -20,7 +20,7 @@ const MAX_DECODED_BYTES: usize = 64 * 1024 * 1024;
     `decode_message` if the value is only sent; see docs/architecture/stored-formats.md"
 )]
 pub trait Stored: Serialize + DeserializeOwned {
-    /// The format version that this type writes. Newer versions are rejected.
+    /// The newest format version of this type. Newer versions are rejected.
     const VERSION: u8 = 1;
 
     /// Decodes and converts a value with an older version, like [`decode_prefix`].
@@ -28,12 +28,27 @@ pub trait Stored: Serialize + DeserializeOwned {
     fn upgrade(bytes: &[u8], what: &str) -> Result<(Self, usize)> {
         read(Self::VERSION, bytes, what)
     }
+
+    /// Encodes the value with an older version, if one can represent it. Returns whether it did.
+    #[doc(hidden)]
+    fn encode_older(&self, _buffer: &mut Vec<u8>) -> bool {
+        false
+    }
+}
+
+/// A stored type that replaces the type `Previous`.
+///
+/// Each value is written in the oldest format that can represent it. So older nodes can read all values until a new
+/// field is set, and code that only copies or updates a value doesn't need to know the cluster version.
+pub trait Replaces<Previous>: From<Previous> {
+    /// Converts the value to the previous format. Returns `None` if this would lose information.
+    fn to_previous(&self) -> Option<Previous>;
 }
 
 /// Declares the stored types of a module. Each gets a test that compares its format with a golden file.
 ///
-/// `stored!(Lease from LeaseV1, LeaseV1)` gives `Lease` the next format version after `LeaseV1`. Older values are decoded
-/// as `LeaseV1`, and converted with [`From`].
+/// `stored!(Lease from LeaseV1, LeaseV1)` gives `Lease` the next format version after `LeaseV1`. `Lease` must
+/// implement [`Replaces`].
 #[macro_export]
 macro_rules! stored {
     ($($name:ident $(<$lifetime:lifetime>)? $(from $previous:ty)?),+ $(,)?) => {
@@ -42,6 +57,11 @@ macro_rules! stored {
 
             fn upgrade(bytes: &[u8], what: &str) -> $crate::Result<(Self, usize)> {
                 $crate::codec::decode_prefix::<$previous>(bytes, what).map(|(old, used)| (old.into(), used))
+            }
+
+            fn encode_older(&self, buffer: &mut Vec<u8>) -> bool {
+                let older = <Self as $crate::codec::Replaces<$previous>>::to_previous(self);
+                older.inspect(|older| $crate::codec::encode_into(older, buffer)).is_some()
             })?
         })+
 
@@ -57,6 +77,23 @@ macro_rules! stored {
                     $crate::codec::encode,
                     |bytes| $crate::codec::decode(bytes, "a sample").ok(),
                 );
+            })+
+        }
+    };
+}
+
+/// Declares the types that a module sends with [`encode_message`], as in `messages!(vote: VoteRequest)`. Each gets a test
+/// that compares its format with a golden file.
+#[macro_export]
+macro_rules! messages {
+    ($($name:ident: $message:ty),+ $(,)?) => {
+        #[cfg(test)]
+        mod message_formats {
+            use super::*;
+
+            $(#[test]
+            fn $name() {
+                kvorum_test_support::formats::check_message::<$message>(stringify!($name));
             })+
         }
     };
@@ -89,7 +126,9 @@ pub fn encode<T: Stored>(value: &T) -> Vec<u8> {
 
 /// Appends the format version and the encoded value to `buffer`.
 pub fn encode_into<T: Stored>(value: &T, buffer: &mut Vec<u8>) {
-    write(T::VERSION, value, buffer);
+    if !value.encode_older(buffer) {
+        write(T::VERSION, value, buffer);
+    }
 }
 
 /// Decodes a value that [`encode`] wrote. `what` describes the value in error messages.
@@ -189,7 +228,26 @@ mod tests {
         }
     }
 
+    impl Replaces<u64> for ExampleV2 {
+        fn to_previous(&self) -> Option<u64> {
+            (!self.1).then_some(self.0)
+        }
+    }
+
+    impl Replaces<ExampleV2> for ExampleV3 {
+        fn to_previous(&self) -> Option<ExampleV2> {
+            (self.0 == "default").then_some(ExampleV2(self.1, self.2))
+        }
+    }
+
     stored!(ExampleV3 from ExampleV2, ExampleV2 from u64);
+
+    #[test]
+    fn a_value_is_written_in_the_oldest_format_that_can_represent_it() {
+        assert_eq!(encode(&ExampleV3("default".into(), 7, false)), [1, 7]);
+        assert_eq!(encode(&ExampleV3("default".into(), 7, true)), [2, 7, 1]);
+        assert_eq!(encode(&ExampleV3(String::new(), 7, false)), [3, 0, 7, 0]);
+    }
 
     #[test]
     fn older_versions_are_upgraded_and_newer_ones_are_rejected() {

@@ -9,8 +9,8 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::backup_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, RequestId, Result, Timestamp};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{ClusterVersion, KeyRange, RequestId, Result, Timestamp};
 
 impl Connection {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
@@ -20,6 +20,13 @@ impl Connection {
         let (mode, destination) =
             (SendMode::ReplicaRead(self.routing()), Destination::Internal(&range.start));
         expect_reply!(self.backup_request(mode, destination, What::Read(read)).await?, Reply::Backup)
+    }
+
+    /// Returns the current cluster version. All nodes support its formats, and it never decreases.
+    pub async fn cluster_version(&self) -> Result<ClusterVersion> {
+        let range = KeyRange::single(keyspace::CLUSTER_VERSION.into());
+        let value = self.read_for_backup(&range, Timestamp::ZERO).await?.rows.pop().and_then(|row| row.value);
+        value.map_or(Ok(ClusterVersion::FIRST), |value| codec::decode(&value, "the cluster version"))
     }
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`

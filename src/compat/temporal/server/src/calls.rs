@@ -24,6 +24,16 @@ use kvorum_workflow::nexus::operation::CallbackReceiver;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::{ObjectName, Proto};
 
+kvorum_types::messages!(
+    shard_call: ShardCall,
+    result: kvorum_workflow::ApiResult<Bytes>,
+    poll_reply: PollReply,
+    queue_report: QueueReport,
+    prepared_writes: PreparedWrites,
+    count_progress: CountProgress,
+    worker_token: WorkerToken,
+);
+
 /// The comment on each variant names the type of the reply, unless it is `()` or the response to the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ShardCall {

@@ -1,8 +1,8 @@
 //! The format of all files in a backup.
 //!
 //! ```text
-//! plain:      "KVBK" 01 00         LZ4(content)                  SHA-256 of all previous bytes
-//! encrypted:  "KVBK" 01 01  nonce  AES-256-GCM(LZ4(content))     SHA-256 of all previous bytes
+//! plain:      "KVBK" 02 00         LZ4(content)                  SHA-256 of all previous bytes
+//! encrypted:  "KVBK" 02 01  nonce  AES-256-GCM(LZ4(content))     SHA-256 of all previous bytes
 //! ```
 //!
 //! The checksum tells damage apart from a wrong key. The encryption also authenticates the file's label, so a file
@@ -14,7 +14,9 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use kvorum_types::{Error, Result};
 
 const MAGIC: &[u8] = b"KVBK";
-const FORMAT: u8 = 1;
+/// Marks the files of all releases. The manifest has the version of their contents.
+const FORMAT: u8 = 2;
+const DEVELOPMENT_FORMAT: u8 = 1;
 /// LZ4 can't compress data by more than this factor.
 const MAX_COMPRESSION: usize = 255;
 
@@ -70,7 +72,8 @@ pub fn seal(content: &[u8], label: &str, key: Option<&EncryptionKey>) -> Result<
 ///
 /// # Errors
 ///
-/// `Corrupt` if the file is damaged. `Denied` if the key is missing or wrong, or if there is a key for a plain file.
+/// `Corrupt` if the file is damaged. `Denied` if the key is missing or wrong, if there is a key for a plain file,
+/// or if a development build wrote the file.
 pub fn unseal(file: &[u8], label: &str, key: Option<&EncryptionKey>) -> Result<Vec<u8>> {
     let (signed, sum) =
         file.split_last_chunk::<SHA256_OUTPUT_LEN>().ok_or_else(|| damaged("it is too short"))?;
@@ -85,6 +88,10 @@ pub fn unseal(file: &[u8], label: &str, key: Option<&EncryptionKey>) -> Result<V
             Err(Error::denied("is not encrypted, but a key was given: omit --key-file"))
         }
         (Some([FORMAT, 1, ..]), None) => Err(Error::denied("is encrypted: give the key with --key-file")),
+        (Some([DEVELOPMENT_FORMAT, ..]), _) => Err(Error::denied(
+            "was written by a development build from before the first release: only that build can restore it, and new \
+             backups need another location",
+        )),
         _ => Err(Error::corrupt(
             "has an unknown format: use the version of kvorum that wrote it, or a newer one",
         )),
@@ -152,6 +159,13 @@ mod tests {
         ] {
             assert_eq!(unseal(file, label, key).unwrap_err().kind, ErrorKind::Denied);
         }
+    }
+
+    #[test]
+    fn files_of_development_builds_are_refused() {
+        let signed = [&b"KVBK\x01\x00"[..], &lz4_flex::compress_prepend_size(b"content")].concat();
+        let error = unseal(&[&signed[..], digest(&SHA256, &signed).as_ref()].concat(), "", None).unwrap_err();
+        assert!(error.message.contains("development build"), "{error}");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::envelope::{EncryptionKey, checksum, damaged, seal};
 use kvorum_protocol::v1::{BackupRow, BackupRows};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
 
 /// The name of the file with the manifest.
 pub const MANIFEST: &str = "manifest";
@@ -101,6 +101,8 @@ pub enum ResumePoint {
 /// The description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
+    /// The newest version whose formats the backup may contain.
+    pub cluster_version: ClusterVersion,
     /// The cluster whose data the backup contains.
     pub cluster_id: String,
     /// The backup contains all transactions up to this timestamp.
@@ -114,6 +116,12 @@ pub struct Manifest {
     pub mark: Option<u64>,
 }
 
+/// The part of a manifest that all releases can read.
+#[derive(Deserialize)]
+struct ManifestVersion {
+    cluster_version: ClusterVersion,
+}
+
 impl Manifest {
     pub fn encode(&self) -> Result<Vec<u8>> {
         serde_json::to_vec(self).map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))
@@ -123,8 +131,11 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if it is malformed. The message continues a sentence that begins with the file's name.
+    /// `Corrupt` if it is malformed; `Denied` if its version is not supported. The message
+    /// continues a sentence that begins with the file's name.
     pub fn decode(json: &[u8]) -> Result<Self> {
+        let ManifestVersion { cluster_version } = serde_json::from_slice(json).map_err(damaged)?;
+        SupportedVersions::ALL.check("this program", "can't be used: the backup", cluster_version)?;
         let manifest: Self = serde_json::from_slice(json).map_err(damaged)?;
         if manifest.previous.is_some()
             && manifest.previous_ts().is_none_or(|previous| previous >= manifest.ts)
@@ -172,6 +183,15 @@ impl Manifest {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn an_unsupported_version_is_reported_whatever_the_other_fields_are() {
+        for version in [0, 99] {
+            let json = format!(r#"{{"files": 7, "cluster_version": {version}}}"#);
+            let error = super::Manifest::decode(json.as_bytes()).unwrap_err();
+            assert!(error.message.contains(&format!("the backup has version {version}, but")), "{error}");
+        }
+    }
+
     #[test]
     fn the_format_is_unchanged() {
         kvorum_test_support::formats::check_json::<super::Manifest>("manifest-file");

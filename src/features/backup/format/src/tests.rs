@@ -123,6 +123,7 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
     let (data, content) = DataFile::seal("", Section::Keys, vec![BackupRow::default()], None).unwrap();
     let (ts, name) = (Timestamp(5), data.name());
     let manifest = Manifest {
+        cluster_version: kvorum_types::ClusterVersion::NEWEST,
         cluster_id: String::new(),
         ts,
         previous: None,

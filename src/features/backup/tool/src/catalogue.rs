@@ -183,6 +183,7 @@ mod tests {
         for (ts, previous) in backups {
             let previous = previous.map(|at| entries[at].id.clone());
             let manifest = Manifest {
+                cluster_version: kvorum_types::ClusterVersion::NEWEST,
                 cluster_id: String::new(),
                 ts: Timestamp(*ts),
                 previous,

@@ -47,6 +47,7 @@ pub struct CreatedBackup {
 ///
 /// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
 /// - `TooOld` if the cluster no longer has the required changes or versions, or was put back to an earlier state.
+/// - `Denied` if this program doesn't support the version of the cluster, or of a backup in the location.
 /// - `Conflict` if another command has discarded or pruned the backup.
 /// - `Unavailable` if the cluster or the storage fails. The backup can then be continued. Also while a restore or an
 ///   import is unfinished.
@@ -84,6 +85,8 @@ pub async fn create(
         }
     };
     let manifest = Manifest {
+        // Read after `ts` was chosen, so that no row has a newer format.
+        cluster_version: source.cluster_version().await?,
         cluster_id: source.cluster_id(),
         ts,
         previous,

@@ -293,6 +293,7 @@ mod tests {
         let location = BackupLocation::open(dir.path().to_str().unwrap(), None, false).unwrap();
         for ts in (1..=40).map(Timestamp) {
             let mut manifest = Manifest {
+                cluster_version: kvorum_types::ClusterVersion::NEWEST,
                 cluster_id: String::new(),
                 ts,
                 previous: None,

@@ -12,6 +12,7 @@ use crate::progress::{ReportProgress, file_counter};
 use crate::restore_record::{
     RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
+use crate::source::BackupSource;
 use crate::target::{
     MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, read_value,
 };
@@ -56,6 +57,7 @@ pub struct RestoreReport {
 ///
 /// - `Invalid` if no backup covers the timestamp, or if the target is not empty. Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written.
+/// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
 /// - `Unavailable` or `Undetermined` if the cluster or the storage fails. The restore can then be continued.
 pub async fn restore(
@@ -80,6 +82,7 @@ pub async fn restore(
         }
     };
     let last = *chain.last().ok_or_else(|| Error::corrupt("no backup was chosen"))?;
+    check_version(client, last).await?;
     let at = *options.at.get_or_insert(last.ts);
     let files = needed_files(&chain, last, &options)?;
     let state = match interrupted {
@@ -112,6 +115,18 @@ pub async fn restore(
     let backups = chain.iter().map(|one| one.id()).collect();
     let report = RestoreReport { at, backups, was_resumed, advanced_ms, ..Default::default() };
     RunningRestore { writer, location, state, report }.run(remaining, progress).await
+}
+
+/// Checks that all nodes can read the rows of a backup, and of the backups before it.
+async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
+    let (needed, actual) = (last.cluster_version, BackupSource::Cluster(client).cluster_version().await?);
+    if actual >= needed {
+        return Ok(());
+    }
+    Err(Error::denied(format!(
+        "the backup has version {needed}, but the cluster has only version {actual}. Nothing was written: finish the \
+         upgrade of the cluster first; `kvorum cluster nodes` shows its state"
+    )))
 }
 
 /// Moves the cluster's time past the restored state at `at`. Returns by how many milliseconds.

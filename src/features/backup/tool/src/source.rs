@@ -2,7 +2,7 @@
 
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupReply;
-use kvorum_types::{ClusterId, KeyRange, Result, Timestamp};
+use kvorum_types::{ClusterId, ClusterVersion, KeyRange, Result, SupportedVersions, Timestamp};
 
 /// The source of a backup.
 #[derive(Clone, Copy)]
@@ -13,6 +13,8 @@ pub enum BackupSource<'a> {
     Fixed {
         /// The cluster ID of the backup.
         cluster: ClusterId,
+        /// The newest version whose formats the rows may have.
+        version: ClusterVersion,
         /// The timestamp of the newest write.
         ts: Timestamp,
         /// Returns the first rows of a range.
@@ -26,6 +28,15 @@ impl BackupSource<'_> {
             Self::Cluster(client) => client.connection().cluster_id(),
             Self::Fixed { cluster, .. } => cluster.to_string(),
         }
+    }
+
+    /// Fails with `Denied` if this program doesn't support the version, because it could then miss new kinds of rows.
+    pub(crate) async fn cluster_version(self) -> Result<ClusterVersion> {
+        let version = match self {
+            Self::Cluster(client) => client.connection().cluster_version().await?,
+            Self::Fixed { version, .. } => version,
+        };
+        SupportedVersions::ALL.check("this program", "the cluster", version).map(|()| version)
     }
 
     pub(crate) async fn timestamp(self) -> Result<Timestamp> {

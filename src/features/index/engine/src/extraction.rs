@@ -46,6 +46,8 @@ type ExtractionRequest = (Bytes, String, Vec<EventRows>);
 
 pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> = PeerCall::new(CallKind::IndexExtract);
 
+kvorum_replica::peer_calls!(CALL);
+
 /// Computes deltas for the projector on another node.
 pub(super) async fn answer(
     parsing: Arc<ComputeLimiter>,

@@ -47,6 +47,8 @@ type CachedIndexShards = Option<(Instant, Arc<IndexShards>)>;
 const READ: PeerCall<(Vec<Bytes>, ReadAt), RecordsAt> = PeerCall::new(CallKind::IndexRead);
 const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> = PeerCall::new(CallKind::IndexPage);
 
+kvorum_replica::peer_calls!(READ, PAGE);
+
 /// The rows of indexes in all shards. Clones share their caches.
 #[derive(Clone)]
 pub struct IndexStore {

@@ -22,6 +22,9 @@ use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
 pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallKind::DiscardVersions);
+
+kvorum_replica::peer_calls!(CALL);
+
 const PAUSE: Duration = Duration::from_millis(500);
 /// Transactions and consumers have this long to finish with old versions.
 const GRACE: Duration = Duration::from_secs(5);

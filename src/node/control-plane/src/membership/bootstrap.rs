@@ -22,7 +22,7 @@ use kvorum_placement::MAX_REPLICAS;
 use kvorum_protocol::internal::v1 as internal;
 use kvorum_protocol::{convert, v1};
 use kvorum_tls::Connector;
-use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId};
+use kvorum_types::{ClusterId, ClusterVersion, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId};
 
 const PLAN_FILE: &str = "init.json";
 const DEFAULT_REPLICAS: usize = 3;
@@ -70,6 +70,7 @@ impl BootstrapPlan {
             store_id: node.store.to_string(),
             peers: self.nodes.iter().map(peer_to_proto).collect(),
             shards: shards.map(convert::descriptor_to_proto).collect(),
+            cluster_version: ClusterVersion::OLDEST.0,
         }
     }
 }
@@ -160,6 +161,7 @@ async fn probe_all(
     let mut nodes: Vec<NodeRecord> = Vec::new();
     for addr in addrs {
         let reply = peer_client::probe(connector, addr).await?;
+        peer_client::check_version(addr, &reply, ClusterVersion::OLDEST)?;
         if !reply.cluster_id.is_empty() && Some(reply.cluster_id.parse()?) != current {
             return Err(Error::denied(format!(
                 "the node at {addr} already belongs to cluster {} (as node {}): remove it from the request, \
@@ -216,6 +218,7 @@ pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: Sto
 
 /// The information that a node needs to become a member of a cluster.
 pub struct NodeAssignment {
+    pub version: ClusterVersion,
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The other nodes of the cluster. The list may also contain the assigned node itself.
@@ -241,6 +244,7 @@ pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result
         return Err(Error::invalid("the node ID is 0, but IDs start at 1"));
     }
     Ok(NodeAssignment {
+        version: ClusterVersion::sent_by("the node that creates the cluster", request.cluster_version)?,
         cluster: request.cluster_id.parse()?,
         node: NodeId(request.node_id),
         peers: request.peers.into_iter().map(peer_from_proto).collect::<Result<_>>()?,

@@ -71,6 +71,7 @@ pub fn needs_restart(data_dir: &Path) -> bool {
 
 /// Carries out step 3 if a rebuild has begun. Call this before the data directory is opened.
 pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
+    identity::check_version(&config.data_dir, config.supported_versions())?;
     let Some(record) = read(&config.data_dir)? else { return Ok(()) };
     config.join.retain(|address| !record.join.contains(address));
     config.join.splice(0..0, record.join.iter().cloned());
@@ -79,7 +80,10 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
     }
     let old = config.data_dir.join(OLD_DATA).join(format!("node-{}", record.old_id));
     // The record may be an old copy, so move only the data of the node that it names, or the rest of an interrupted move.
-    let member = identity::read(&config.data_dir).ok().flatten().and_then(|identity| identity.membership);
+    let member = identity::read(&config.data_dir, config.supported_versions())
+        .ok()
+        .flatten()
+        .and_then(|identity| identity.membership);
     if member.map_or_else(|| file_system().contains(&old), |member| member.node_id == record.old_id) {
         move_data(config, &old).map_err(|error| {
             Error::unavailable(format!("can't move the damaged data to {}: {error}", old.display()))

@@ -12,7 +12,8 @@ use kvorum_protocol::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Error, ErrorKind, Expect, NodeId, NodeRecord, Operation, Outcome, Result, ShardId, StoreId,
+    ClusterVersion, Error, ErrorKind, Expect, NodeId, NodeRecord, Operation, Outcome, Result, ShardId,
+    StoreId,
 };
 
 /// The time limit for each node to which a request is passed on.
@@ -26,21 +27,28 @@ const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 ///
 /// `Denied` if the address of `joining` belongs to another node that is running. `Unavailable` if the system
-/// shard can't be reached.
+/// shard can't be reached, or if the cluster version is above the one that the node has `accepted`.
 pub async fn register(
     connector: &Connector,
     member: &Arc<Member>,
     joining: NodeRecord,
+    accepted: ClusterVersion,
     forwarded: bool,
 ) -> Result<JoinReply> {
     member.check_no_foreign_cluster()?;
+    let version = member.multiraft().version().get();
+    if accepted < version {
+        return Err(Error::unavailable(format!(
+            "the cluster version has risen from {accepted} to {version}. Nothing was changed: retry"
+        )));
+    }
     let mut peers = member.multiraft().peers().all();
     peers.push(member.record.clone());
     let Some(system) = member.multiraft().group(ShardId::SYSTEM) else {
         return if forwarded {
             Err(Error::unavailable("this node has no replica of the node registry"))
         } else {
-            pass_on(connector, member, &joining).await
+            pass_on(connector, member, &joining, accepted).await
         };
     };
     check_address(member, &peers, &joining)?;
@@ -67,7 +75,12 @@ pub async fn register(
 }
 
 /// Passes a request on to the other nodes, until one of them can register the new node.
-async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -> Result<JoinReply> {
+async fn pass_on(
+    connector: &Connector,
+    member: &Member,
+    joining: &NodeRecord,
+    accepted: ClusterVersion,
+) -> Result<JoinReply> {
     let mut last =
         Error::unavailable("this node has no replica of the node registry, and knows no other node");
     let (connected, others): (Vec<_>, Vec<_>) = member
@@ -77,7 +90,7 @@ async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -
         .into_iter()
         .partition(|peer| member.multiraft().is_connected(peer.id));
     for peer in connected.into_iter().chain(others).filter(|peer| !peer.grpc_addr.is_empty()) {
-        let request = peer_client::join(connector, &peer.grpc_addr, joining, true);
+        let request = peer_client::join(connector, &peer.grpc_addr, joining, accepted, true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
             Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
                 last = error;

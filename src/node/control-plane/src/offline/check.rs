@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::directory::OfflineDirectory;
 use super::survivors::SurvivingData;
-use crate::{identity, replica_problems};
+use crate::replica_problems;
 use kvorum_health::disk_space::DiskLevel;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::{OfflineReplica, SegmentLog};
@@ -32,8 +32,8 @@ pub struct DirectoryReport {
 /// The contents of a data directory. Unknown values are `None`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct DirectorySummary {
-    /// The format of the directory.
-    pub format: Option<u32>,
+    /// The cluster version of the directory.
+    pub cluster_version: Option<u32>,
     /// The ID of the directory.
     pub store_id: Option<String>,
     /// The cluster of the node.
@@ -99,7 +99,7 @@ impl DirectoryReport {
         self.note(crate::membership::rebuild::check_record(&directory.path))?;
         // Without the identity, the format of the other files is unknown.
         let Some(identity) = self.note(directory.identity())? else { return Ok(()) };
-        self.summary.format = Some(identity::DATA_FORMAT);
+        self.summary.cluster_version = Some(identity.version.0);
         self.summary.store_id = Some(identity.store_id.to_string());
         let Some(membership) = identity.membership else {
             let fix = "start the node with `kvorum serve --join ADDRESS`";

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use crate::identity::{self, Identity};
 use kvorum_multiraft::{DiskSegments, SegmentLog};
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, Result, SupportedVersions};
 
 /// Several stores must fit into the usual limit of 1,024 open files.
 pub fn store_options() -> RocksOptions {
@@ -31,7 +31,7 @@ impl OfflineDirectory {
         let (store, shown) = (identity::store_dir(path), path.display());
         if !store.exists()
             && !identity::log_dir(path).exists()
-            && (!path.is_dir() || identity::read(path)?.is_none())
+            && (!path.is_dir() || identity::read(path, SupportedVersions::ALL)?.is_none())
         {
             return Err(Error::invalid(format!(
                 "{shown} is not a data directory: give the value of `kvorum serve --data`"
@@ -52,7 +52,7 @@ impl OfflineDirectory {
     }
 
     pub fn identity(&self) -> Result<Identity> {
-        identity::read(&self.path)?
+        identity::read(&self.path, SupportedVersions::ALL)?
             .ok_or_else(|| Error::corrupt(format!("{} has no node.json", self.path.display())))
     }
 

@@ -76,7 +76,10 @@ impl SurvivingData {
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
         let membership = Some(Membership { cluster_id, node_id: NODE });
-        identity::write(target, &Identity { store_id: StoreId(rand::random()), membership })?;
+        identity::write(
+            target,
+            &Identity { store_id: StoreId(rand::random()), membership, version: self.version },
+        )?;
         fs::remove_file(target.join(UNFINISHED)).map_err(failed)?;
         Ok(cluster_id)
     }
@@ -174,6 +177,7 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
         return Ok(Some(codec::encode(&PlacementRecord { policy, ..PlacementRecord::default() }).into()));
     }
     let is_kept = key == keyspace::SPLIT_COUNTER
+        || key == keyspace::CLUSTER_VERSION
         || key.starts_with(keyspace::RESTORE_PROGRESS)
         || keyspace::attachments().contains(key)
         || keyspace::backed_up_records().iter().any(|range| range.contains(key));

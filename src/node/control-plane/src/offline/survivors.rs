@@ -16,13 +16,16 @@ use kvorum_shard::{self as shard, RangeCopy};
 use kvorum_storage::engine::{Engine, Family, LayeredView, RowIter, View, WrittenRows};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_storage_rocksdb::RocksEngine;
-use kvorum_types::{ClusterId, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp, codec};
+use kvorum_types::{
+    ClusterId, ClusterVersion, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp, codec,
+};
 
 const PAGE_BYTES: usize = 8 << 20;
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 struct SurvivingNode {
     membership: Membership,
+    version: ClusterVersion,
     store: RocksEngine,
     replicas: Vec<OfflineReplica>,
     directory: OfflineDirectory,
@@ -31,17 +34,16 @@ struct SurvivingNode {
 
 impl SurvivingNode {
     fn read(directory: OfflineDirectory) -> Result<Self> {
-        let membership = directory
-            .identity()?
-            .membership
-            .ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
+        let identity = directory.identity()?;
+        let membership =
+            identity.membership.ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
         let ((store, damage), log, mut replicas) = (directory.store()?, directory.log()?, Vec::new());
         for shard in kvorum_multiraft::list_groups(&store)? {
             replicas.extend(OfflineReplica::read(&*store.view(), &log, shard)?);
         }
         let gap = replicas.iter().find_map(|replica: &OfflineReplica| replica.gap.as_ref());
         let damage = damage.or(log.corruption().or(gap).cloned());
-        Ok(Self { membership, store, replicas, directory, damage })
+        Ok(Self { membership, version: identity.version, store, replicas, directory, damage })
     }
 }
 
@@ -70,6 +72,8 @@ pub struct RangeSource {
 pub struct SurvivingData {
     /// The cluster to which the nodes belonged.
     pub cluster: ClusterId,
+    /// The newest cluster version that one of the nodes has stored.
+    pub version: ClusterVersion,
     /// All ranges of internal keys, in order. A range without a source is lost.
     pub ranges: Vec<(KeyRange, Option<RangeSource>)>,
     /// The ranges of internal keys that are left out, because table files are damaged. In order.
@@ -106,6 +110,7 @@ impl SurvivingData {
         }
         let mut data = Self {
             cluster,
+            version: nodes.iter().map(|node| node.version).fold(first.version, Ord::max),
             ranges: choose_sources(&nodes),
             unreadable: Vec::new(),
             committed_txns: 0,

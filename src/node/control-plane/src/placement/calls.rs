@@ -63,6 +63,26 @@ pub const RETIRE: PeerCall<NodeRecord, ()> = PeerCall::new(CallKind::Retire);
 pub const REDUNDANCY: PeerCall<(NodeId, Duration), kvorum_placement::Redundancy> =
     PeerCall::new(CallKind::Redundancy);
 
+kvorum_replica::peer_calls!(
+    REPORT,
+    CREATE_REPLICA,
+    COMMAND,
+    REMOVAL_VOTE,
+    REMOVED,
+    GET_PLACEMENT,
+    CHANGE_PLACEMENT,
+    PREPARE_FREEZE,
+    CONFIRM_FREEZE,
+    ABSORB,
+    FIND_MERGE,
+    CHECKSUM,
+    DIVERGED,
+    STORE_VERSION,
+    LAST_REPORT,
+    RETIRE,
+    REDUNDANCY
+);
+
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The request of [`REPORT`].

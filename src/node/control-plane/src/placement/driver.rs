@@ -200,7 +200,7 @@ impl DriverRound<'_> {
             Some(record) => record,
             // Give `kvorum cluster init` time to write the record.
             None if self.driver.created.elapsed() < INIT_TIME => {
-                // A single node has no such record, and needs the current version for leases.
+                // A single node has no such record, and doesn't have to wait for the newest version.
                 let record = PlacementRecord::default();
                 if member.multiraft().peers().all().iter().all(|peer| peer.id == member.record.id) {
                     self.raise_version(&record, &mut self.collect_report(&record).await?).await;

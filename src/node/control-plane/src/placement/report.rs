@@ -82,7 +82,7 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
         }
     });
     let led = led.collect();
-    let max_version = member.multiraft().version().max();
+    let max_version = member.multiraft().version().supported().max;
     let all = member.multiraft().all_groups();
     let replicas = all.iter().map(|group| group.id()).collect();
     let diverged =

@@ -16,7 +16,7 @@ use kvorum_protocol::internal::v1::{
     AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
     RetireRequest, SnapshotChunk, SnapshotReply,
 };
-use kvorum_types::Error;
+use kvorum_types::{ClusterVersion, Error};
 
 pub struct PeerService(pub Arc<NodeLifecycle>);
 
@@ -44,12 +44,13 @@ impl Node for PeerService {
         let caller = request.extensions().get::<Caller>().cloned();
         let caller =
             caller.ok_or_else(|| Status::unauthenticated("the caller of this request is unknown"))?;
-        let JoinRequest { node, forwarded } = request.into_inner();
+        let JoinRequest { node, forwarded, cluster_version } = request.into_inner();
         let node = node.ok_or_else(|| Error::invalid("the join request has no node: set `node`"));
         let joining = node.and_then(peer_from_proto).map_err(status)?;
         let (addr, security) = (joining.grpc_addr.clone(), &self.0.security);
         let join = async {
-            registration::register(&security.connector, &self.0.member()?, joining, forwarded).await
+            let accepted = ClusterVersion::sent_by("the new node", cluster_version)?;
+            registration::register(&security.connector, &self.0.member()?, joining, accepted, forwarded).await
         };
         respond(security.audit.record(&caller, ("cluster.join", &addr), join).await)
     }

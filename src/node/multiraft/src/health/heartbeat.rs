@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use super::rollback_detector::LogWatermark;
 use kvorum_types::{NodeId, ShardId};
 
+kvorum_types::messages!(heartbeat: NodeHeartbeat);
+
 #[derive(Serialize, Deserialize, Debug)]
 pub struct NodeHeartbeat {
     pub mark: LogWatermark,

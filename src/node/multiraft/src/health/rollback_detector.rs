@@ -26,6 +26,8 @@ use kvorum_raft_log::{LogChange, RecordPosition, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, SharedEngine};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 
+kvorum_types::messages!(log_watermark: LogWatermark);
+
 /// The numbers of this module's records; see [`keys::read_node_record`]. Each record names its cluster, and has no
 /// meaning in a cluster that was recovered from the same data.
 const MARKS: u8 = 64;

@@ -6,6 +6,8 @@ use super::table::ShardSetDigest;
 use kvorum_raft_log::entry::{LeaderId, LogId};
 use kvorum_types::ShardId;
 
+kvorum_types::messages!(hibernation: (HibernationRequest, HibernationReply));
+
 /// A message from a node that leads groups to a node with followers of these groups. Each message also shows
 /// that the sender is running.
 #[derive(Serialize, Deserialize, Debug)]

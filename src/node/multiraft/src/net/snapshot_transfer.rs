@@ -39,6 +39,8 @@ use kvorum_storage::engine::SharedEngine;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
+kvorum_types::messages!(snapshot: (SnapshotRequest, SnapshotRange, SnapshotResponse<TypeConfig>));
+
 /// The maximum number of snapshots that a node sends at the same time. The view of each keeps write buffers in memory.
 const SENDS_AT_A_TIME: usize = 2;
 /// The maximum number of chunks that are buffered between the disk and the connection.

@@ -6,13 +6,11 @@ use std::sync::Arc;
 use tonic::Status;
 
 use super::super::health::RollbackDetector;
-use super::super::{AddressBook, StoredVersion, check_version};
+use super::super::{AddressBook, StoredVersion};
 use kvorum_protocol::internal::v1::Hello;
-use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId};
-
-/// The version of the protocol between nodes. Nodes with different versions refuse to connect. To keep
-/// rolling upgrades possible, introduce new formats with a new [`ClusterVersion`] instead.
-pub const PROTOCOL_VERSION: u32 = 13;
+use kvorum_types::{
+    ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId, SupportedVersions,
+};
 
 #[derive(Clone)]
 pub struct LocalIdentity {
@@ -28,7 +26,6 @@ pub struct LocalIdentity {
 impl LocalIdentity {
     pub fn hello(&self, to: NodeId) -> Hello {
         Hello {
-            protocol_version: PROTOCOL_VERSION,
             cluster_id: self.cluster.to_string(),
             from_node: self.node.id.0,
             from_store: self.node.store.to_string(),
@@ -40,7 +37,8 @@ impl LocalIdentity {
             version: self.node.version.clone(),
             election_max_ms: self.election_max_ms,
             cluster_version: self.version.get().0,
-            max_cluster_version: self.version.max().0,
+            min_cluster_version: self.version.supported().min.0,
+            max_cluster_version: self.version.supported().max.0,
             log_marks: self.rollback_detector.marks_for(to),
         }
     }
@@ -50,17 +48,13 @@ impl LocalIdentity {
     ///
     /// # Errors
     ///
-    /// `Invalid` for another protocol version or lease length, a malformed id, or a wrong destination node.
+    /// `Invalid` for another lease length, a malformed id, or a wrong destination node.
     /// `Denied` for another cluster, if one of the two nodes doesn't support the cluster version, or if the
     /// node's store id has changed: the node has then lost its data.
     pub fn check(&self, hello: &Hello, peers: &AddressBook) -> Result<NodeId> {
-        if hello.protocol_version != PROTOCOL_VERSION {
-            return Err(Error::invalid(format!(
-                "node {} uses protocol version {}, but node {} uses version {PROTOCOL_VERSION}: run \
-                 compatible versions",
-                hello.from_node, hello.protocol_version, self.node.id
-            )));
-        }
+        let sender = format!("node {}", hello.from_node);
+        let theirs =
+            SupportedVersions::sent_by(&sender, hello.min_cluster_version, hello.max_cluster_version)?;
         let cluster: ClusterId = hello.cluster_id.parse()?;
         if cluster != self.cluster {
             peers.identity_conflicts().record_foreign_caller(
@@ -96,8 +90,8 @@ impl LocalIdentity {
             )));
         }
         let version = self.version.get().max(ClusterVersion(hello.cluster_version));
-        check_version(version, &format!("node {from}"), ClusterVersion(hello.max_cluster_version))?;
-        check_version(version, &format!("node {}", self.node.id), self.version.max())?;
+        theirs.check(&sender, "the cluster", version)?;
+        self.version.supported().check(&format!("node {}", self.node.id), "the cluster", version)?;
         // The log of a wiped node is unrelated to the old one. `learn` rejects such a node.
         if peers.get(from).is_some_and(|known| known.store == store) {
             self.rollback_detector.check(from, &hello.log_marks)?;

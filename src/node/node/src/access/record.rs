@@ -19,6 +19,8 @@ pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> = PeerCall:
 /// Changes the record. The request has an id for retries, and the name of the user or role.
 pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> = PeerCall::new(CallKind::ChangeRules);
 
+kvorum_replica::peer_calls!(GET_RULES, CHANGE_RULES);
+
 const RECORD: &str = "the record of users and roles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);

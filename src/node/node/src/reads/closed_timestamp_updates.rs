@@ -38,6 +38,8 @@ use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 pub const CALL: PeerCall<ClosedTimestampRequest, ClosedTimestampReply> =
     PeerCall::new(CallKind::ClosedTimestamps);
 
+kvorum_replica::peer_calls!(CALL);
+
 /// The interval of requests for closed timestamps. Bounded-staleness reads usually return data of about this
 /// age.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(200);

@@ -32,7 +32,8 @@ const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// `Invalid` if the range is not part of backups. Otherwise, the errors of [`InternalRows::page`].
 pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) -> Result<v1::BackupReply> {
     let range = KeyRange::new(read.start, Some(read.end));
-    if range.is_empty() || !accessible_ranges().any(|accessible| accessible.covers(&range)) {
+    let mut readable = accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
+    if range.is_empty() || !readable.any(|readable| readable.covers(&range)) {
         return Err(not_in_backups(&range.start));
     }
     let at = match read.at_ts {

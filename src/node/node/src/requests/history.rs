@@ -28,6 +28,8 @@ use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId
 /// The call for [`advance_past`].
 pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallKind::AdvanceTime);
 
+kvorum_replica::peer_calls!(CALL);
+
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns the timestamp at which a request reads, if its client has chosen one. The position 0 in the changelog

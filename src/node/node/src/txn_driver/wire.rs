@@ -34,6 +34,8 @@ pub const WAITING_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKi
 /// Sends a command that may wait for a log entry. These calls can't block those that end the wait.
 pub const CLEANUP_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::CleanupTxn);
 
+kvorum_replica::peer_calls!(CALL, WAITING_CALL, CLEANUP_CALL);
+
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub enum TxnRequest {

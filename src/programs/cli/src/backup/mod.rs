@@ -155,7 +155,12 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                     tracing::warn!("{warning}");
                 }
                 let (cluster, ts) = (data.backup_cluster_id(), data.last_write_ts());
-                let source = BackupSource::Fixed { cluster, ts, page: &|range| data.backup_page(range) };
+                let source = BackupSource::Fixed {
+                    cluster,
+                    version: data.version,
+                    ts,
+                    page: &|range| data.backup_page(range),
+                };
                 kvorum_backup::create(source, &location.open(true)?, options, &progress_bars()).await?
             };
             show::created(context, &created)?;

@@ -13,6 +13,8 @@ use kvorum_types::Result;
 /// Every node can answer.
 pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallKind::Sample);
 
+kvorum_replica::peer_calls!(CALL);
+
 pub struct ConsoleFeature(Arc<FeatureContext>);
 
 impl Feature for ConsoleFeature {

@@ -18,6 +18,8 @@ type AnnouncedList = (Bytes, i64);
 
 pub const CALL: PeerCall<AnnouncedList, ()> = PeerCall::new(CallKind::EtcdList);
 
+kvorum_replica::peer_calls!(CALL);
+
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 struct ListAnnouncements {

@@ -21,6 +21,8 @@ use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 /// Returns the record before the call, and a new timestamp.
 pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::new(CallKind::EtcdRecord);
 
+kvorum_replica::peer_calls!(CALL);
+
 const RECORD: &str = "the state of the etcd API";
 const TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_ALARMS: usize = 256;

@@ -6,10 +6,12 @@ mod sampler;
 #[cfg(test)]
 mod tests;
 
+use std::marker::PhantomData;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
+use kvorum_types::codec;
 use sampler::Schema;
 
 /// The start of a line with an encoded sample.
@@ -19,6 +21,18 @@ const SAMPLE: &str = "= ";
 pub fn check<T: DeserializeOwned>(name: &str, encode: fn(&T) -> Vec<u8>, decode: fn(&[u8]) -> Option<T>) {
     let round_trips = |bytes: &[u8]| decode(bytes).is_some_and(|value| encode(&value) == bytes);
     compare(name, &describe(encode), &round_trips);
+}
+
+/// Like [`check`], for a value that is only sent. Its file is `stored-formats/message-NAME`.
+pub fn check_message<T: serde::Serialize + DeserializeOwned>(name: &str) {
+    check::<T>(&format!("message-{name}"), codec::encode_message, |bytes| {
+        codec::decode_message(bytes, "a sample").ok()
+    });
+}
+
+/// Like [`check_message`], with the type as an argument.
+pub fn check_message_of<T: serde::Serialize + DeserializeOwned>(name: &str, _: PhantomData<T>) {
+    check_message::<T>(name);
 }
 
 /// Like [`check`], for a file in JSON.
@@ -63,7 +77,7 @@ fn compare(name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
     let golden = std::fs::read_to_string(&path).unwrap_or_default();
     if let Some(line) = broken_line(&golden, actual, round_trips) {
         panic!(
-            "the stored format of {name} has changed, so existing data can't be read: undo the change, or add a \
+            "the format of {name} has changed, which breaks existing data or older nodes: undo the change, or add a \
              version as docs/architecture/stored-formats.md describes.\n{path:?} expects:\n{line}\nThe format is now:\n{actual}"
         );
     }

@@ -91,7 +91,7 @@ impl<'de> Deserializer<'de> for &mut Schema {
         deserialize_f64: "f64", visit_f64(6.4);
         deserialize_str: "string", visit_str(TEXT);
         deserialize_string: "string", visit_str(TEXT);
-        deserialize_bytes: "bytes", visit_bytes(BYTES);
+        deserialize_bytes: "bytes", visit_borrowed_bytes(BYTES);
         deserialize_byte_buf: "bytes", visit_bytes(BYTES);
     }
 

@@ -12,6 +12,8 @@ use kvorum_workflow::api::service::{PollActivityTaskQueueResponse, PollWorkflowT
 use kvorum_workflow::machine::WorkflowRun;
 use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
+kvorum_types::messages!(history_cursor: HistoryCursor);
+
 /// The maximum number of events in a page. A page also ends after about 1 MiB.
 pub const MAX_PAGE_EVENTS: usize = 2_000;
 

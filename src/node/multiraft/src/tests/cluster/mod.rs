@@ -129,8 +129,7 @@ impl Cluster {
         if log.list().expect("lists").is_empty() {
             crate::SegmentLog::create(log.as_ref()).expect("creates");
         }
-        let version =
-            crate::StoredVersion::open(engine.clone(), kvorum_types::ClusterVersion::NEWEST).expect("opens");
+        let version = crate::StoredVersion::in_memory();
         let config = MultiRaftConfig {
             version: Arc::new(version),
             connector: kvorum_tls::Connector::default(),

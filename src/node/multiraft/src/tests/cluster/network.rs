@@ -180,7 +180,6 @@ async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::C
 
 fn hello() -> Hello {
     Hello {
-        protocol_version: 13,
         cluster_id: CLUSTER.get().to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
@@ -188,6 +187,7 @@ fn hello() -> Hello {
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
         election_max_ms: Timing::fast().election_max.as_millis() as u64,
+        min_cluster_version: 1,
         max_cluster_version: 1,
         ..Hello::default()
     }
@@ -239,7 +239,12 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
         (Hello { cluster_id: "x".into(), ..hello() }, tonic::Code::FailedPrecondition, "not a cluster id"),
         (Hello { from_store: StoreId(9).to_string(), ..hello() }, tonic::Code::PermissionDenied, "was wiped"),
         (Hello { from_node: 1, ..hello() }, tonic::Code::PermissionDenied, "this node's own id"),
-        (Hello { protocol_version: 99, ..hello() }, tonic::Code::FailedPrecondition, "protocol version 99"),
+        (Hello { min_cluster_version: 0, ..hello() }, tonic::Code::PermissionDenied, "development build"),
+        (
+            Hello { min_cluster_version: 8, max_cluster_version: 9, ..hello() },
+            tonic::Code::PermissionDenied,
+            "node 2 supports only cluster versions from 8",
+        ),
         (
             Hello { cluster_version: 9, max_cluster_version: 9, ..hello() },
             tonic::Code::PermissionDenied,

@@ -1,5 +1,8 @@
 //! Tests a rolling upgrade. With `--max-cluster-version 2`, a node with failpoints poses as the next release.
 
+mod fixtures;
+mod refusals;
+
 use crate::shards::placement::command;
 use crate::support::{Cluster, Process, eventually};
 use crate::writers::Writers;
@@ -55,11 +58,14 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     .await;
     writers.stop_and_check(&client).await;
 
-    // Now an old release can neither open a data directory nor join.
+    // Now an old release can't create a backup, open a data directory, or join.
+    let too_old = "has version 2, but this program supports only cluster versions up to 1";
+    let location = cluster.dir.path().join("backups");
+    let backup =
+        command(&cluster.nodes[0], &["backup", "create", &location.to_string_lossy(), "--deadline", "60s"]);
+    assert!(String::from_utf8_lossy(&backup.stderr).contains(too_old), "{backup:?}");
     cluster.terminate(2).await;
-    cluster.nodes[2].start_with(OLD);
-    assert!(!cluster.nodes[2].exit().await.success());
-    assert!(cluster.nodes[2].log().contains(TOO_OLD), "{}", cluster.nodes[2].log());
+    refusals::assert_refused(&mut cluster.nodes[2], too_old).await;
     cluster.nodes[2].start_with(NEW);
     let mut old = Process::new(cluster.dir.path(), "old");
     old.join = cluster.endpoints();
