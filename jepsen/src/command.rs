@@ -61,6 +61,10 @@ struct Args {
     /// The kvorum executable to test
     #[arg(long, value_name = "FILE", env = "KVORUM_BIN", default_value = "target/debug/kvorum")]
     server: PathBuf,
+    /// Start the nodes with this older executable. Under load, replace them one by one with --server, go back, go
+    /// forward again, and finalise the upgrade [default workload: append]
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["bugs", "check", "list"])]
+    upgrade_from: Option<PathBuf>,
     /// Environment variable for the nodes; can be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = pair)]
     environment: Vec<(String, String)>,
@@ -91,6 +95,7 @@ const EXAMPLES: &str = "Examples:
   kvorum-jepsen --workload register --nemesis kill --seconds 20
   kvorum-jepsen --workload append --nemesis partition,kill --nodes 5 --seed 7 --out run-7
   kvorum-jepsen --all --seconds 60
+  kvorum-jepsen --upgrade-from old/kvorum --workload bank --nemesis kill
   kvorum-jepsen --bugs
   kvorum-jepsen --check run-7
 
@@ -166,7 +171,8 @@ async fn dispatch(args: &Args) -> Result<u8> {
     if args.all {
         return run_all(args, &capabilities, seed).await;
     }
-    let workload = args.workload.ok_or_else(|| {
+    let default = args.upgrade_from.as_ref().map(|_| WorkloadKind::Append);
+    let workload = args.workload.or(default).ok_or_else(|| {
         HarnessError::Other(format!(
             "specify a workload (--workload {}), --all or --list",
             WorkloadKind::ALL.map(WorkloadKind::name).join("|")
@@ -348,10 +354,12 @@ fn plan(
     directory: PathBuf,
 ) -> Result<TestRun> {
     let names = args.nemesis.as_deref().unwrap_or(if args.all { "all" } else { "none" });
-    let server = std::fs::canonicalize(&args.server).map_err(|source| HarnessError::Io {
-        what: format!("server {} (build it, or specify another one with --server)", args.server.display()),
-        source,
-    })?;
+    let find = |program: &Path, option: &str| {
+        std::fs::canonicalize(program).map_err(|source| HarnessError::Io {
+            what: format!("server {} (build it, or specify another one with {option})", program.display()),
+            source,
+        })
+    };
     let run = TestRun {
         parameters: Parameters {
             workload,
@@ -365,7 +373,8 @@ fn plan(
             shards: args.shards,
             deadline_ms: args.deadline,
             read_level: args.read_level,
-            server,
+            server: find(&args.server, "--server")?,
+            upgrade_from: args.upgrade_from.as_deref().map(|old| find(old, "--upgrade-from")).transpose()?,
             environment: args.environment.clone(),
         },
         directory,

@@ -211,7 +211,7 @@ impl TestCluster {
     }
 
     /// Returns the placement from the first node that can provide it.
-    async fn placement(&self) -> Result<GetPlacementReply> {
+    pub async fn placement(&self) -> Result<GetPlacementReply> {
         let mut last_error = HarnessError::Other("the cluster has no nodes".into());
         for address in self.addresses() {
             match placement_from(&address).await {

@@ -4,7 +4,7 @@
 //! [`RealHosts`] is dropped. If the harness itself is killed, the next run removes them.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, select};
@@ -96,6 +96,18 @@ impl RealHosts {
         }
         let network = Mutex::new(network);
         Ok(Self { nodes, network, settings, scratch: Mutex::default(), _manifest: manifest })
+    }
+
+    /// Sets the program and its `--max-cluster-version` for the next start of a node.
+    pub fn install(&self, node: usize, program: &Path, max_cluster_version: Option<u32>) {
+        const VARIABLE: &str = "KVORUM_MAX_CLUSTER_VERSION";
+        let position = self.network.lock().command_prefix(node).len();
+        let mut line = self.nodes[node].line.lock();
+        line.note(&format!("the harness is installing {}", program.display()));
+        line.words[position] = program.to_string_lossy().into_owned();
+        line.environment.retain(|(name, _)| name != VARIABLE);
+        line.environment
+            .extend(max_cluster_version.map(|version| (VARIABLE.to_owned(), version.to_string())));
     }
 
     fn data_directory(&self) -> PathBuf {

@@ -147,6 +147,7 @@ impl SeedPlan {
             deadline_ms: pick(rng, &[2000, 4000, 4000, 10_000]),
             read_level: pick(rng, &levels),
             server: "simulated".into(),
+            upgrade_from: None,
             environment: Vec::from_iter(rng.random_ratio(1, 8).then_some(delay)),
         };
         let capabilities =

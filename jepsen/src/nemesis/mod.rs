@@ -12,6 +12,7 @@ mod replicas;
 mod rolling_restart;
 mod schedule;
 mod stop_when_ready;
+mod upgrade;
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 pub use context::{FaultContext, FaultSimulator, NodeList, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
+pub use upgrade::RollingUpgrade;
 
 use crate::hosts::Capabilities;
 

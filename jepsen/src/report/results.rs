@@ -44,6 +44,9 @@ pub struct Parameters {
     pub read_level: WorkloadReadLevel,
     /// The executable that the nodes run.
     pub server: PathBuf,
+    /// The executable with which the nodes begin, if they are upgraded to `server` during the run.
+    #[serde(default)]
+    pub upgrade_from: Option<PathBuf>,
     /// Additional environment variables of the nodes.
     pub environment: Vec<(String, String)>,
 }
@@ -276,6 +279,7 @@ pub(crate) mod tests {
                 deadline_ms: 1000,
                 read_level: WorkloadReadLevel::LinearizableBalanced,
                 server: "kvorum".into(),
+                upgrade_from: None,
                 environment: vec![],
             },
             began_unix_ms: 0,

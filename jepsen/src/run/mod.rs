@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use kvorum_protocol::v1::PlacementSettings;
@@ -32,7 +32,8 @@ use crate::hosts::{
     TestCluster,
 };
 use crate::nemesis::{
-    self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement, ScheduleParams,
+    self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement, RollingUpgrade,
+    ScheduleParams,
 };
 use crate::report::{CrashReport, FORMAT, Parameters, RunResults, html, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
@@ -77,6 +78,7 @@ pub struct TestRun {
 pub struct RunSetup {
     pub hosts: Arc<AnyHosts>,
     pub simulator: Option<Arc<dyn FaultSimulator>>,
+    pub upgrade: Option<RollingUpgrade>,
     pub workload: Arc<dyn Workload>,
     pub schedule: Vec<PlannedFault>,
     /// Settings that replace the defaults of the placement driver.
@@ -117,6 +119,9 @@ impl TestRun {
         if kind == Nemesis::Restore && !workload.survives_restore() {
             return Some(format!("the workload {workload} can't continue in a restored cluster"));
         }
+        if self.parameters.upgrade_from.is_some() && kind.runs_alone() {
+            return Some("it must not overlap with the restarts of an upgrade".to_owned());
+        }
         kind.missing(&self.capabilities, self.parameters.nodes)
     }
 
@@ -134,8 +139,12 @@ impl TestRun {
         // Write `results.json` before the run starts, because `--check` needs it if the run is interrupted.
         write_results(&self.directory, &self.initial_results())?;
         progress.phase("starting nodes");
+        let hosts = Arc::new(RealHosts::start(self.settings())?);
+        let upgrade =
+            |old| RollingUpgrade { hosts: Arc::clone(&hosts), old, new: self.parameters.server.clone() };
         let setup = RunSetup {
-            hosts: Arc::new(RealHosts::start(self.settings())?),
+            upgrade: self.parameters.upgrade_from.clone().map(upgrade),
+            hosts,
             simulator: None,
             workload: Arc::from(self.parameters.workload.make()),
             schedule: self.schedule(),
@@ -238,7 +247,7 @@ impl TestRun {
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
         let readiness = ReadinessMonitor::new(recorder.began());
         let ran = tokio::select! {
-            ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations.notes) => ran,
+            ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations) => ran,
             never = monitor.watch(&cluster, setup.monitor_interval) => match never {},
             never = readiness.watch(&cluster, setup.probe_pause) => match never {},
         };
@@ -305,7 +314,7 @@ impl TestRun {
         setup: &RunSetup,
         recorder: &Arc<Recorder>,
         progress: &RunProgress,
-        notes: &mut Vec<String>,
+        observations: &mut Observations,
     ) -> Result<Vec<InjectedFault>> {
         let hot = Arc::clone(&setup.workload);
         let context = FaultContext {
@@ -316,12 +325,15 @@ impl TestRun {
             simulator: setup.simulator.clone(),
         };
         progress.load(self.parameters.seconds);
-        let faults =
-            nemesis::inject(setup.schedule.clone(), Duration::from_secs(self.parameters.seconds), context);
+        let faults = nemesis::inject(
+            setup.schedule.clone(),
+            Duration::from_secs(self.parameters.seconds),
+            context.clone(),
+        );
         let work = async {
-            let (faults, done) = tokio::join!(faults, load.run(0, self.parameters.seconds, progress));
-            done?;
-            notes.extend(self.extend_workload(load, recorder, progress).await?);
+            let (faults, done) =
+                tokio::join!(faults, self.run_clients(load, setup, &context, progress, observations));
+            observations.notes.extend(self.extend_workload(load, done?, recorder, progress).await?);
             Ok(faults)
         };
         tokio::select! {
@@ -330,11 +342,44 @@ impl TestRun {
         }
     }
 
+    /// Runs the clients for the planned time, and until the upgrade has ended, if there is one. Returns their last round.
+    async fn run_clients(
+        &self,
+        load: &ClientLoad,
+        setup: &RunSetup,
+        context: &FaultContext,
+        progress: &RunProgress,
+        observations: &mut Observations,
+    ) -> Result<usize> {
+        let (seconds, outcome) = (self.parameters.seconds, OnceLock::new());
+        let Some(upgrade) = &setup.upgrade else { return load.run(0, seconds, progress).await.map(|()| 0) };
+        let upgrading = async {
+            let upgraded = upgrade.run(context, Duration::from_secs(seconds)).await;
+            Ok::<_, HarnessError>(outcome.get_or_init(|| upgraded.map_err(|error| error.to_string())).clone())
+        };
+        let clients = async {
+            let mut round = 0;
+            load.run(round, seconds, progress).await?;
+            while outcome.get().is_none() {
+                round += 1;
+                load.run(round, EXTRA_ROUND_S, progress).await?;
+            }
+            Ok::<_, HarnessError>(round)
+        };
+        let (upgraded, last_round) = tokio::try_join!(upgrading, clients)?;
+        match upgraded {
+            Ok(summary) => observations.notes.push(summary),
+            Err(why) => observations.findings.push(finding("upgrade-failed", why)),
+        }
+        Ok(last_round)
+    }
+
     /// Lets the clients continue without faults until the checker has enough operations, which can take longer than
     /// planned on a busy machine. Returns a note if this was necessary.
     async fn extend_workload(
         &self,
         load: &ClientLoad,
+        last_round: usize,
         recorder: &Recorder,
         progress: &RunProgress,
     ) -> Result<Option<String>> {
@@ -343,7 +388,7 @@ impl TestRun {
         {
             rounds += 1;
             progress.phase("continuing, because too few operations have succeeded");
-            load.run(rounds, EXTRA_ROUND_S, progress).await?;
+            load.run(last_round + rounds, EXTRA_ROUND_S, progress).await?;
         }
         let extra_s = rounds as u64 * EXTRA_ROUND_S;
         Ok((rounds > 0).then(|| {
@@ -464,7 +509,7 @@ impl TestRun {
     fn settings(&self) -> ClusterSettings {
         let needs = |need: Requirement| self.kinds().iter().any(|kind| kind.requirement() == need);
         ClusterSettings {
-            server: self.parameters.server.clone(),
+            server: self.parameters.upgrade_from.as_ref().unwrap_or(&self.parameters.server).clone(),
             environment: self.parameters.environment.clone(),
             nodes: self.parameters.nodes,
             directory: self.directory.clone(),

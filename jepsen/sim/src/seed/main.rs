@@ -92,6 +92,7 @@ async fn execute(plan: SeedPlan, writes_history: bool) -> Result<(RunResults, Ar
     let setup = RunSetup {
         hosts: hosts.clone(),
         simulator: Some(hosts),
+        upgrade: None,
         workload: match plan.run.parameters.workload {
             WorkloadKind::Temporal => Arc::new(temporal::GrpcWorkflows::new()),
             other => Arc::from(other.make()),
