@@ -306,6 +306,31 @@ async fn a_single_node_grows_to_a_cluster_and_moves_to_other_nodes() {
     cluster.assert_equal_replicas().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_node_joins_again_only_if_it_is_started_with_rejoin() {
+    const REJOIN: &[(&str, &str)] = &[("KVORUM_REJOIN", "true")];
+    let mut cluster = Cluster::start_single().await;
+    cluster.add_node_with(REJOIN).await;
+    eventually("the node has checked its state", async || {
+        let log = cluster.nodes[1].log();
+        if log.contains("this node is still a member") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    let output = command(&cluster.nodes[0], &["cluster", "decommission", "2"]);
+    assert!(output.status.success(), "{output:?}");
+    cluster.nodes[1].wait_state("removed").await;
+
+    cluster.terminate(1).await;
+    cluster.nodes[1].start_with(&[("KVORUM_REJOIN", "false")]);
+    cluster.nodes[1].wait_state("removed").await;
+
+    cluster.kill(1);
+    cluster.nodes[1].start_with(REJOIN);
+    cluster.wait_placement("the node has a new ID", |nodes| nodes.iter().map(id).eq([1, 3])).await;
+    cluster.wait_serving().await;
+    assert!(!cluster.nodes[1].data.join("damaged").exists());
+}
+
 /// Restarts all nodes one after the other. No write fails, and the longest pause is printed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_fails_no_write() {

@@ -4,6 +4,9 @@ pub struct ProbeRequest {
     /// Set by a member that was started at a new address, and checks whether it still runs at its old one.
     #[prost(message, optional, tag = "1")]
     pub moved: ::core::option::Option<Peer>,
+    /// Set by a member that searches for the other members.
+    #[prost(uint64, tag = "2")]
+    pub caller_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeReply {
@@ -37,6 +40,9 @@ pub struct ProbeReply {
     /// The newest cluster version that the node supports.
     #[prost(uint32, tag = "12")]
     pub max_cluster_version: u32,
+    /// Whether `caller_id` was removed from this node's cluster.
+    #[prost(bool, tag = "13")]
+    pub is_caller_removed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdoptRequest {

@@ -211,6 +211,7 @@ impl NodeLifecycle {
             max_cluster_version: self.config.supported_versions().max.0,
             process_id: raft::process_id(),
             connected: Vec::new(),
+            is_caller_removed: false,
         }
     }
 
@@ -431,6 +432,7 @@ impl NodeLifecycle {
         };
         tokio::select! {
             error = rebuild::run(&self.security.connector, &self.config, member) => error,
+            error = rebuild::rejoin_if_removed(&self.config, member) => error,
             error = disk_failed => Error::unavailable(format!(
                 "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
                  Check that the disk is healthy and has free space, and restart the node",

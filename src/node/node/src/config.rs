@@ -56,6 +56,9 @@ pub struct NodeConfig {
     /// cluster, or until `kvorum cluster init` includes the new node. If empty, a new node bootstraps a
     /// single-node cluster.
     pub join: Vec<String>,
+    /// If the node starts after or during its removal from the cluster, it deletes its data once it is removed, and joins
+    /// as a new node.
+    pub rejoin: bool,
     /// The zone (failure domain) of the node, such as a data centre. Empty if the cluster has no zones.
     pub zone: String,
     /// The node's certificate and key, and the cluster's CA. With TLS, the node also authenticates all callers, checks
@@ -118,6 +121,7 @@ impl NodeConfig {
             node_names: Vec::new(),
             etcd_progress_interval: Duration::from_secs(600),
             join: Vec::new(),
+            rejoin: false,
             zone: String::new(),
             tls: None,
             insecure: false,

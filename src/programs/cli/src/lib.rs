@@ -17,6 +17,7 @@ mod exit;
 mod import;
 mod index;
 mod input;
+mod kubernetes;
 mod logging;
 mod manual;
 mod objects;
@@ -162,6 +163,9 @@ enum Command {
     Role(access::role::Command),
     /// Exchange a password for a token.
     Login(access::login::Args),
+    /// Run a step of the Helm chart inside a pod.
+    #[command(subcommand)]
+    Kubernetes(kubernetes::Command),
     /// Print a completion script for a shell.
     Completion(completion::Args),
     /// Write a manual page for each command.
@@ -249,6 +253,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Index(command) => index::run(context, command).await,
         Command::Lookup(args) => index::lookup::run(context, args).await,
         Command::Query(args) => index::query::run(context, args).await,
+        Command::Kubernetes(command) => kubernetes::run(context, command).await,
         Command::Saga(command) => saga::run(context, command).await,
         Command::Txn(args) => txn::run(context, args).await,
         Command::Timestamp => data::timestamp::run(context).await,

@@ -118,7 +118,7 @@ impl Node {
     ///
     /// - `Unavailable`: a write to disk has failed, for example because the disk is full. The node's memory may
     ///   be ahead of its disk, so it no longer takes part in the cluster. Start it again with the same data
-    ///   directory.
+    ///   directory. A removed node also stops with this error before it [joins again](NodeConfig::rejoin).
     /// - `Corrupt`: the data is damaged, and the cluster has agreed to rebuild the node. Start it again with the same
     ///   data directory. A node asks for this only while this method runs.
     /// - `Denied`: the data directory and the nodes in [`NodeConfig::join`] belong to different clusters, and no

@@ -9,7 +9,8 @@
 //! otherwise                                  this node has moved: connect to the others, which learn its address
 //! ```
 //!
-//! While a member is unreachable, the node searches for it through `--join` and the other members.
+//! While a member is unreachable, the node searches for it through `--join` and the other members. This is also
+//! how a restarted node learns that it was removed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -28,7 +29,7 @@ use kvorum_platform::task;
 use kvorum_protocol::internal::v1::{Peer, ProbeReply, ProbeRequest};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_tls::Connector;
-use kvorum_types::{Error, NodeRecord, Result};
+use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
 /// Marks a data directory as a copy. Without it, a supervisor that keeps restarting the copy would succeed as soon as
 /// the original is down.
@@ -54,7 +55,8 @@ pub async fn claim(
         Some(old) if old == own.grpc_addr => return Ok(()),
         // A copy of a single node connects to no other node, so it is harmless.
         Some(old) if !peers.is_empty() => {
-            let request = ProbeRequest { moved: Some(peer_client::peer_to_proto(own)) };
+            let request =
+                ProbeRequest { moved: Some(peer_client::peer_to_proto(own)), ..ProbeRequest::default() };
             let reply = peer_client::probe_with(connector, &old, request).await;
             if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
                 let copy = DuplicateNode::new(&NodeRecord { grpc_addr: old, ..own.clone() }, &own.grpc_addr);
@@ -133,7 +135,8 @@ pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -
     let peers = multiraft.peers().all();
     let connected =
         peers.iter().filter(|peer| multiraft.is_connected(peer.id)).map(peer_client::peer_to_proto).collect();
-    ProbeReply { connected, ..reply }
+    let is_caller_removed = multiraft.peers().is_removed(NodeId(request.caller_id));
+    ProbeReply { connected, is_caller_removed, ..reply }
 }
 
 /// Returns a warning if this node has recently refused a copy of a node.
@@ -186,11 +189,16 @@ fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
 
 /// Tries to connect to the node at `addr`, and to the members to which that node is connected.
 async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<()> {
-    let ProbeReply { cluster_id, node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } =
-        peer_client::probe(connector, addr).await?;
-    if cluster_id != member.cluster.to_string() || node_id == member.record.id.0 {
+    let request = ProbeRequest { caller_id: member.record.id.0, ..ProbeRequest::default() };
+    let reply = peer_client::probe_with(connector, addr, request).await?;
+    if reply.cluster_id != member.cluster.to_string() || reply.node_id == member.record.id.0 {
         return Ok(());
     }
+    if reply.is_caller_removed {
+        member.set_removed();
+        return Ok(());
+    }
+    let ProbeReply { node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } = reply;
     let asked = Peer { node_id, store_id, grpc_addr, http_addr, zone, version };
     for peer in std::iter::once(asked).chain(connected) {
         let (record, multiraft) = (peer_client::peer_from_proto(peer)?, member.multiraft().clone());

@@ -39,7 +39,7 @@ impl BootstrapPlan {
     /// Returns the plan for a single-node cluster.
     pub fn single(mut node: NodeRecord) -> Self {
         node.id = NodeId(1);
-        let shards = initial_shards::initial_shards(&[], &[node.id], 1);
+        let shards = initial_shards::initial_shards(&[], &[(node.id, "")], 1);
         Self { cluster: ClusterId(rand::random()), nodes: vec![node], shards }
     }
 
@@ -125,8 +125,8 @@ pub async fn plan(
             )));
         }
     };
-    let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
-    let shards = initial_shards::initial_shards(&split_keys, &ids, replicas);
+    let zones: Vec<(NodeId, &str)> = nodes.iter().map(|node| (node.id, node.zone.as_str())).collect();
+    let shards = initial_shards::initial_shards(&split_keys, &zones, replicas);
     let plan = BootstrapPlan { cluster: ClusterId(rand::random()), nodes, shards };
     identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
     Ok(plan)

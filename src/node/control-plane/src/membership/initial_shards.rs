@@ -75,8 +75,12 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
 /// the number of shards for user keys. The last shard has no upper bound.
 ///
 /// Replicas are assigned to the nodes in turn. This also distributes the leaders, because the first replica
-/// of a new shard starts the shard's first election.
-pub fn initial_shards(split_keys: &[Bytes], nodes: &[NodeId], replicas: usize) -> Vec<ShardDescriptor> {
+/// of a new shard starts the shard's first election. `nodes` has the ID and the zone of each node.
+pub fn initial_shards(
+    split_keys: &[Bytes],
+    nodes: &[(NodeId, &str)],
+    replicas: usize,
+) -> Vec<ShardDescriptor> {
     let mut starts = vec![Bytes::new()];
     if !split_keys.is_empty() {
         starts.push(Bytes::from_static(&[keyspace::USER]));
@@ -91,10 +95,25 @@ pub fn initial_shards(split_keys: &[Bytes], nodes: &[NodeId], replicas: usize) -
             id: ShardId(index as u64),
             range: KeyRange::new(starts[index].clone(), starts.get(index + 1).cloned()),
             epoch: Epoch(1),
-            replicas: in_turn.take(replicas.min(nodes.len())).collect(),
+            replicas: spread_over_zones(in_turn.take(nodes.len()).collect(), replicas),
         }
     };
     (0..starts.len()).map(shard).collect()
+}
+
+/// Chooses up to `count` nodes, each time the first one whose zone has the fewest replicas. A node without a zone counts
+/// as a zone of its own.
+fn spread_over_zones(mut candidates: Vec<(NodeId, &str)>, count: usize) -> Vec<NodeId> {
+    let mut chosen: Vec<(NodeId, &str)> = Vec::new();
+    while chosen.len() < count {
+        let replicas_in =
+            |zone: &str| chosen.iter().filter(|node| !zone.is_empty() && node.1 == zone).count();
+        let Some(best) = (0..candidates.len()).min_by_key(|index| replicas_in(candidates[*index].1)) else {
+            break;
+        };
+        chosen.push(candidates.remove(best));
+    }
+    chosen.into_iter().map(|(id, _)| id).collect()
 }
 
 #[cfg(test)]
@@ -107,7 +126,7 @@ mod tests {
 
     #[test]
     fn shards_cover_every_key_once() {
-        let nodes = [NodeId(1), NodeId(2), NodeId(3)];
+        let nodes = [1, 2, 3].map(|id| (NodeId(id), ""));
         let split_keys = even_keys(8, vec![]).expect("valid");
         check_split_keys(&split_keys).expect("valid");
         let shards = initial_shards(&split_keys, &nodes, 3);
@@ -119,14 +138,29 @@ mod tests {
         assert_eq!(shards[12].range.end, None);
         let two = initial_shards(&keys(&["m"]), &nodes, 3);
         assert_eq!(two.len(), 6, "at most as many saga shards as user shards");
-        for first in nodes {
+        for (first, _) in nodes {
             assert!(shards.iter().filter(|shard| shard.replicas[0] == first).count() >= 2);
         }
     }
 
     #[test]
+    fn each_shard_uses_all_zones_however_six_nodes_are_distributed_over_three() {
+        use std::collections::BTreeSet;
+        let split_keys = even_keys(4, vec![]).expect("valid");
+        for layout in 0..3_usize.pow(6) {
+            let zone = |id: NodeId| ["a", "b", "c"][layout / 3_usize.pow(id.0 as u32 - 1) % 3];
+            let nodes = [1, 2, 3, 4, 5, 6].map(NodeId).map(|id| (id, zone(id)));
+            for shard in initial_shards(&split_keys, &nodes, 3) {
+                assert_eq!(BTreeSet::from_iter(&shard.replicas).len(), 3);
+                let used: BTreeSet<&str> = shard.replicas.iter().copied().map(zone).collect();
+                assert_eq!(used, BTreeSet::from(nodes.map(|node| node.1)), "{nodes:?}");
+            }
+        }
+    }
+
+    #[test]
     fn without_split_keys_one_shard_contains_everything() {
-        let shards = initial_shards(&[], &[NodeId(1), NodeId(2)], 3);
+        let shards = initial_shards(&[], &[(NodeId(1), ""), (NodeId(2), "")], 3);
         assert_eq!(shards.len(), 1);
         assert_eq!((shards[0].id, &shards[0].range), (ShardId::SYSTEM, &KeyRange::all()));
         assert_eq!(shards[0].replicas, [NodeId(1), NodeId(2)]);

@@ -9,6 +9,8 @@
 //! ```
 //!
 //! A node with acknowledged writes that the cluster has lost is never rebuilt, because it has their only copy.
+//!
+//! With [`NodeConfig::rejoin`], a node that starts after or during its removal takes steps 2 to 4 once it is removed.
 
 use std::io;
 use std::path::Path;
@@ -17,13 +19,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{identity, leadership_transfer, peer_client, replica_problems, store};
+use crate::{identity, leadership_transfer, peer_client, placement, replica_problems, store};
+use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::{DamageKind, NodeDamage};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
 use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_platform::task;
+use kvorum_protocol::v1::NodeState;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_tls::Connector;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
@@ -41,7 +45,8 @@ const FREE_SPACE_FACTOR: u64 = 3;
 #[derive(Serialize, Deserialize)]
 struct RebuildRecord {
     old_id: NodeId,
-    damage: NodeDamage,
+    /// `None` if the node joins again after its removal.
+    damage: Option<NodeDamage>,
     /// The addresses of other nodes, because the node may have no `--join`.
     join: Vec<String>,
     has_moved_data: bool,
@@ -136,12 +141,7 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         return Ok(());
     }
     if let Some(record) = read(&config.data_dir)? {
-        let mut problem = replica_problems::of_damage(record.old_id, &record.damage);
-        problem.message = format!("this node is being rebuilt, because {}", problem.message);
-        // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
-        metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
-            .set(kvorum_platform::unix_time());
-        member.rebuild.lock().unfinished = Some(problem);
+        member.rebuild.lock().unfinished = Some(report_unfinished(&record));
     }
     let member = Arc::downgrade(member);
     engine.on_corruption(Box::new(move |error| {
@@ -160,6 +160,19 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         )
     }));
     Ok(())
+}
+
+fn report_unfinished(record: &RebuildRecord) -> Problem {
+    let Some(damage) = &record.damage else {
+        let message = format!("this node is joining again, because node {} was removed", record.old_id);
+        return Problem::new(ProblemKind::CatchingUp, message, replica_problems::WAIT_FIX);
+    };
+    let mut problem = replica_problems::of_damage(record.old_id, damage);
+    problem.message = format!("this node is being rebuilt, because {}", problem.message);
+    // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
+    metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
+        .set(kvorum_platform::unix_time());
+    problem
 }
 
 /// Carries out steps 1, 2 and 4 when they are due. Returns only when the node has to stop.
@@ -181,13 +194,60 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             };
         }
         leadership_transfer::transfer_all(member.multiraft()).await;
-        let peers = member.multiraft().peers().all().into_iter().map(|peer| peer.grpc_addr);
-        let peers = peers.filter(|address| !address.is_empty()).collect();
-        match begin(connector, &config.data_dir, &member.record, damage, peers).await {
+        match begin(connector, &config.data_dir, &member.record, damage, peer_addresses(member)).await {
             Ok(restart) => return restart,
             Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
         }
     }
+}
+
+fn peer_addresses(member: &Member) -> Vec<String> {
+    let addresses = member.multiraft().peers().all().into_iter().map(|peer| peer.grpc_addr);
+    addresses.filter(|address| !address.is_empty()).collect()
+}
+
+/// Carries out step 2 for [`NodeConfig::rejoin`]. Returns only when the node has to stop.
+///
+/// A removal that begins while this process runs is not undone, because the node is then about to be stopped.
+pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
+    if !config.rejoin || !starts_after_removal_began(member).await {
+        return std::future::pending().await;
+    }
+    if member.multiraft().damage().is_some_and(|damage| damage.kind == DamageKind::Forked) {
+        tracing::error!(
+            "not joining again, because this node has acknowledged writes that the cluster has lost"
+        );
+        return std::future::pending().await;
+    }
+    let old_id = member.record.id;
+    let record = RebuildRecord { old_id, damage: None, join: peer_addresses(member), has_moved_data: false };
+    match identity::write_atomically(&config.data_dir, FILE_NAME, &record) {
+        Ok(()) => Error::unavailable(format!(
+            "node {old_id} was removed from the cluster. At its next start, it joins as a new node"
+        )),
+        Err(error) => error,
+    }
+}
+
+/// Returns `true` once the node is removed, or `false` once the cluster confirms that the node isn't leaving.
+async fn starts_after_removal_began(member: &Member) -> bool {
+    while !member.is_removed() {
+        match member.call_system_leader(placement::GET_PLACEMENT, &()).await {
+            Ok(reply) => {
+                let stays = reply.0.nodes.iter().any(|placed| {
+                    placed.node.as_ref().is_some_and(|node| node.id == member.record.id.0)
+                        && !matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost)
+                });
+                if stays {
+                    tracing::info!("the cluster has confirmed that this node is still a member");
+                    return false;
+                }
+            }
+            Err(error) => tracing::debug!(%error, "can't check whether this node is leaving; retrying"),
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    true
 }
 
 /// Begins the rebuild of a member that can't start because of `error`, if the error is damage and the nodes in `--join`
@@ -236,7 +296,7 @@ async fn begin(
 ) -> Result<Error> {
     retire(connector, node, &join).await?;
     let cause = replica_problems::of_damage(node.id, &damage).message;
-    let record = RebuildRecord { old_id: node.id, damage, join, has_moved_data: false };
+    let record = RebuildRecord { old_id: node.id, damage: Some(damage), join, has_moved_data: false };
     identity::write_atomically(data_dir, FILE_NAME, &record)?;
     Ok(Error::corrupt(format!("{cause}. At its next start, the node is rebuilt from the other nodes")))
 }
@@ -267,7 +327,7 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
             file_system().remove_dir_all(&data_dir.join(OLD_DATA))?;
         }
         file_system().remove_file(&data_dir.join(FILE_NAME))?;
-        tracing::info!(node = %record.old_id, "all replicas of the damaged node have been replaced");
+        tracing::info!(node = %record.old_id, "all replicas of the old node have been replaced");
     }
     member.rebuild.lock().unfinished = None;
     Ok(())

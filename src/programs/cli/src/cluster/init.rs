@@ -81,17 +81,23 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    print_created(context, init(context, request(context, args)?, context.deadline).await?)
+}
+
+pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
     let nodes = if args.nodes.is_empty() { context.endpoints.clone() } else { args.nodes };
     nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
-    let request = InitRequest {
+    Ok(InitRequest {
         nodes,
         split_keys: args.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?,
         shards: args.shards.unwrap_or(0),
         sample_keys: args.sample_keys.map(sample_keys).transpose()?.unwrap_or_default(),
         replicas: args.replicas.unwrap_or(0),
         max_moves: args.max_moves,
-    };
-    let reply = init(context, request, context.deadline).await?;
+    })
+}
+
+pub fn print_created(context: &CliContext, reply: InitReply) -> Result<Exit, CliError> {
     let (cluster_id, shards) = (reply.cluster_id, reply.shards.len());
     let mut text = format!("created cluster {cluster_id}: {} nodes, {shards} shards", reply.nodes.len());
     let mut nodes = Vec::new();

@@ -148,7 +148,7 @@ async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> 
     }
 }
 
-fn find_node(placement: &GetPlacementReply, id: u64) -> Option<&PlacedNode> {
+pub(crate) fn find_node(placement: &GetPlacementReply, id: u64) -> Option<&PlacedNode> {
     placement.nodes.iter().find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
 }
 

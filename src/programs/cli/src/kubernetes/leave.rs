@@ -1,0 +1,116 @@
+//! `kvorum kubernetes leave`: the `preStop` hook of a pod.
+//!
+//! A StatefulSet that is scaled down deletes all surplus pods at once, although they may hold the majority of a shard.
+//! Kubernetes keeps a node running until this hook returns, or until the pod's grace period ends.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::api::KubernetesApi;
+use super::init::probe;
+use crate::cluster::placement;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use kvorum_pacing::Backoff;
+use kvorum_protocol::v1::change_placement_request::What;
+use kvorum_protocol::v1::{NodeState, SetNodeState};
+use kvorum_types::{Error, ErrorKind, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long an unreachable API server may delay the stop of a pod.
+const API_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a surplus pod waits for a cluster that doesn't reply.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = super::EXAMPLES)]
+pub struct Args {
+    /// The name of the pod, which consists of the name of its StatefulSet and its ordinal.
+    #[arg(long, env = "POD_NAME", value_name = "NAME")]
+    pod: String,
+    /// The gRPC address of the pod's node.
+    #[arg(long, env = "KVORUM_ADVERTISE", value_name = "HOST:PORT")]
+    address: String,
+}
+
+pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Result<Exit, CliError> {
+    let parts =
+        args.pod.rsplit_once('-').and_then(|(set, ordinal)| Some((set, ordinal.parse::<u64>().ok()?)));
+    let (set, ordinal) = parts.ok_or_else(|| {
+        Error::invalid(format!("--pod is {:?}, but must end with an ordinal, as in kvorum-3", args.pod))
+    })?;
+    let is_removed = leave(context, api, set, ordinal, &args.address).await?;
+    let text =
+        if is_removed { "the node is not a member of the cluster" } else { "the node remains a member" };
+    context.finish(text, json!({ "removed": is_removed }))
+}
+
+/// Returns whether the node has left its cluster.
+async fn leave(
+    context: &CliContext,
+    api: &KubernetesApi,
+    set: &str,
+    ordinal: u64,
+    address: &str,
+) -> Result<bool> {
+    let began = Instant::now();
+    let may_retry = |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
+    let mut pods = Backoff::BACKGROUND.retry(|| wanted_pods(api, set), may_retry).await?;
+    if ordinal < pods {
+        return Ok(false);
+    }
+    let mut last_reply = Instant::now();
+    // With no pods, the whole cluster is being stopped.
+    while pods > 0 {
+        match step(context, address, ordinal, pods).await {
+            Ok(Some(is_removed)) => return Ok(is_removed),
+            Ok(None) => last_reply = Instant::now(),
+            Err(error) if last_reply.elapsed() >= OUTAGE_TIMEOUT => return Err(error),
+            Err(error) => tracing::warn!(%error, "can't reach the cluster; retrying"),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match wanted_pods(api, set).await {
+            Ok(now) => pods = now,
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                tracing::warn!(%error, pods, "assuming that the number of pods is unchanged");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
+}
+
+async fn wanted_pods(api: &KubernetesApi, set: &str) -> Result<u64> {
+    let scale =
+        api.get(&format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale", api.namespace)).await?;
+    // The API server omits the number 0.
+    Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
+}
+
+/// Begins or cancels the decommissioning. Returns whether the node has left, or `None` if the pod must keep running.
+async fn step(context: &CliContext, address: &str, ordinal: u64, pods: u64) -> Result<Option<bool>> {
+    let id = probe(context, address).await?.node_id;
+    if id == 0 {
+        return Ok(Some(true));
+    }
+    let cluster = placement::get(context).await?;
+    let Some(node) = placement::find_node(&cluster, id) else { return Ok(Some(true)) };
+    let set_state = |state: NodeState| {
+        placement::change(context, What::NodeState(SetNodeState { node: id, state: state.into() }), false)
+    };
+    // The StatefulSet may have been scaled up again, or the remaining pods may be too few for the replicas of a shard.
+    let replicas = cluster.settings.as_ref().and_then(|settings| settings.replicas).unwrap_or(0);
+    if ordinal < pods || pods < u64::from(replicas) {
+        if node.state() == NodeState::Decommissioning {
+            set_state(NodeState::Active).await?;
+        }
+        return Ok(Some(false));
+    }
+    if !matches!(node.state(), NodeState::Decommissioning | NodeState::Lost)
+        && let Err(error) = set_state(NodeState::Decommissioning).await
+    {
+        tracing::warn!(%error, "can't decommission the node yet; retrying");
+    }
+    Ok(None)
+}
