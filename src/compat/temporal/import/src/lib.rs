@@ -3,7 +3,7 @@
 //! ```text
 //! check     rebuilds each open run and each schedule in memory, and writes nothing
 //! copy      writes all runs, and repeats this until no client or worker has changed the source; then writes the schedules
-//! release   lets the open runs and the schedules continue; until then, they are held
+//! release   writes the worker deployments, and lets the open runs and the schedules continue; until then, they are held
 //! ```
 //!
 //! The cluster stores all progress: the phase in the data of each namespace, and the copied events in each run.
@@ -22,6 +22,8 @@ mod runs;
 mod skipped;
 
 mod schedules;
+
+mod deployments;
 
 mod namespace;
 

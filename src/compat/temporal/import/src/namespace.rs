@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
+use crate::deployments::read_deployments;
 use crate::report::{CopyResult, ImportedNamespace, StepProgress};
 use crate::runs::{KnownWorkflow, RunCopier};
 use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
@@ -16,6 +17,7 @@ use kvorum_types::Error;
 use kvorum_workflow::api::enums::ArchivalState;
 use kvorum_workflow::api::namespace::{NamespaceConfig, UpdateNamespaceInfo};
 use kvorum_workflow::api::{operator, service as rpc};
+use kvorum_workflow::deployment::DeploymentRequest;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::{duration, duration_ms};
 use kvorum_workflow::{ApiError, Proto, require};
@@ -46,6 +48,7 @@ pub struct NamespaceImport<'p> {
     workflows: BTreeMap<String, KnownWorkflow>,
     /// The number of buffered starts of each schedule, or its obstacle.
     schedules: BTreeMap<String, Result<i64, String>>,
+    deployments: Vec<DeploymentRequest>,
     /// The report without the workflows and the schedules.
     skipped: ImportedNamespace,
 }
@@ -80,12 +83,22 @@ impl<'p> NamespaceImport<'p> {
         }
         let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
         let copier = RunCopier { source, target, settings, began_ms: wall_time_ms(), is_trial: true };
-        let (workflows, schedules) = Default::default();
-        let mut import =
-            Self { copier, progress, phase_key, earlier_phase, other_runs, workflows, schedules, skipped };
+        let (workflows, schedules, deployments) = Default::default();
+        let mut import = Self {
+            copier,
+            progress,
+            phase_key,
+            earlier_phase,
+            other_runs,
+            workflows,
+            schedules,
+            deployments,
+            skipped,
+        };
         if !import.is_copied() {
             import.visit_workflows("checking").await?;
             import.visit_schedules().await?;
+            import.visit_deployments().await?;
             import.find_skipped().await?;
         }
         Ok(import)
@@ -138,6 +151,8 @@ impl<'p> NamespaceImport<'p> {
             }
         }
         self.visit_schedules().await?;
+        self.visit_orphans().await?;
+        self.visit_deployments().await?;
         self.skipped.add_new_work(&self.copier.source).await?;
         self.discard_outdated().await
     }
@@ -210,6 +225,32 @@ impl<'p> NamespaceImport<'p> {
         Ok(())
     }
 
+    /// Copies the children of recently closed runs again, because their copies may lack the effect of the close policy.
+    async fn visit_orphans(&mut self) -> CopyResult<()> {
+        let (copier, workflows) = (&self.copier, &mut self.workflows);
+        let label = format!("{}: comparing children", copier.settings.name);
+        let until = Instant::now() + copier.source.retry_timeout;
+        // Each round covers one generation.
+        while workflows.values().any(|known| !known.orphans.is_empty()) {
+            let ids = BTreeSet::from_iter(
+                workflows.values_mut().flat_map(|known| std::mem::take(&mut known.orphans)),
+            );
+            let open = Vec::from_iter(
+                workflows.iter_mut().filter(|(id, known)| ids.contains(*id) && known.needs_visit()),
+            );
+            let visits = open.into_iter().map(|(id, known)| copier.visit(id, known, until));
+            run_concurrently(visits, &label, self.progress).await?;
+        }
+        keep_families_together(workflows);
+        Ok(())
+    }
+
+    async fn visit_deployments(&mut self) -> CopyResult<()> {
+        let existing = self.copier.target.settings().await?.map(|it| it.deployments).unwrap_or_default();
+        self.deployments = read_deployments(&self.copier.source, existing, &mut self.skipped).await?;
+        Ok(())
+    }
+
     /// Deletes the held copies whose originals have since been deleted, or can no longer be moved.
     async fn discard_outdated(&self) -> CopyResult<()> {
         let RunCopier { target, settings, .. } = &self.copier;
@@ -231,6 +272,10 @@ impl<'p> NamespaceImport<'p> {
     pub async fn release(&self) -> CopyResult<()> {
         if self.earlier_phase == FINISHED {
             return Ok(());
+        }
+        // Deployments can't be held, so they are written last. A released run needs them to route its tasks.
+        for request in &self.deployments {
+            self.copier.target.add_deployment(request.clone()).await?;
         }
         self.store_phase(RELEASING).await?;
         let RunCopier { target, settings, .. } = &self.copier;
@@ -262,7 +307,8 @@ impl<'p> NamespaceImport<'p> {
                 Ok(count) => report.warn(
                     "schedule",
                     id,
-                    format!("its buffered starts ({count}) are kept, but their times are inferred. Repeat unfinished backfills"),
+                    format!("its buffered starts ({count}) are kept, but their times and policies are inferred. This can be wrong \
+                         after triggers, backfills, pauses and updates"),
                 ),
                 Err(reason) => report.refuse("schedule", id, reason),
             }
@@ -272,7 +318,8 @@ impl<'p> NamespaceImport<'p> {
             Some(movable.map(|known| known.count_runs(is_closed)).sum::<usize>())
         });
         let schedules = Some(self.schedules.values().flatten().count());
-        ImportedNamespace { open_runs, closed_runs, schedules, ..report }
+        let worker_deployments = Some(self.deployments.len());
+        ImportedNamespace { open_runs, closed_runs, schedules, worker_deployments, ..report }
     }
 }
 

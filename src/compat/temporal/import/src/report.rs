@@ -16,6 +16,7 @@ pub struct ImportedNamespace {
     pub open_runs: Option<usize>,
     pub closed_runs: Option<usize>,
     pub schedules: Option<usize>,
+    pub worker_deployments: Option<usize>,
     /// The work that stays in the source.
     pub obstacles: Vec<ImportFinding>,
     /// The settings and details that are not copied.

@@ -14,6 +14,7 @@ use kvorum_pacing::Backoff;
 use kvorum_temporal::WorkflowCall;
 use kvorum_types::Result;
 use kvorum_workflow::api::enums::HistoryEventFilterType::AllEvent;
+use kvorum_workflow::api::enums::ParentClosePolicy::{Abandon, RequestCancel};
 use kvorum_workflow::api::history::history_event::Attributes as Event;
 use kvorum_workflow::api::is_open;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
@@ -39,6 +40,8 @@ pub struct KnownWorkflow {
     copied: Option<(String, i64)>,
     /// The workflow ids of the pending children.
     pub children: Vec<String>,
+    /// The workflow ids of the children to which a recently closed run has applied its close policy.
+    pub orphans: Vec<String>,
     pub queues: BTreeSet<String>,
     pub obstacle: Option<String>,
     pub warnings: Vec<String>,
@@ -229,6 +232,8 @@ impl RunCopier {
         let is_open = is_open(run.info.status());
         if is_open {
             check_description(run)?;
+        } else if unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms {
+            known.orphans.extend(self.orphans(run).await?);
         }
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
@@ -262,6 +267,35 @@ impl RunCopier {
         Ok(progress)
     }
 
+    /// Returns the children to which a closed run's close policy applies. Fails until Temporal has applied it.
+    async fn orphans(&self, closed: &SourceRun) -> CopyResult<Vec<String>> {
+        let extended = closed.description.workflow_extended_info.as_ref();
+        let was_reset = extended.is_some_and(|it| !it.reset_run_id.is_empty());
+        let mut ids = Vec::new();
+        for pending in
+            closed.description.pending_children.iter().filter(|it| it.parent_close_policy() != Abandon)
+        {
+            let id = &pending.workflow_id;
+            let Some(SourceRun { info, description, .. }) = self.source.describe(id, "").await? else {
+                continue;
+            };
+            // A later run of the child isn't affected, and neither is a child that a reset has passed on.
+            let is_affected = !was_reset
+                && info.parent_execution == closed.info.execution
+                && info.first_run_id == pending.run_id
+                && unix_ms(&info.start_time) <= unix_ms(&closed.info.close_time);
+            let is_canceled = pending.parent_close_policy() == RequestCancel
+                && description.workflow_extended_info.is_none_or(|it| it.cancel_requested);
+            if is_affected && is_open(info.status()) && !is_canceled {
+                return Err(CopyError::Unsettled(format!(
+                    "Temporal hasn't applied its close policy to the child {id:?} yet: repeat the command"
+                )));
+            }
+            ids.push(id.clone());
+        }
+        Ok(ids)
+    }
+
     fn empty_part(&self, run: &SourceRun, before: &ImportProgress) -> RunImport {
         let started_ms = unix_ms(&run.info.start_time);
         RunImport {
@@ -270,7 +304,6 @@ impl RunCopier {
             request_id: start_request_id(run),
             started_ms,
             execution_ms: unix_ms(&run.info.execution_time).max(started_ms),
-            informs_children: unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms,
             ..RunImport::default()
         }
     }

@@ -13,9 +13,11 @@ use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
 use kvorum_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
 use kvorum_temporal::ScheduleCall;
 use kvorum_workflow::api::enums::HistoryEventFilterType::CloseEvent;
+use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, WorkflowExecutionStatus as Status};
 use kvorum_workflow::api::schedule::ScheduleInfo;
 use kvorum_workflow::api::{is_open, service as rpc};
 use kvorum_workflow::attributes::{SCHEDULED_BY_ID, format_second};
+use kvorum_workflow::time::unix_ms;
 use kvorum_workflow::{ApiResult, ignore_not_found};
 
 /// Covers the difference between the clocks, and the delay of lists.
@@ -58,7 +60,8 @@ pub async fn visit_schedule(
     let request =
         rpc::DescribeScheduleRequest { namespace: source.namespace.clone(), schedule_id: id.to_owned() };
     let original: Option<rpc::DescribeScheduleResponse> = ignore_not_found(source.call(request).await)?;
-    let Some(original) = original else { return Ok(None) };
+    let Some(mut original) = original else { return Ok(None) };
+    add_hidden_workflow(copier, &mut original).await?;
     let info = original.info.clone().unwrap_or_default();
     let mut record = ScheduleRecord::import(id, original, &copier.settings, wall_time_ms())?;
     if target.schedule::<bool>(id, ScheduleCall::IsHeld).await? == Some(false) {
@@ -85,15 +88,46 @@ pub async fn visit_schedule(
     Ok(Some(info.buffer_size))
 }
 
+/// A description omits the workflow for which a schedule waits if this workflow is paused, or has closed without the
+/// schedule's notice. A description also makes the schedule notice it, so the check has covered earlier endings.
+async fn add_hidden_workflow(
+    copier: &RunCopier,
+    original: &mut rpc::DescribeScheduleResponse,
+) -> ApiResult<()> {
+    let policy = original.schedule.as_ref().and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
+    let info = original.info.get_or_insert_default();
+    let last = info.recent_actions.last().filter(|action| action.start_workflow_status() == Status::Running);
+    if info.running_workflows.is_empty()
+        && policy != Some(ScheduleOverlapPolicy::AllowAll)
+        && let Some(started) = last.and_then(|action| action.start_workflow_result.clone())
+        && let Some(run) = copier.source.describe(&started.workflow_id, "").await?
+        && run.info.first_run_id == started.run_id
+        && (run.info.status() == Status::Paused || unix_ms(&run.info.close_time) >= copier.began_ms)
+    {
+        info.running_workflows.push(started);
+    }
+    Ok(())
+}
+
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.
 async fn add_outcomes(copier: &RunCopier, info: &ScheduleInfo, record: &mut ScheduleRecord) -> ApiResult<()> {
-    for started in info.recent_actions.iter().filter_map(|action| action.start_workflow_result.as_ref()) {
-        if let Some(run) = copier.source.describe(&started.workflow_id, "").await?
-            && !is_open(run.info.status())
-            && let Some(progress) =
-                copier.source.event(&run, CloseEvent).await?.and_then(ScheduledRunProgress::from_event)
-        {
-            record.import_progress(progress);
+    for action in &info.recent_actions {
+        // An action whose workflow the schedule doesn't track keeps the status `Running`. Older servers give no status.
+        let (status, started) =
+            (action.start_workflow_status(), action.start_workflow_result.clone().unwrap_or_default());
+        if !matches!(status, Status::Completed | Status::Failed | Status::Unspecified) {
+            continue;
+        }
+        // The first run is preferred, because the latest one may come from a reset or from another start.
+        for run_id in [started.run_id.as_str(), ""] {
+            if let Some(run) = copier.source.describe(&started.workflow_id, run_id).await?
+                && !is_open(run.info.status())
+                && let Some(progress @ (ScheduledRunProgress::Completed(_) | ScheduledRunProgress::Failed(_))) =
+                    copier.source.event(&run, CloseEvent).await?.and_then(ScheduledRunProgress::from_event)
+            {
+                record.import_progress(progress);
+                break;
+            }
         }
     }
     if let Some(running) = record.tracked_run() {

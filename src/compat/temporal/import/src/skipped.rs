@@ -80,14 +80,19 @@ impl ImportedNamespace {
         Ok(())
     }
 
+    /// Lists the worker deployments. Adds a warning if the server refuses this.
+    pub(crate) async fn deployment_names(&mut self, source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
+        let (namespace, page_size, mut names) = (source.namespace.clone(), PAGE_ENTRIES, BTreeSet::new());
+        let request = rpc::ListWorkerDeploymentsRequest { namespace, page_size, ..Default::default() };
+        for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, it in worker_deployments => {
+            names.insert(it.name)
+        });
+        Ok(names)
+    }
+
     /// Adds the settings that an operator has to repeat.
     pub(crate) async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
         let (name, page_size) = (&source.namespace, PAGE_ENTRIES);
-        let request =
-            rpc::ListWorkerDeploymentsRequest { namespace: name.clone(), page_size, ..Default::default() };
-        for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, it in worker_deployments => {
-            self.warn("worker deployment", &it.name, "it is not copied: set its current and ramping version again")
-        });
         let request = operator::ListNexusEndpointsRequest { page_size, ..Default::default() };
         for_each_listed!(self, source, request, operator::ListNexusEndpointsResponse, it in endpoints => {
             self.warn("Nexus endpoint", &it.spec.unwrap_or_default().name, "it is not copied: create it again")

@@ -15,6 +15,7 @@ use kvorum_temporal::{
 use kvorum_workflow::api::schedule::ScheduleListEntry;
 use kvorum_workflow::api::service::DescribeWorkflowExecutionResponse;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::deployment::DeploymentRequest;
 use kvorum_workflow::machine::ImportProgress;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
@@ -49,6 +50,12 @@ impl TargetNamespace {
 
     pub async fn change(&self, change: NamespaceChange) -> ApiResult<Namespace> {
         self.call(ShardCall::ChangeNamespace(self.name.clone(), Box::new(change))).await
+    }
+
+    /// Returns once all shards use the deployment's routing.
+    pub async fn add_deployment(&self, request: DeploymentRequest) -> ApiResult<()> {
+        let revision = self.change(NamespaceChange::Deployment(request)).await?.deployments.revision;
+        self.retry(|| self.router.reroute(&self.name, revision)).await.map(drop)
     }
 
     pub async fn workflow<R: DeserializeOwned>(&self, id: &str, call: WorkflowCall) -> ApiResult<R> {

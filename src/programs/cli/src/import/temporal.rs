@@ -104,9 +104,11 @@ pub async fn run(
 
 fn describe(report: &ImportedNamespace) -> String {
     let name = report.namespace.escape_debug();
-    let mut text = match (report.open_runs, report.closed_runs, report.schedules) {
-        (Some(open), Some(closed), Some(schedules)) => {
-            format!("{name}: {open} open runs, {closed} closed runs, {schedules} schedules\n")
+    let mut text = match (report.open_runs, report.closed_runs, report.schedules, report.worker_deployments) {
+        (Some(open), Some(closed), Some(schedules), Some(deployments)) => {
+            format!(
+                "{name}: {open} open runs, {closed} closed runs, {schedules} schedules, {deployments} worker deployments\n"
+            )
         }
         _ => format!("{name}: copied by an earlier command; later changes in Temporal are not copied\n"),
     };

@@ -3,7 +3,7 @@
 
 use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
 use super::record::{MAX_WAITING_ACTIONS, ScheduleCounters, ScheduleRecord, TrackedWorkflow, WaitingAction};
-use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{AllowAll, BufferAll, Skip};
+use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{AllowAll, BufferAll, BufferOne, Skip, Unspecified};
 use kvorum_workflow::api::service::{CreateScheduleRequest, DescribeScheduleResponse};
 use kvorum_workflow::calendar::ActionTime;
 use kvorum_workflow::namespace::Namespace;
@@ -45,6 +45,8 @@ impl ScheduleRecord {
         record.running =
             info.running_workflows.pop().map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
         record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0))?;
+        // The original has already asked its running workflow to make way for the buffered starts.
+        record.finish_stop();
         Ok(record)
     }
 
@@ -55,25 +57,42 @@ impl ScheduleRecord {
         times.map(|time| time.nominal_ms).take_while(|ms| *ms <= due_ms).last().unwrap_or(due_ms)
     }
 
-    /// A description has only the number of buffered starts. They get the times that follow the last action. If there are too
-    /// few of these, the other starts come from triggers or backfills, and get the time of the last action.
+    /// A description has only the number of buffered starts. They get the times that follow the running workflow. If there
+    /// are too few of these, the other starts come from triggers or backfills, and get the time of that workflow.
     fn restore_buffer(&mut self, count: usize) -> ApiResult<()> {
         require!(
             count <= MAX_WAITING_ACTIONS,
             "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
         )?;
-        let times_ms = self.recent_actions.iter().map(|action| unix_ms(&action.schedule_time));
-        let last_ms = times_ms.fold(self.created_ms, u64::max);
-        let buffers = !matches!(self.definition.policies.overlap_policy(), Skip | AllowAll);
+        let (policy, running) = (self.definition.policies.overlap_policy(), self.tracked_run());
+        // Actions after that of the running workflow have bypassed the buffer.
+        let position = self.recent_actions.iter().position(|action| action.start_workflow_result == running);
+        let earlier = self.recent_actions.iter().take(position.map_or(usize::MAX, |index| index + 1));
+        // `BufferOne` has skipped the times that were due while an action waited.
+        let times = earlier.map(|it| if policy == BufferOne { &it.actual_time } else { &it.schedule_time });
+        let last_ms = times.map(unix_ms).fold(self.created_ms, u64::max);
+        let capacity = match policy {
+            Skip | AllowAll => 0,
+            BufferOne => 1,
+            _ => count,
+        };
         let compiled_spec = self.compiled_spec();
-        let missed = compiled_spec
-            .after(last_ms)
-            .take_while(|time| buffers && time.nominal_ms <= self.handled_until_ms);
-        // With any other policy, a start could be skipped or replaced.
-        let action = |time| WaitingAction::manual(time, BufferAll.into());
-        let manual = std::iter::repeat(action(ActionTime { nominal_ms: last_ms, due_ms: last_ms }));
-        let actions = missed.map(|time| WaitingAction { is_manual: false, ..action(time) }).chain(manual);
-        self.waiting = actions.take(count).collect();
+        let handled_ms = self.handled_until_ms;
+        let mut due =
+            compiled_spec.after(last_ms).take_while(|time| time.nominal_ms <= handled_ms).take(capacity);
+        for index in 0..count {
+            // A start that the schedule's policy can't have buffered has a policy of its own.
+            let own_policy = if index < capacity { Unspecified } else { BufferAll };
+            let time = due.next();
+            let ActionTime { nominal_ms, due_ms } =
+                time.unwrap_or(ActionTime { nominal_ms: last_ms, due_ms: last_ms });
+            self.waiting.push(WaitingAction {
+                nominal_ms,
+                due_ms,
+                overlap_policy: own_policy.into(),
+                is_manual: time.is_none(),
+            });
+        }
         Ok(())
     }
 

@@ -153,6 +153,10 @@ impl ScheduleRecord {
     pub(super) fn enqueue(&mut self, action: WaitingAction) {
         if self.waiting.len() < MAX_WAITING_ACTIONS {
             self.waiting.push(action);
+            // As in Temporal, each new action repeats the request to stop. It may reach a later run.
+            if let Some(running) = &mut self.running {
+                running.stopped_for = None;
+            }
         } else {
             self.counters.dropped += 1;
         }

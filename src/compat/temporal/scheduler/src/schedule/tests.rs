@@ -78,8 +78,8 @@ fn each_overlap_policy_handles_two_actions_that_are_due_during_a_run() {
         (Skip, &[][..], &[][..], &[][..], 2),
         (BufferOne, &[], &["00:20"], &[], 1),
         (BufferAll, &[], &["00:20"], &["00:30"], 0),
-        (CancelOther, &["cancel"], &["00:30"], &[], 0),
-        (TerminateOther, &["terminate"], &["00:30"], &[], 0),
+        (CancelOther, &["cancel", "cancel"], &["00:30"], &[], 0),
+        (TerminateOther, &["terminate", "terminate"], &["00:30"], &[], 0),
         (AllowAll, &["00:20", "00:30"], &[], &[], 0),
     ] {
         let mut record = create(policy);
@@ -268,4 +268,32 @@ fn an_import_keeps_the_buffered_starts_and_those_that_become_due_before_the_rele
     let mut starts = drain(&mut copy, 55);
     assert!(starts.remove(2).starts_with("00:1"), "the trigger has the time of the last action");
     assert_eq!(starts, ["00:20", "00:30", "00:40", "00:50"]);
+}
+
+#[test]
+fn an_imported_schedule_continues_like_its_original() {
+    let step = |record: &mut ScheduleRecord, index: u64, endings: u64| {
+        let mut effects = run(record, 10 * index);
+        if endings & (1 << index) != 0 {
+            record.observe(ScheduledRunProgress::Canceled);
+        }
+        effects.extend(run(record, 10 * index + 5));
+        effects
+    };
+    for policy in [Skip, BufferOne, BufferAll, CancelOther, TerminateOther, AllowAll] {
+        for endings in (0..256).step_by(2) {
+            let mut original = create(policy);
+            for index in 1..=5 {
+                step(&mut original, index, endings);
+            }
+            let namespace = Namespace::default_namespace();
+            let mut copy =
+                ScheduleRecord::import("s", original.describe(56_000), &namespace, 56_000).unwrap();
+            copy.release();
+            let rest = |record: &mut ScheduleRecord| {
+                [run(record, 57), step(record, 6, endings), step(record, 7, endings), drain(record, 76)]
+            };
+            assert_eq!(rest(&mut copy), rest(&mut original), "{policy:?}, {endings:b}");
+        }
+    }
 }

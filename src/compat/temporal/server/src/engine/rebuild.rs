@@ -6,6 +6,7 @@ use kvorum_scheduler::schedule::ScheduledRunProgress;
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::api::service::ResetWorkflowExecutionRequest;
 use kvorum_workflow::machine::{MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in};
+use kvorum_workflow::time::unix_ms;
 use kvorum_workflow::{ApiResult, ObjectName, ignore_not_found, require};
 
 impl WorkflowEngine {
@@ -54,12 +55,13 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn receive(&self, name: &ObjectName, message: &OutboxMessage) -> MessageReceipt {
-        let Some(first_run_id) = message.asked_child() else {
+        let Some((first_run_id, since_ms)) = message.asked_child() else {
             return Ok(self.change(name, |transition| transition.receive(message)).await?.0);
         };
         // The parent learns of a deleted child as if it had been terminated.
         let deleted = || Some((first_run_id.to_owned(), HistoryEvent::default()));
         let end = ignore_not_found(self.end_of_chain(name, first_run_id).await)?.unwrap_or_else(deleted);
+        let end = end.filter(|(_, event)| unix_ms(&event.event_time) >= since_ms);
         let Some((run_id, event)) = end else { return Ok(String::new()) };
         let answer = message.child_result(first_run_id, run_id, event);
         self.router

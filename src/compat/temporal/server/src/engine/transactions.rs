@@ -10,7 +10,7 @@ use kvorum_process_driver::{CachedProcess, Driver, ProcessEngine};
 use kvorum_types::ReadAt;
 use kvorum_visibility::index::unshare_marks;
 use kvorum_workflow::machine::head_keys;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, require};
 
 impl WorkflowEngine {
     pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {
@@ -35,6 +35,7 @@ impl WorkflowEngine {
     ) -> ApiResult<PreparedWrites> {
         self.refresh(&mut stored.state).await?;
         let name = &stored.state.workflow.name.clone();
+        let pinned = stored.state.workflow.pinned_version();
         // With this time and this seed, a retried commit writes the same rows (rule R8).
         let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };
         let mut transition = stored.state.workflow.begin(now_ms, txn.seed);
@@ -51,6 +52,11 @@ impl WorkflowEngine {
         transition.enforce_limits().map_or(Ok(()), Err)?;
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
+        let pin = stored.state.workflow.unrecorded_pin(pinned.as_ref(), self.clock.now_ms());
+        if let Some(version) = pin {
+            let exists = Box::pin(self.record_pin(&name.namespace, &version)).await?;
+            require!(exists, precondition, "the pinned version '{version}' has been deleted")?;
+        }
         let index_entries = Driver::<Self>::index_entries(&stored.state);
         WORKFLOW_ROWS.write_index_entries(
             &workflow_key(name),

@@ -15,6 +15,7 @@ use kvorum_process_driver::{
     CachedProcess, FinishTag, Freshness, ProcessChange, QueueEvent, ReadyTask, TaskOffer,
 };
 use kvorum_workflow::api::history::HistoryEvent;
+use kvorum_workflow::deployment::WorkerVersion;
 use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
 use kvorum_workflow::token::{TokenTask, WorkerToken};
 use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto};
@@ -35,6 +36,8 @@ struct TransitionEffects {
     sync_matches: Vec<SyncMatch>,
     /// The error of the operation, or the limit that the workflow has exceeded.
     error: Option<ApiError>,
+    /// If this is set, the transition was undone. It must be repeated after the pin has been recorded.
+    unrecorded_pin: Option<WorkerVersion>,
 }
 
 pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask> {
@@ -115,9 +118,17 @@ impl WorkflowEngine {
         operation: &'a mut WorkflowOperation<'a>,
     ) -> BoxFuture<'a, ApiResult<RunSnapshot>> {
         Box::pin(async move {
-            let mut compute = |cached: &mut CachedWorkflow| self.compute(cached, operation);
-            let (effects, mut process) =
-                self.driver.change(&workflow_key(name), Freshness::Cached, &mut compute).await?;
+            let (key, mut recorded) = (workflow_key(name), None::<WorkerVersion>);
+            let (effects, mut process) = loop {
+                let mut compute =
+                    |cached: &mut CachedWorkflow| self.compute(cached, operation, recorded.as_ref());
+                let (mut effects, process) =
+                    self.driver.change(&key, Freshness::Cached, &mut compute).await?;
+                let Some(version) = effects.unrecorded_pin.take() else { break (effects, process) };
+                drop(process);
+                Box::pin(self.record_pin(&name.namespace, &version)).await?;
+                recorded = Some(version);
+            };
             self.recheck_routes(&process.state.workflow);
             let run = match effects.change {
                 Some(change) => self.publish(&mut process, change),
@@ -135,11 +146,15 @@ impl WorkflowEngine {
         &self,
         cached: &mut CachedWorkflow,
         operation: &mut WorkflowOperation<'_>,
+        recorded_pin: Option<&WorkerVersion>,
     ) -> (ProcessChange, TransitionEffects) {
-        let mut transition = cached.workflow.begin(self.clock.now_ms(), rand::random());
+        let (pinned, now_ms) = (cached.workflow.pinned_version(), self.clock.now_ms());
+        let mut transition = cached.workflow.begin(now_ms, rand::random());
         let error = operation(&mut transition).and_then(|()| transition.check_hold()).err();
-        let mut effects = TransitionEffects { error, ..Default::default() };
-        if effects.error.is_some() {
+        let pin = transition.workflow().unrecorded_pin(pinned.as_ref(), now_ms);
+        let unrecorded_pin = pin.filter(|it| error.is_none() && Some(it) != recorded_pin);
+        let mut effects = TransitionEffects { error, unrecorded_pin, ..Default::default() };
+        if effects.error.is_some() || effects.unrecorded_pin.is_some() {
             return (ProcessChange { tasks: Some(Vec::new()), ..ProcessChange::default() }, effects);
         }
         effects.error = transition.enforce_limits();

@@ -46,7 +46,7 @@ pub enum DeploymentChange {
         upserts: Vec<(String, Bytes)>,
         removals: Vec<String>,
     },
-    /// The result of a count of the pinned runs that has begun at `at_ms`.
+    /// The result of a count of the pinned runs that has begun at `at_ms`, or the notice of a newly pinned run.
     RecordRuns {
         has_runs: bool,
         at_ms: u64,
@@ -58,6 +58,7 @@ pub enum DeploymentChange {
         is_automatic: bool,
     },
     Delete,
+    Import(Box<Deployment>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -74,6 +75,11 @@ impl DeploymentRequest {
     pub fn for_version(version: &WorkerVersion, identity: &str, change: DeploymentChange) -> Self {
         let WorkerVersion { deployment, build_id } = version.clone();
         Self { deployment, build_id, identity: identity.to_owned(), change }
+    }
+
+    pub fn for_import(imported: Deployment) -> Self {
+        let (deployment, change) = (imported.name.clone(), DeploymentChange::Import(Box::new(imported)));
+        Self { deployment, build_id: String::new(), identity: String::new(), change }
     }
 
     pub fn version(&self) -> WorkerVersion {
@@ -99,6 +105,17 @@ fn check_repeated(stored_id: &str, request_id: &str, what: &str) -> ApiResult<()
     }
 }
 
+impl VersionState {
+    pub(super) fn check_limits(&self) -> ApiResult<()> {
+        check_limit("number of the version's task queues", self.queues.len(), MAX_ENTRIES)?;
+        let size_bytes = codec::encode_message(&self.metadata).len();
+        require!(
+            size_bytes <= MAX_METADATA_BYTES,
+            "the metadata would have {size_bytes} bytes, over the limit of {MAX_METADATA_BYTES}"
+        )
+    }
+}
+
 impl Deployments {
     /// Returns the deployments after a request.
     pub fn changed(mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<Self> {
@@ -118,6 +135,7 @@ impl Deployments {
             (_, Change::AddQueue { .. } | Change::Route(RoutingChange { allows_no_pollers: true, .. })) => {
                 new("")
             }
+            (_, Change::Import(_)) => new(""),
             (_, Change::Delete | Change::DeleteVersion { .. } | Change::RecordRuns { .. }) => {
                 return Ok(self);
             }
@@ -138,14 +156,17 @@ impl Deployments {
                 let message = "waiting tasks are still moving between versions. Nothing was changed: retry";
                 return Err(ApiError::new(ApiCode::Unavailable, message));
             }
-            Change::AddQueue { .. } | Change::Route(_) => {
+            Change::AddQueue { .. } | Change::Route(_) | Change::Import(_) => {
                 self.revision += 1;
                 deployment.revision = self.revision;
             }
             _ => {}
         }
-        let has_grown = matches!(request.change, Change::AddQueue { .. } | Change::SetMetadata { .. })
-            || self.by_name.get(name).is_none_or(|old| old.versions.len() < deployment.versions.len());
+        let has_grown =
+            matches!(
+                request.change,
+                Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
+            ) || self.by_name.get(name).is_none_or(|old| old.versions.len() < deployment.versions.len());
         check_limit("number of the deployment's versions", deployment.versions.len(), MAX_ENTRIES)?;
         self.by_name.insert(name.clone(), deployment);
         check_limit("number of the namespace's deployments", self.by_name.len(), MAX_ENTRIES)?;
@@ -200,9 +221,9 @@ impl Deployment {
                 check_repeated(&version.request_id, request_id, &what)?;
             }
             DeploymentChange::AddQueue { name, kind } => {
-                let queues = &mut self.add_version(build_id, "", now_ms).queues;
-                queues.entry(name.clone()).or_default().insert(*kind);
-                check_limit("number of the version's task queues", queues.len(), MAX_ENTRIES)?;
+                let version = self.add_version(build_id, "", now_ms);
+                version.queues.entry(name.clone()).or_default().insert(*kind);
+                version.check_limits()?;
             }
             DeploymentChange::Route(routing) => self.route(request, routing, now_ms)?,
             DeploymentChange::SetManager { manager, conflict_token } if *manager != self.manager => {
@@ -216,19 +237,12 @@ impl Deployment {
                     version.metadata.remove(name);
                 }
                 version.modifier.clone_from(identity);
-                let size_bytes = codec::encode_message(&version.metadata).len();
-                require!(
-                    size_bytes <= MAX_METADATA_BYTES,
-                    "the metadata would have {size_bytes} bytes, over the limit of {MAX_METADATA_BYTES}"
-                )?;
+                version.check_limits()?;
             }
             DeploymentChange::RecordRuns { has_runs, at_ms } => {
-                let drainage = self.versions.get_mut(build_id).and_then(|it| it.drainage.as_mut());
-                if let Some(old) = drainage.filter(|it| *has_runs || it.due_ms() <= *at_ms) {
-                    let changed_ms = if old.is_drained == *has_runs { now_ms } else { old.changed_ms };
-                    *old = Drainage { is_drained: !has_runs, changed_ms, checked_ms: now_ms };
-                }
+                self.record_runs(build_id, *has_runs, *at_ms, now_ms)
             }
+            DeploymentChange::Import(imported) => self.adopt(imported)?,
             DeploymentChange::DeleteVersion { skips_drainage, has_pollers, is_automatic } => {
                 if !is_automatic && self.versions.contains_key(build_id) {
                     self.check_manager(identity)?;
@@ -242,6 +256,17 @@ impl Deployment {
             DeploymentChange::Delete | DeploymentChange::SetManager { .. } => {}
         }
         Ok(())
+    }
+
+    fn record_runs(&mut self, build_id: &str, has_runs: bool, at_ms: u64, now_ms: u64) {
+        if !self.is_routed(build_id)
+            && let Some(VersionState { drainage, .. }) = self.versions.get_mut(build_id)
+            && (has_runs || drainage.is_some_and(|it| it.due_ms() <= at_ms))
+        {
+            let changed_ms =
+                drainage.filter(|it| it.is_drained != has_runs).map_or(now_ms, |it| it.changed_ms);
+            *drainage = Some(Drainage { is_drained: !has_runs, changed_ms, checked_ms: now_ms });
+        }
     }
 
     fn add_version(&mut self, build_id: &str, request_id: &str, created_ms: u64) -> &mut VersionState {
@@ -332,7 +357,7 @@ impl Deployment {
 
     fn delete_version(&mut self, build_id: &str, skips_drainage: bool, has_pollers: bool) -> ApiResult<()> {
         let reason = match self.versions.remove(build_id) {
-            Some(_) if self.current == build_id || self.is_ramping(build_id) => "is current or ramping",
+            Some(_) if self.is_routed(build_id) => "is current or ramping",
             Some(version) if version.is_in_use() && !skips_drainage => "is draining",
             Some(_) if has_pollers => "has active pollers",
             _ => return Ok(()),

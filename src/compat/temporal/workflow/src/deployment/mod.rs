@@ -2,18 +2,20 @@
 //!
 //! ```text
 //! first poll -> inactive -> ramping -> current -> draining -> drained
-//!                                                    ^           |
-//!                                                    +-----------+  an override pins a run to it
+//!                   |                               ^ ^          |
+//!                   +-------------------------------+ +----------+  a run is pinned to it
 //! ```
 //!
 //! They are part of the namespace's settings. `machine::versions` applies them to a run.
 
+mod fingerprint;
 mod version;
 
 mod state;
 
 mod changes;
 mod describe;
+mod import;
 mod run;
 
 #[cfg(test)]

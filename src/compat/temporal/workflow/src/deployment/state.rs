@@ -4,19 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::fingerprint::fingerprint32;
 use super::version::{WorkerVersion, versioned_queue};
 use crate::api::enums::TaskQueueType;
 use crate::error::{ApiError, ApiResult};
 
-/// The time between two counts of a draining version's runs, and before the first. It is longer than any workflow task,
-/// whose result can still pin a run.
+/// The time between two counts of a draining version's runs, and before the first.
 const DRAINAGE_INTERVAL_MS: u64 = 180_000;
-/// The minimum time between the preparation of an override and the next count, in which the override is committed.
-const OVERRIDE_GRACE_MS: u64 = 120_000;
-/// Makes the ramp independent of the partition, which is also a hash of the workflow id.
-const RAMP_SEED: u64 = 1;
+/// The minimum time between the decision to pin a run and the next count. The run is committed in this time.
+const PIN_GRACE_MS: u64 = 120_000;
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Deployments {
@@ -74,7 +71,7 @@ pub(super) struct Drainage {
 }
 
 impl Drainage {
-    /// Returns the time of the next count. An earlier count can't drain the version, because it may miss an override.
+    /// Returns the time of the next count. An earlier count can't drain the version, because it may miss a newly pinned run.
     pub fn due_ms(self) -> u64 {
         self.checked_ms + DRAINAGE_INTERVAL_MS
     }
@@ -92,10 +89,10 @@ pub struct QueueRouting {
 
 impl QueueRouting {
     /// All runs of a workflow id get the same version, and a higher percentage only adds ids to the ramp.
+    /// Temporal selects the same ids, so an import moves no run to another version.
     pub fn target(self, workflow_id: &str) -> Option<WorkerVersion> {
-        let position_percent =
-            (xxh3_64_with_seed(workflow_id.as_bytes(), RAMP_SEED) % 1_000_000) as f32 / 10_000.0;
-        if position_percent < self.ramp_percent { self.ramping } else { self.current }
+        let position_percent = f64::from(fingerprint32(workflow_id.as_bytes())) / 2_f64.powi(32) * 100.0;
+        if position_percent < f64::from(self.ramp_percent) { self.ramping } else { self.current }
     }
 }
 
@@ -118,14 +115,14 @@ impl VersionState {
         self.drainage.is_some_and(|drainage| drainage.is_drained)
     }
 
-    /// Whether the version is drained, or could be drained by a count that misses an override which is applied now.
-    pub fn may_miss_override(&self, now_ms: u64) -> bool {
-        self.drainage.is_some_and(|it| it.is_drained || it.due_ms() < now_ms + OVERRIDE_GRACE_MS)
+    /// Whether the version is unused, or could be drained by a count that misses a run which is pinned now.
+    fn may_miss_pin(&self, now_ms: u64) -> bool {
+        !self.is_in_use() || self.drainage.is_some_and(|it| it.due_ms() < now_ms + PIN_GRACE_MS)
     }
 
     /// Whether the version is current, ramping or draining.
     pub fn is_in_use(&self) -> bool {
-        self.activated_ms.is_some() && !self.is_drained()
+        self.drainage.map_or(self.activated_ms.is_some(), |it| !it.is_drained)
     }
 }
 
@@ -134,6 +131,10 @@ impl Deployment {
     pub(super) fn named(&self, build_id: &str) -> Option<WorkerVersion> {
         (!build_id.is_empty())
             .then(|| WorkerVersion { deployment: self.name.clone(), build_id: build_id.to_owned() })
+    }
+
+    pub(super) fn is_routed(&self, build_id: &str) -> bool {
+        self.current == build_id || self.is_ramping(build_id)
     }
 
     pub(super) fn is_ramping(&self, build_id: &str) -> bool {
@@ -221,6 +222,26 @@ impl Deployments {
             .filter(|(name, kind)| self.routing(name, *kind).current == current)
             .map(|(name, kind)| (versioned_queue(name, current.as_ref()), kind))
             .collect()
+    }
+
+    /// Whether a run must be recorded for a version before it is pinned to this version.
+    pub fn may_miss_pin(&self, version: &WorkerVersion, now_ms: u64) -> bool {
+        self.version(version).is_some_and(|state| state.may_miss_pin(now_ms))
+    }
+
+    /// Records that all shards follow a revision.
+    pub fn confirm_propagation(&mut self, revision: u64, now_ms: u64) {
+        // Until now, a shard may have treated a replaced version as current, and pinned runs without recording them.
+        let changed = self.by_name.values_mut().filter(|it| it.revision > self.propagated_revision);
+        for state in changed.flat_map(|it| it.versions.values_mut()) {
+            if state.may_miss_pin(now_ms)
+                && let Some(drainage) = &mut state.drainage
+                && state.deactivated_ms == Some(drainage.checked_ms)
+            {
+                drainage.checked_ms = now_ms;
+            }
+        }
+        self.propagated_revision = revision.max(self.propagated_revision).min(self.revision);
     }
 
     /// Returns the draining version whose runs must be counted next, and when.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{DeploymentChange, DeploymentRequest, Deployments, RoutingChange, WorkerVersion};
+use super::{Deployment, DeploymentChange, DeploymentRequest, Deployments, RoutingChange, WorkerVersion};
 use crate::api::enums::TaskQueueType::Workflow;
+use crate::api::service::DescribeWorkerDeploymentVersionResponse;
 use crate::error::{ApiCode, ApiResult};
 
 fn version(name: &str) -> WorkerVersion {
@@ -82,7 +83,7 @@ fn the_oldest_unused_version_makes_room() {
 }
 
 #[test]
-fn a_count_that_overlaps_an_override_does_not_drain_the_version() {
+fn a_count_that_overlaps_a_new_pin_does_not_drain_the_version() {
     let mut all = Deployments::default();
     route(&mut all, "d:A", None);
     route(&mut all, "d:B", None);
@@ -93,11 +94,53 @@ fn a_count_that_overlaps_an_override_does_not_drain_the_version() {
             DeploymentRequest::for_version(&old, "", DeploymentChange::RecordRuns { has_runs, at_ms });
         all.changed(&request, at_ms).unwrap()
     };
-    assert!(all.version(&old).unwrap().may_miss_override(due_ms - 1));
+    assert!(all.may_miss_pin(&old, due_ms - 1));
     all = note(all, true, due_ms);
-    assert!(!all.version(&old).unwrap().may_miss_override(due_ms + 1), "further overrides need no write");
+    assert!(!all.may_miss_pin(&old, due_ms + 1), "further pins need no write");
     for (at_ms, is_drained) in [(due_ms, false), (due_ms + 1, false), (2 * due_ms, true)] {
         all = note(all, false, at_ms);
         assert_eq!(all.version(&old).unwrap().is_drained(), is_drained, "{at_ms}");
     }
+}
+
+#[test]
+fn a_shard_that_learns_late_of_a_new_routing_postpones_the_first_count() {
+    let mut all = Deployments::default();
+    route(&mut all, "d:A", None);
+    route(&mut all, "d:B", None);
+    let (due_ms, old) = all.next_drainage_check().unwrap();
+    all.confirm_propagation(all.revision, due_ms);
+    assert!(!all.may_miss_pin(&old, due_ms));
+}
+
+fn import(source: &Deployments, target: &mut Deployments) -> ApiResult<()> {
+    let info = source.describe("d")?.worker_deployment_info.unwrap();
+    let mut copy = Deployment::import(&info)?;
+    for summary in &info.version_summaries {
+        let worker_deployment_version_info = Some(source.describe_version(&version(&summary.version))?);
+        let original =
+            DescribeWorkerDeploymentVersionResponse { worker_deployment_version_info, ..Default::default() };
+        copy.import_version(summary, original)?;
+    }
+    change(target, "d:A", DeploymentChange::Import(Box::new(copy)))
+}
+
+#[test]
+fn an_import_can_be_repeated_and_replaces_no_routing() {
+    let (mut source, mut target) = (Deployments::default(), Deployments::default());
+    for (name, ramp_percent) in [("d:A", None), ("d:B", None), ("d:C", Some(30.0))] {
+        route(&mut source, name, ramp_percent);
+    }
+    poll(&mut target, "d:own").unwrap();
+    import(&source, &mut target).unwrap();
+    assert!(source.versions().all(|(name, state)| target.version(&name) == Some(state)));
+    assert_eq!(
+        (target.routing("q", Workflow), target.versions().count()),
+        (source.routing("q", Workflow), 4)
+    );
+    let before = target.clone();
+    import(&source, &mut target).unwrap();
+    assert_eq!(target, before);
+    route(&mut target, "d:own", None);
+    assert_eq!(import(&source, &mut target).unwrap_err().code, ApiCode::InvalidArgument);
 }

@@ -36,10 +36,11 @@ impl OutboxMessage {
         if let MessageBody::Nexus(message) = &self.body { Some(message) } else { None }
     }
 
-    /// If the message asks for the result of a child, returns the child's first run. The engine answers such a message,
-    /// because the result is in a history.
-    pub fn asked_child(&self) -> Option<&str> {
-        if let MessageBody::AskChild { first_run_id } = &self.body { Some(first_run_id) } else { None }
+    /// If the message asks for the result of a child, returns the child's first run and the earliest time of a result.
+    /// The engine answers such a message, because the result is in a history.
+    pub fn asked_child(&self) -> Option<(&str, u64)> {
+        let MessageBody::AskChild { first_run_id, since_ms } = &self.body else { return None };
+        Some((first_run_id.as_str(), *since_ms))
     }
 
     /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.

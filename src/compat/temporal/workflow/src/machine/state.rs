@@ -311,9 +311,10 @@ pub enum MessageBody {
         first_run_id: String,
         event: Box<Proto<HistoryEvent>>,
     },
-    /// If the child has closed, it answers with `ChildClosed`.
+    /// If the child has closed at `since_ms` or later, it answers with `ChildClosed`.
     AskChild {
         first_run_id: String,
+        since_ms: u64,
     },
     /// The engine finds the receivers, which may be in other namespaces.
     Nexus(Box<NexusMessage>),

@@ -48,10 +48,7 @@ fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> Ap
         NamespaceChange::ReplaceVersion(unused, request) => {
             namespace.deployments = namespace.deployments.replaced(&unused, &request, now_ms)?
         }
-        NamespaceChange::Propagated(revision) => {
-            let all = &mut namespace.deployments;
-            all.propagated_revision = revision.max(all.propagated_revision).min(all.revision);
-        }
+        NamespaceChange::Propagated(revision) => namespace.deployments.confirm_propagation(revision, now_ms),
         NamespaceChange::ConfigureQueue(request) => namespace.queues.update(&request, now_ms)?,
         NamespaceChange::Update(request) => return namespace.updated(&request),
         NamespaceChange::AddAttributes(attributes) => return namespace.with_search_attributes(&attributes),

@@ -63,18 +63,34 @@ impl WorkflowEngine {
         })
     }
 
-    /// Call this before an override is applied. Its version may be new, or may have to be drained again.
-    /// Also postpones a count of its runs that is due soon, and invalidates one that is in progress.
+    /// Call this before an override is applied, because its version may be newer than the cached settings.
     pub(in crate::engine) async fn prepare_override(
         &self,
         namespace: &str,
         it: &VersioningOverride,
     ) -> ApiResult<()> {
-        let Some(version) = override_version(it) else { return Ok(()) };
-        let (settings, now_ms) = (self.read_routing(namespace).await?, self.clock.now_ms());
-        if settings.deployments.version(&version).is_some_and(|it| it.may_miss_override(now_ms)) {
-            self.router.change_namespace(namespace, record_runs(&version, true, now_ms)).await?;
+        if override_version(it).is_some() {
+            self.read_routing(namespace).await?;
         }
         Ok(())
+    }
+
+    /// Announces a run that is about to be pinned. An unused version becomes draining, a count that is due soon is
+    /// postponed, and one that is in progress is invalidated. Returns false if the version has been deleted.
+    pub(in crate::engine) async fn record_pin(
+        &self,
+        namespace: &str,
+        version: &WorkerVersion,
+    ) -> ApiResult<bool> {
+        let (mut settings, now_ms) = (self.read_routing(namespace).await?, self.clock.now_ms());
+        if settings.deployments.may_miss_pin(version, now_ms) {
+            let recorded = self.router.change_namespace(namespace, record_runs(version, true, now_ms)).await;
+            settings = self.read_routing(namespace).await?;
+            // A conflict with the write for another run is harmless.
+            if settings.deployments.may_miss_pin(version, now_ms) {
+                recorded?;
+            }
+        }
+        Ok(settings.deployments.version(version).is_some())
     }
 }

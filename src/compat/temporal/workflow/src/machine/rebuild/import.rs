@@ -11,7 +11,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::RESET_IDENTITY;
 use crate::api::enums::WorkflowExecutionStatus as Status;
 use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::DescribeWorkflowExecutionResponse;
@@ -19,7 +18,7 @@ use crate::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
 use crate::checks;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::MAX_PENDING_TIMERS;
-use crate::machine::state::{ActivityPhase, MessageBody, PendingActivity, Workflow, WorkflowTaskKind};
+use crate::machine::state::{ActivityPhase, PendingActivity, Workflow, WorkflowTaskKind};
 use crate::machine::transition::WorkflowTransition;
 use crate::proto::Proto;
 use crate::time::unix_ms;
@@ -35,8 +34,6 @@ pub struct RunImport {
     /// After a reset, the start time and the execution time differ from those in the first event.
     pub started_ms: u64,
     pub execution_ms: u64,
-    /// Whether the run has closed so recently that the copies of its children may lack the effect of its close policy.
-    pub informs_children: bool,
     pub events: Vec<Proto<HistoryEvent>>,
     /// The state after the events. Only the last part of an open run has it.
     pub description: Option<Box<Proto<DescribeWorkflowExecutionResponse>>>,
@@ -116,7 +113,7 @@ impl WorkflowTransition<'_> {
             self.record_request(&signal.request_id)?;
         }
         match status_after(attributes) {
-            Some(status) => self.import_close(status, event, part.informs_children),
+            Some(status) => self.import_close(status, event),
             None => self.replay(event),
         }
         if is_first {
@@ -125,19 +122,13 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    fn import_close(&mut self, status: Status, event: HistoryEvent, informs_children: bool) {
-        let is_reset = matches!(
-            &event.attributes,
-            Some(Event::WorkflowExecutionTerminatedEventAttributes(it)) if it.identity == RESET_IDENTITY
-        );
+    /// Closes the run without any effect on other workflows. Their own copies have these effects.
+    fn import_close(&mut self, status: Status, event: HistoryEvent) {
         let now_ms = std::mem::replace(&mut self.now_ms, unix_ms(&event.event_time));
         self.end_run(status, event, &[]);
         self.now_ms = now_ms;
         let run_id = self.run().id.clone();
-        self.workflow.outbox.retain(|message| {
-            let is_policy = matches!(message.body, MessageBody::ParentClosed { .. });
-            message.from.run_id != run_id || (is_policy && informs_children && !is_reset)
-        });
+        self.workflow.outbox.retain(|message| message.from.run_id != run_id);
         self.workflow.callbacks.clear();
         self.workflow.hold.clear();
     }
@@ -155,6 +146,8 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
         run.expires_ms = expires_ms.or(run.expires_ms);
         run.failed_tasks = 0;
+        run.versions.route.clone_from(&run.versions.reported);
+        run.versions.revision_number = info.versioning_info.as_ref().map_or(0, |it| it.revision_number);
         if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
@@ -220,7 +213,10 @@ impl WorkflowTransition<'_> {
         let Some(described_id) = self.workflow.hold.remove(&()) else { return Ok(()) };
         require!(described_id > 0, "the run is only partly imported")?;
         self.workflow.activities.touch(|_| true);
-        self.ask_children();
+        // Temporal gives a reset run no results of children that had closed before the reset.
+        let run = self.run();
+        let since_ms = if run.started_ms > run.original_started_ms { run.started_ms } else { 0 };
+        self.ask_children(since_ms);
         Ok(())
     }
 

@@ -12,9 +12,6 @@ use super::transition::WorkflowTransition;
 use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::time::unix_ms;
 
-/// The identity with which a reset terminates the previous run.
-const RESET_IDENTITY: &str = "history-resetter";
-
 impl WorkflowTransition<'_> {
     /// Appends a copy of an event. For new events, the workflow task causes the event. Here, the event determines the task.
     fn replay(&mut self, event: HistoryEvent) {
@@ -50,12 +47,12 @@ impl WorkflowTransition<'_> {
         self.append(event);
     }
 
-    /// Asks each started child to repeat its result if it has closed. The first message may have gone to a closed run, or
-    /// to the parent's original on another server.
-    fn ask_children(&mut self) {
+    /// Asks each started child to repeat its result if it has closed at `since_ms` or later. The first message may have
+    /// gone to a closed run, or to the parent's original on another server.
+    fn ask_children(&mut self, since_ms: u64) {
         let started = self.workflow.children.iter().filter(|(_, child)| !child.run_id.is_empty());
         for (id, child) in Vec::from_iter(started.map(|(id, child)| (*id, child.clone()))) {
-            let question = MessageBody::AskChild { first_run_id: child.run_id };
+            let question = MessageBody::AskChild { first_run_id: child.run_id, since_ms };
             self.workflow.send(id, child.workflow_id, id, question);
         }
     }

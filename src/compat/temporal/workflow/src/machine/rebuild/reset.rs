@@ -7,7 +7,6 @@
 
 use prost::Message;
 
-use super::RESET_IDENTITY;
 use crate::api::enums::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
     WorkflowExecutionStatus as Status, WorkflowTaskFailedCause,
@@ -26,6 +25,9 @@ use crate::machine::tracking::{closed_child, delivered_message, start_reference}
 use crate::machine::transition::WorkflowTransition;
 use crate::namespace::derived_uuid;
 use crate::nexus::failures::failure;
+
+/// The identity with which a reset terminates the previous run.
+const RESET_IDENTITY: &str = "history-resetter";
 
 /// Returns the id of the run that a reset creates. If this run exists, the request has already been applied.
 pub fn reset_run_id(name: &ObjectName, request: &ResetWorkflowExecutionRequest) -> String {
@@ -142,7 +144,7 @@ impl WorkflowTransition<'_> {
         }
         self.adopt_callbacks(callbacks);
         if !base.is_running() {
-            self.ask_children();
+            self.ask_children(0);
         }
         self.apply_post_reset_operations(request)?;
         self.schedule_task();

@@ -26,6 +26,18 @@ impl WorkflowRun {
 }
 
 impl Workflow {
+    /// Returns the version that must not be drained while the latest run is open.
+    pub fn pinned_version(&self) -> Option<WorkerVersion> {
+        self.run().versions.pinned().filter(|_| self.run().is_running() && !self.is_held())
+    }
+
+    /// Returns the version to which a transition has pinned the workflow, if its deployment must learn of this before the
+    /// commit. `before` is the [`pinned_version`](Self::pinned_version) before the transition.
+    pub fn unrecorded_pin(&self, before: Option<&WorkerVersion>, now_ms: u64) -> Option<WorkerVersion> {
+        self.pinned_version()
+            .filter(|it| Some(it) != before && self.settings.deployments.may_miss_pin(it, now_ms))
+    }
+
     fn target_version(&self) -> Option<WorkerVersion> {
         self.run().target_version(&self.settings.deployments, &self.name.id)
     }

@@ -1,0 +1,56 @@
+//! Reads worker deployments.
+
+use crate::report::{CopyError, CopyResult, ImportedNamespace};
+use crate::schedules::wall_time_ms;
+use crate::source::TemporalSource;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::deployment::{Deployment, DeploymentRequest, Deployments};
+use kvorum_workflow::{ApiError, ignore_not_found};
+
+/// Returns the requests that add the source's deployments to `existing`. Adds those that can't be moved to `skipped`.
+pub async fn read_deployments(
+    source: &TemporalSource,
+    mut existing: Deployments,
+    skipped: &mut ImportedNamespace,
+) -> CopyResult<Vec<DeploymentRequest>> {
+    const KIND: &str = "worker deployment";
+    skipped.obstacles.retain(|finding| finding.kind != KIND);
+    let mut requests = Vec::new();
+    for name in skipped.deployment_names(source).await? {
+        match read_deployment(source, &name, &mut existing).await {
+            Ok(request) => requests.extend(request),
+            Err(error) => skipped.refuse(KIND, &name, &error.into_reason()?),
+        }
+    }
+    Ok(requests)
+}
+
+/// Also applies the request to `trial`. Returns `None` if the deployment has been deleted.
+#[expect(deprecated, reason = "older servers only name a version as text")]
+async fn read_deployment(
+    source: &TemporalSource,
+    name: &str,
+    trial: &mut Deployments,
+) -> CopyResult<Option<DeploymentRequest>> {
+    let unmovable = |error: ApiError| CopyError::Unmovable(error.message);
+    let request = rpc::DescribeWorkerDeploymentRequest {
+        namespace: source.namespace.clone(),
+        deployment_name: name.to_owned(),
+    };
+    let original: Option<rpc::DescribeWorkerDeploymentResponse> =
+        ignore_not_found(source.call(request).await)?;
+    let Some(info) = original.and_then(|it| it.worker_deployment_info) else { return Ok(None) };
+    let mut deployment = Deployment::import(&info)?;
+    for summary in &info.version_summaries {
+        let request = rpc::DescribeWorkerDeploymentVersionRequest {
+            namespace: source.namespace.clone(),
+            version: summary.version.clone(),
+            deployment_version: summary.deployment_version.clone(),
+            ..Default::default()
+        };
+        deployment.import_version(summary, source.call(request).await?).map_err(unmovable)?;
+    }
+    let request = DeploymentRequest::for_import(deployment);
+    *trial = trial.clone().changed(&request, wall_time_ms()).map_err(unmovable)?;
+    Ok(Some(request))
+}

@@ -1,0 +1,113 @@
+//! Imports a deployment from the descriptions that another server gives.
+
+#![expect(deprecated, reason = "older servers only name a version as text")]
+
+use prost::Message;
+
+use super::state::{Deployment, Drainage, VersionState};
+use super::version::{UNVERSIONED, WorkerVersion, check_deployment_name};
+use crate::api::Timestamp;
+use crate::api::deployment::worker_deployment_info::WorkerDeploymentVersionSummary;
+use crate::api::deployment::{WorkerDeploymentInfo, WorkerDeploymentVersion};
+use crate::api::enums::VersionDrainageStatus;
+use crate::api::service::DescribeWorkerDeploymentVersionResponse;
+use crate::error::ApiResult;
+use crate::time::unix_ms;
+
+fn time_ms(time: &Option<Timestamp>) -> Option<u64> {
+    Some(unix_ms(time)).filter(|ms| *ms > 0)
+}
+
+/// The result is empty for workers without versioning.
+fn build_id(message: &Option<WorkerDeploymentVersion>, text: &str) -> ApiResult<String> {
+    match (message, text) {
+        (Some(version), _) => Ok(version.build_id.clone()),
+        (None, "" | UNVERSIONED) => Ok(String::new()),
+        (None, text) => Ok(WorkerVersion::requested(None, text)?.build_id),
+    }
+}
+
+impl Deployment {
+    /// Returns the deployment without its versions.
+    pub fn import(original: &WorkerDeploymentInfo) -> ApiResult<Self> {
+        check_deployment_name(&original.name)?;
+        let routing = original.routing_config.clone().unwrap_or_default();
+        let ramping = build_id(&routing.ramping_deployment_version, &routing.ramping_version)?;
+        Ok(Self {
+            name: original.name.clone(),
+            created_ms: unix_ms(&original.create_time),
+            current: build_id(&routing.current_deployment_version, &routing.current_version)?,
+            ramping: Some(ramping).filter(|it| !it.is_empty() || routing.ramping_version_percentage > 0.0),
+            ramp_percent: routing.ramping_version_percentage,
+            current_changed_ms: time_ms(&routing.current_version_changed_time),
+            ramping_changed_ms: time_ms(&routing.ramping_version_changed_time),
+            percent_changed_ms: time_ms(&routing.ramping_version_percentage_changed_time),
+            routing_changes: routing.revision_number,
+            modifier: original.last_modifier_identity.clone(),
+            manager: original.manager_identity.clone(),
+            ..Self::default()
+        })
+    }
+
+    pub fn import_version(
+        &mut self,
+        summary: &WorkerDeploymentVersionSummary,
+        original: DescribeWorkerDeploymentVersionResponse,
+    ) -> ApiResult<()> {
+        let version = WorkerVersion::requested(summary.deployment_version.as_ref(), &summary.version)?;
+        let info = original.worker_deployment_version_info.unwrap_or_default();
+        let (is_routed, created_ms) = (self.is_routed(&version.build_id), unix_ms(&info.create_time));
+        let metadata = info.metadata.unwrap_or_default().entries.into_iter();
+        let mut state = VersionState {
+            created_ms,
+            metadata: metadata.map(|(name, value)| (name, value.encode_to_vec().into())).collect(),
+            modifier: info.last_modifier_identity,
+            routed_ms: time_ms(&info.routing_changed_time),
+            activated_ms: time_ms(&summary.first_activation_time).or(is_routed.then_some(created_ms)),
+            last_current_ms: time_ms(&summary.last_current_time),
+            deactivated_ms: time_ms(&summary.last_deactivation_time),
+            ..VersionState::default()
+        };
+        let drainage = info.drainage_info.unwrap_or_default();
+        // Temporal updates the status of a version after the routing.
+        if !is_routed && (drainage.status != 0 || state.activated_ms.is_some()) {
+            state.drainage = Some(Drainage {
+                is_drained: drainage.status() == VersionDrainageStatus::Drained,
+                changed_ms: unix_ms(&drainage.last_changed_time),
+                checked_ms: unix_ms(&drainage.last_checked_time),
+            });
+        }
+        let older_queues = info.task_queue_infos.into_iter().map(|it| (it.name, it.r#type));
+        for (name, kind) in
+            original.version_task_queues.into_iter().map(|it| (it.name, it.r#type)).chain(older_queues)
+        {
+            state.queues.entry(name).or_default().insert(kind);
+        }
+        state.check_limits()?;
+        self.versions.insert(version.build_id, state);
+        Ok(())
+    }
+
+    /// Takes over an imported deployment. Keeps the versions and the queues that are already in use here.
+    pub(super) fn adopt(&mut self, imported: &Self) -> ApiResult<()> {
+        let routing = |it: &Self| (it.current.clone(), it.ramping.clone(), it.ramp_percent);
+        require!(
+            [routing(imported), routing(&Self::default())].contains(&routing(self)),
+            "it has another current version or another ramp in kvorum: set the same ones in both servers"
+        )?;
+        let own = std::mem::replace(self, imported.clone());
+        (self.conflict_token, self.revision) = (own.conflict_token, own.revision);
+        self.routing_changes = self.routing_changes.max(own.routing_changes);
+        for (build_id, state) in own.versions {
+            let merged = self.versions.entry(build_id).or_insert_with(|| state.clone());
+            if state.is_in_use() && !merged.is_in_use() {
+                merged.drainage = state.drainage;
+            }
+            for (name, kinds) in state.queues {
+                merged.queues.entry(name).or_default().extend(kinds);
+            }
+            merged.check_limits()?;
+        }
+        Ok(())
+    }
+}
