@@ -8,8 +8,8 @@ use super::comparison::assert_same_as_temporal;
 use super::{DIRECTORY, RealTemporal, addresses, python, start};
 use crate::support::kvorum;
 
-async fn run_program(program: &str) {
-    let (cluster, source) = (start().await, RealTemporal::start().await);
+async fn run_program(program: &str, settings: &[&str]) {
+    let (cluster, source) = (start().await, RealTemporal::start_with(settings).await);
     let mut command = Command::new(python());
     command.arg("-B").arg(Path::new(DIRECTORY).join(program)).arg(addresses(&cluster)).kill_on_drop(true);
     command
@@ -25,13 +25,26 @@ async fn run_program(program: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn an_import_misses_nothing_silently() {
-    run_program("import_traps.py").await;
+    run_program("import_traps.py", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn imported_workflows_end_like_those_that_stay() {
-    run_program("import_fleet.py").await;
+    run_program("import_fleet.py", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
+async fn random_states_continue_as_in_temporal() {
+    let settings = [
+        // Otherwise, a version could be drained between the import and the comparison.
+        "matching.wv.VersionDrainageStatusVisibilityGracePeriod=\"1h\"",
+        // The program uses many queues.
+        "matching.numTaskqueueReadPartitions=1",
+        "matching.numTaskqueueWritePartitions=1",
+    ];
+    run_program("import_random.py", &settings).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,6 +54,7 @@ async fn resets_and_paused_schedules_lose_nothing() {
     let intended = [
         "terminated_child: the result arrives",
         "child_whose_id_is_used_again: the result arrives",
+        "close_policy_after_a_reset: the result arrives",
         "paused_schedule: no start is lost",
     ];
     assert_same_as_temporal("resets.py", &start().await, &intended).await;

@@ -26,6 +26,12 @@ class InNamespace(RawObserver):
     async def call(self, method, **fields):
         return await super().call(method, **{"namespace": self.namespace, **fields})
 
+    async def until(self, read, condition):
+        async def check():
+            return condition(value := await read()) and [value]
+
+        return (await eventually(check))[0]
+
     async def code(self, calling):
         try:
             await calling
@@ -50,12 +56,6 @@ class Move(InNamespace):
     async def register(self, **fields):
         await self.call("RegisterNamespace", workflow_execution_retention_period=timedelta(days=3), **fields)
         await self.until(lambda: self.code(self.call("ListWorkflowExecutions")), lambda code: code == "OK")
-
-    async def until(self, read, condition):
-        async def check():
-            return condition(value := await read()) and [value]
-
-        return (await eventually(check))[0]
 
     async def listed(self, count):
         await self.until(lambda: self.call("CountWorkflowExecutions"), lambda it: it.count >= count)

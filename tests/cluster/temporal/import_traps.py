@@ -306,6 +306,31 @@ async def parent_closes_during_the_copy(t, k):
 
 
 @scenario
+async def schedules_whose_workflows_are_not_described(t, k):
+    """A description omits a workflow that is paused, or that has failed without the schedule's notice."""
+    policies, trigger, tasks = {"pause_on_failure": True}, {"trigger_immediately": {}}, {}
+    for name in ("paused", "failed"):
+        schedule = {"spec": {}, "action": {"start_workflow": t.start_fields(name)}, "policies": policies}
+        await t.call("CreateSchedule", schedule_id=name, schedule=schedule, initial_patch=trigger)
+        tasks[name] = await t.poll(name)
+        await t.respond(tasks[name])
+    await t.call("PauseWorkflowExecution", workflow_id=tasks["paused"].workflow_execution.workflow_id, reason="wait")
+    await t.until(lambda: t.call("ListSchedules"), lambda it: len(it.schedules) == 2)
+
+    async def fail(method, request):
+        if method == "ListSchedules" and await k.code(k.call("DescribeNamespace")) == "OK":
+            await t.call("SignalWorkflowExecution", workflow_execution=tasks["failed"].workflow_execution, signal_name="fail")
+            await t.respond(await t.poll("failed"), command("fail_workflow_execution", failure={"message": "broken"}))
+
+    t.before_call = fail
+    await t.run_import()
+    for side in (t, k):
+        await side.call("PatchSchedule", schedule_id="paused", patch=trigger)
+        await side.until(lambda: side.call("DescribeSchedule", schedule_id="paused"), lambda it: it.info.overlap_skipped)
+        await side.until(lambda: side.call("DescribeSchedule", schedule_id="failed"), lambda it: it.schedule.state.paused)
+
+
+@scenario
 async def source_in_use(t, k):
     await t.start()
     await t.listed(1)
@@ -400,7 +425,11 @@ async def paused_and_pinned(t, k):
     await t.respond(await polling, versioning_behavior="VERSIONING_BEHAVIOR_PINNED", **options)
     await t.signal()
     await t.listed(2)
-    assert "current and ramping" in reasons((await t.run_import())["warnings"])["d"]
+    await k.call("RegisterNamespace", workflow_execution_retention_period=LONG * 6)
+    await k.call("SetWorkerDeploymentCurrentVersion", deployment_name="d", build_id="B", allow_no_pollers=True)
+    assert "another current version" in reasons((await t.run_import(exit_code=1))["obstacles"])["d"]
+    await k.call("SetWorkerDeploymentCurrentVersion", **version, allow_no_pollers=True)
+    assert (await t.run_import())["worker_deployments"] == 1
     await poll(k)
     await k.call("UnpauseWorkflowExecution", workflow_id=t.id("paused"))
     await k.respond(await k.poll("paused"), complete())

@@ -171,6 +171,13 @@ async fn versions_are_drained_as_with_temporal() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a real peer: run scripts/test --full"]
+async fn versions_learn_of_each_pinned_run_and_outlast_refused_requests() {
+    let cluster = start().await;
+    ScenarioOutput::of("pins.py", &addresses(&cluster), &[]).await.assert_success();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
 async fn task_queues_and_lists_of_workers_work_as_with_temporal() {
     assert_same_as_temporal("queues.py", &start().await, &[]).await;
 }

@@ -31,10 +31,10 @@ async def closed_parent(t, **fields):
     return task
 
 
-async def note_arrival(t, kind):
+async def note_arrival(t, kind, suffix="main"):
     # Only Temporal gives events a task id. kvorum must deliver the result, and may use the scenario's whole time.
     timeout_s = NEVER_S if (await t.events())[0].task_id else None
-    done, _ = await asyncio.wait([asyncio.create_task(t.has_event(kind))], timeout=timeout_s)
+    done, _ = await asyncio.wait([asyncio.create_task(t.has_event(kind, suffix))], timeout=timeout_s)
     t.note("the result arrives", any(task.result() is None for task in done))
 
 
@@ -91,6 +91,15 @@ async def child_whose_id_is_used_again(t):
     await reset(t, task)
     await note_arrival(t, "CHILD_WORKFLOW_EXECUTION_COMPLETED")
     assert all(len(it.payloads[0].data) == 7 for it in await values(t, "CHILD_WORKFLOW_EXECUTION_COMPLETED", "result"))
+
+
+@scenario
+async def close_policy_after_a_reset(t):
+    await t.respond(await t.first_task(), child(t))
+    await t.respond(task := await t.poll())
+    await reset(t, task)
+    await t.respond(await t.poll(), complete())
+    await note_arrival(t, "WORKFLOW_EXECUTION_TERMINATED", "child")
 
 
 @scenario
