@@ -16,10 +16,14 @@ def problems_of_crate(crate):
         stored_types.update(re.findall(r"\w+", " ".join(re.findall(r"stored!\(([^)]*)", text))))
         if path != STORED_MACRO and re.search(r"impl.*\bStored for ", text):
             yield f"{path} must use kvorum_types::stored!, which adds a test of the format"
-        has_tests = re.search(r"#\[(tokio::)?test\b|stored!\(", text)
+        declared = re.findall(r"\w+", " ".join(re.findall(r"peer_calls!\(([^)]*)", text)))
+        for call in re.findall(r"^(?:pub\S* )?const (\w+): PeerCall<", text, re.MULTILINE):
+            if call not in declared:
+                yield f"{path} must list {call} in peer_calls!, which adds a test of the format"
+        has_tests = re.search(r"#\[(tokio::)?test\b|(stored|messages|peer_calls)!\(", text)
         if has_tests and "\ntest = false" in manifest and f'"{path.relative_to(crate)}"' not in manifest:
             yield f"{path} needs a [[test]] in its manifest, because the library has `test = false`"
-    # Files with a hyphen belong to hand-written tests.
+    # Files with a hyphen belong to messages, or to hand-written tests.
     for path in crate.glob("stored-formats/*"):
         if "-" not in path.name and path.name not in stored_types:
             yield f"{path} has no stored type: rename or move this golden file"

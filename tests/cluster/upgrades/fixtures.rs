@@ -5,13 +5,13 @@ use std::process::Command;
 use kvorum_types::ClusterVersion;
 
 use crate::examples::output;
-use crate::support::{kvorum, reserve_address, share_machine};
+use crate::support::{kvorum, share_machine};
 
 async fn run(action: &str, version: u32) {
     let mut python = Command::new(crate::python::interpreter());
-    let (_machine, reserved) = (share_machine().await, [(); 3].map(|()| reserve_address()));
+    let _machine = share_machine().await;
     python.args(["tests/upgrade/fixture.py", action, &format!("tests/upgrade/version-{version}.tar.xz")]);
-    output(python.arg(kvorum().get_program()).args(reserved.iter().map(|(address, _)| address)));
+    output(python.arg(kvorum().get_program()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
