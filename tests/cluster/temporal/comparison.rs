@@ -17,9 +17,15 @@ const FAIR_QUEUES: &[&str] = &[
     "matching.numTaskqueueReadPartitions=1",
     "matching.numTaskqueueWritePartitions=1",
 ];
+/// For programs that use many new queues. With Temporal's default matcher, some of their tasks are not dispatched.
+const SIMPLE_QUEUES: &[&str] = &[
+    "matching.useNewMatcher=false",
+    "matching.numTaskqueueReadPartitions=1",
+    "matching.numTaskqueueWritePartitions=1",
+];
 
 /// The values that Temporal and kvorum have produced, by `scenario: label`.
-type Differences = BTreeMap<String, [Option<String>; 2]>;
+pub type Differences = BTreeMap<String, [Option<String>; 2]>;
 
 pub struct ScenarioOutput {
     succeeded: bool,
@@ -70,19 +76,37 @@ fn scenario_of(line: &str) -> &str {
 }
 
 async fn run_against_temporal(program: &str, scenarios: &[&str]) -> ScenarioOutput {
-    let real = RealTemporal::start_with(if program == "queues.py" { FAIR_QUEUES } else { &[] }).await;
+    let settings = match program {
+        "queues.py" => FAIR_QUEUES,
+        "fields.py" | "delays.py" => SIMPLE_QUEUES,
+        _ => &[],
+    };
+    let real = RealTemporal::start_with(settings).await;
     ScenarioOutput::of(program, &real.address, scenarios).await
 }
 
 /// Checks that a program makes the same observations with both servers, except for exactly the `intended` differences.
 pub async fn assert_same_as_temporal(program: &str, cluster: &Cluster, intended: &[&str]) {
+    let mut unseen = BTreeSet::from_iter(intended.iter().copied());
+    compare(program, cluster, |found| {
+        unseen.retain(|key| !found.contains_key(*key));
+        found.retain(|key, _| !intended.contains(&key.as_str()));
+    })
+    .await;
+    assert!(unseen.is_empty(), "{unseen:?} are listed as differences, but both servers agree");
+}
+
+/// Runs a program with both servers, and checks that `remove_intended` leaves no differences. Returns kvorum's observations.
+pub async fn compare(
+    program: &str,
+    cluster: &Cluster,
+    mut remove_intended: impl FnMut(&mut Differences),
+) -> String {
     let addresses = addresses(cluster);
     let (own, mut reference) =
         tokio::join!(ScenarioOutput::of(program, &addresses, &[]), run_against_temporal(program, &[]));
     let mut found = differences(&reference.observations, own.assert_success());
-    for key in intended {
-        assert!(found.remove(*key).is_some(), "{key:?} is listed as a difference, but both servers agree");
-    }
+    remove_intended(&mut found);
     for _ in 0..REFERENCE_RETRIES {
         if found.is_empty() {
             break;
@@ -91,11 +115,13 @@ pub async fn assert_same_as_temporal(program: &str, cluster: &Cluster, intended:
         let scenarios: BTreeSet<&str> = found.keys().map(|key| scenario_of(key)).collect();
         reference = run_against_temporal(program, &Vec::from_iter(scenarios.iter().copied())).await;
         let mut remaining = differences(&reference.observations, &own.observations);
-        remaining.retain(|key, _| scenarios.contains(scenario_of(key)) && !intended.contains(&key.as_str()));
+        remaining.retain(|key, _| scenarios.contains(scenario_of(key)));
+        remove_intended(&mut remaining);
         found = remaining;
     }
     let messages = format!("---- with kvorum:\n{}---- with Temporal:\n{}", own.messages, reference.messages);
     assert!(found.is_empty(), "{}{messages}", describe(&found));
+    own.observations
 }
 
 #[test]

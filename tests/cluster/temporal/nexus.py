@@ -2,7 +2,6 @@
 
 import re
 
-import grpc
 import nexusrpc.handler
 from temporalio import nexus, workflow
 from temporalio.worker import Worker
@@ -45,18 +44,7 @@ class NexusObserver(RawObserver):
 
     async def create_endpoint(self, **fields):
         endpoint = (await self.call("CreateNexusEndpoint", spec=self.spec(**fields))).endpoint
-        await self.start("probe")
-
-        # Temporal's workflows see a new endpoint after a delay. This operation ends with its workflow.
-        async def is_known():
-            probe = command("schedule_nexus_operation", **self.operation())
-            try:
-                await self.respond(await self.poll("probe"), probe, complete())
-                return True
-            except grpc.aio.AioRpcError as error:
-                assert "not found" in error.details(), error
-
-        await eventually(is_known)
+        await self.wait_for_endpoint(self.operation())
         return endpoint
 
     async def schedule(self, suffix="main", **fields):

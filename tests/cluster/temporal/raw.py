@@ -5,11 +5,13 @@ import uuid
 from datetime import timedelta
 
 import grpc
+from google.protobuf.any_pb2 import Any
 from google.protobuf.json_format import MessageToDict
 from temporalio.api.command.v1 import Command
 from temporalio.api.common.v1 import GrpcStatus
 from temporalio.api.errordetails import v1 as error_details
 from temporalio.api.operatorservice import v1 as operator
+from temporalio.api.update import v1 as update
 from temporalio.api.workflowservice import v1 as api
 
 from observe import ADDRESSES, Observer, event_name, eventually
@@ -49,6 +51,18 @@ def command(name, **fields):
 
 def complete(**fields):
     return command("complete_workflow_execution", **fields)
+
+
+def update_message(task, kind, **fields):
+    """Returns a worker's `Acceptance`, `Rejection` or `Response` for the first update in a task."""
+    request, body = task.messages[0], Any()
+    if kind == "Response":
+        fields["meta"] = {"update_id": request.protocol_instance_id}
+    else:
+        prefix = {"Acceptance": "accepted", "Rejection": "rejected"}[kind]
+        fields |= {f"{prefix}_request_message_id": request.id, f"{prefix}_request_sequencing_event_id": request.event_id}
+    body.Pack(getattr(update, kind)(**fields))
+    return {"id": kind, "protocol_instance_id": request.protocol_instance_id, "body": body}
 
 
 def without_none(fields):
@@ -126,6 +140,13 @@ class RawObserver(Observer):
     async def signal(self, suffix="main", **fields):
         return await self.on_workflow("Signal", suffix, **{"signal_name": "signal", **fields})
 
+    def update_fields(self, update_id, suffix="main", stage="COMPLETED"):
+        return {
+            "workflow_execution": self.execution(suffix),
+            "request": {"meta": {"update_id": update_id}, "input": {"name": "update"}},
+            "wait_policy": {"lifecycle_stage": f"UPDATE_WORKFLOW_EXECUTION_LIFECYCLE_STAGE_{stage}"},
+        }
+
     async def describe(self, suffix="main", run_id=""):
         return await self.call("DescribeWorkflowExecution", execution=self.execution(suffix, run_id))
 
@@ -170,3 +191,17 @@ class RawObserver(Observer):
             return any(event_name(event).startswith(name) for event in await self.events(suffix))
 
         await eventually(check)
+
+    async def wait_for_endpoint(self, operation):
+        await self.start("probe")
+
+        # Temporal's workflows see a new endpoint after a delay. This operation ends with its workflow.
+        async def is_known():
+            probe = command("schedule_nexus_operation", **operation)
+            try:
+                await self.respond(await self.poll("probe"), probe, complete())
+                return True
+            except grpc.aio.AioRpcError as error:
+                assert "not found" in error.details(), error
+
+        await eventually(is_known)

@@ -1,8 +1,9 @@
-//! The limit on Nexus endpoints, and the restoration of endpoints, operations and callbacks from a backup.
+//! The limit on Nexus endpoints, their allowed callers, and the restoration of endpoints, operations and callbacks from a backup.
 
 use kvorum_temporal::api::command::ScheduleNexusOperationCommandAttributes;
 use kvorum_temporal::api::common::{Callback, WorkflowType, callback};
 use kvorum_temporal::api::enums::EventType;
+use kvorum_temporal::api::namespace::UpdateNamespaceInfo;
 use kvorum_temporal::api::nexus::{
     EndpointSpec, EndpointTarget, StartOperationRequest, endpoint_target, request,
 };
@@ -86,4 +87,53 @@ async fn concurrent_calls_cannot_exceed_the_limit_on_endpoints() {
     }
     assert_eq!(errors.len(), 4, "{errors:?}");
     assert!(errors.iter().all(|error| error.message().contains("limit of 500")), "{errors:?}");
+}
+
+async fn allow_callers(temporal: &TemporalConnection, key: &str, callers: &str) {
+    let data = [(key.to_owned(), callers.to_owned())].into();
+    let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
+    let request =
+        rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
+    temporal.call::<()>("UpdateNamespace", request).await.expect("updated");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_allowed_namespaces_can_call_an_endpoint() {
+    let cluster = Cluster::start_with(1, 2, &[WITH_TEMPORAL]).await;
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    temporal.start("refused").await;
+    create_endpoint(&temporal, "shop").await.expect("created");
+    // The list names the target namespace, which must not admit other callers.
+    allow_callers(&temporal, "kvorum.nexus_callers", "default").await;
+    let (namespace, operation_id) = ("other".to_owned(), "standalone".to_owned());
+    let register = rpc::RegisterNamespaceRequest {
+        namespace: namespace.clone(),
+        workflow_execution_retention_period: seconds(86_400),
+        ..Default::default()
+    };
+    temporal.call::<()>("RegisterNamespace", register).await.expect("registered");
+    let start = rpc::StartNexusOperationExecutionRequest {
+        namespace: namespace.clone(),
+        operation_id: operation_id.clone(),
+        endpoint: "shop".to_owned(),
+        service: "orders".to_owned(),
+        operation: "buy".to_owned(),
+        ..Default::default()
+    };
+    temporal.call::<()>("StartNexusOperationExecution", start).await.expect("started");
+    let poll = rpc::PollNexusOperationExecutionRequest { namespace, operation_id, ..Default::default() };
+    let polled: rpc::PollNexusOperationExecutionResponse =
+        temporal.call("PollNexusOperationExecution", poll).await.expect("polled");
+    assert!(format!("{:?}", polled.outcome).contains("UNAUTHORIZED"), "{polled:?}");
+
+    allow_callers(&temporal, "kvorum.nexus_callers.shop", "other").await;
+    let endpoint = "shop".to_owned();
+    temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
+    let history = temporal.run_task(finish()).await.history;
+    assert!(format!("{history:?}").contains("UNAUTHORIZED"), "{history:?}");
+
+    allow_callers(&temporal, "kvorum.nexus_callers.shop", "other,default").await;
+    temporal.start("allowed").await;
+    let link = call_operation(&temporal).await.links.remove(0).url;
+    assert!(link.contains("/workflows/allowed/"), "the handler has received a refused request: {link}");
 }

@@ -42,6 +42,12 @@ pub fn json_payload(value: impl Into<serde_json::Value>) -> common::Payload {
     common::Payload { metadata, data: value.into().to_string().into_bytes(), ..Default::default() }
 }
 
+/// Returns the payload with which SDKs encode a missing value.
+pub fn null_payload() -> common::Payload {
+    let metadata = [("encoding".to_owned(), b"binary/null".to_vec())].into();
+    common::Payload { metadata, ..Default::default() }
+}
+
 /// Returns the message for a queue that is not sticky.
 pub fn normal_queue(name: &str) -> Option<queue::TaskQueue> {
     let kind = enums::TaskQueueKind::Normal.into();

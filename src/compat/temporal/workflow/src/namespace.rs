@@ -13,6 +13,7 @@ use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, 
 use crate::deployment::Deployments;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::{MAX_PAYLOAD_BYTES, WorkflowLimits};
+use crate::nexus::callers::check_caller_lists;
 use crate::queue_settings::QueueSettings;
 use crate::time::{duration, duration_ms};
 
@@ -148,6 +149,7 @@ impl Namespace {
             "the description, owner and data of the namespace have {bytes} bytes, over the limit of \
              {MAX_SETTINGS_BYTES}"
         )?;
+        check_caller_lists(&self.data)?;
         WorkflowLimits::parse(&self.data).map(drop)
     }
 

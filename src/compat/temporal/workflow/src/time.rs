@@ -32,11 +32,6 @@ pub fn duration_ms(duration: &Option<Duration>) -> u64 {
     ms.max(0).cast_unsigned().min(MAX_DURATION_MS)
 }
 
-/// Like [`duration`], but returns `None` for 0.
-pub fn optional_duration(ms: u64) -> Option<Duration> {
-    duration(ms).filter(|_| ms > 0)
-}
-
 /// Like [`duration_ms`], but returns `None` instead of 0.
 pub fn optional_ms(duration: &Option<Duration>) -> Option<u64> {
     Some(duration_ms(duration)).filter(|ms| *ms > 0)

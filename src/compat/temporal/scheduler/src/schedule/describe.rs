@@ -59,7 +59,7 @@ impl ScheduleRecord {
         };
         ScheduleListEntry {
             schedule_id: self.name.id.clone(),
-            memo: unwrapped(&self.memo),
+            memo: Some(unwrapped(&self.memo).unwrap_or_default()),
             search_attributes: unwrapped(&self.search_attributes),
             info: Some(info),
         }

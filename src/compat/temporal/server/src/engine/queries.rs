@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::history::RunSnapshot;
 use super::state::{FIRST_QUERY_ID, WaitingQuery, WorkflowEngine, workflow_key};
@@ -97,7 +98,8 @@ impl WorkflowEngine {
         let needed = run.run.completed_tasks + 1 + u64::from(run.run.has_buffered_events());
         let mut changes = None;
         loop {
-            if run.run.is_delayed {
+            let delay = Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
+            if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
             // A query that is already waiting outlasts the timeouts of a slow worker.
@@ -107,7 +109,7 @@ impl WorkflowEngine {
             if !run.run.is_running() && run.run.previous_started_id == 0 {
                 return Err(not_ready("Workflow execution closed before WorkflowTaskStarted event"));
             }
-            if !run.run.has_task() || run.run.completed_tasks >= needed {
+            if run.run.previous_started_id > 0 && (!run.run.has_task() || run.run.completed_tasks >= needed) {
                 return Ok(run);
             }
             match &mut changes {

@@ -22,7 +22,7 @@ use kvorum_workflow::api::service::{
 };
 use kvorum_workflow::api::update::{Outcome, UpdateRef, outcome};
 use kvorum_workflow::machine::{UpdateProgress, abandoned_update, run_id_in, update_id};
-use kvorum_workflow::nexus::links::request_link;
+use kvorum_workflow::nexus::links::{rejection_link, request_link};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 fn failed(failure: Failure) -> Option<Outcome> {
@@ -81,8 +81,13 @@ impl WorkflowEngine {
             let (progress, run) = self.update_progress(name, request, &run_id, must_send).await?;
             (run_id, must_send) = (run.run.id.clone(), false);
             let request_id = request.request.as_ref().map_or("", |request| &request.request_id);
-            let link = (progress.is_some() && !request_id.is_empty())
-                .then(|| request_link(name, &run_id, request_id, EventType::WorkflowExecutionUpdateAccepted));
+            let link = match progress {
+                None => Some(rejection_link(name, &run_id)),
+                Some(UpdateProgress::Admitted { .. }) if request_id.is_empty() => None,
+                Some(_) => {
+                    Some(request_link(name, &run_id, request_id, EventType::WorkflowExecutionUpdateAccepted))
+                }
+            };
             let (stage, outcome) = match progress {
                 Some(progress) => self.update_stage(&run, &progress).await?,
                 None => match rejection(notices.drain(..).chain(changes.take()), id) {
@@ -219,7 +224,11 @@ impl WorkflowEngine {
                 let aborted = || multi_operation_error(1, aborted_by_close());
                 let outcome = failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
                 let run = update.workflow_execution.take();
-                update_response(run, update_id(&update), Stage::Completed, outcome)
+                let response = update_response(run, update_id(&update), Stage::Completed, outcome);
+                UpdateWorkflowExecutionResponse {
+                    link: Some(rejection_link(name, &started.run_id)),
+                    ..response
+                }
             }
             updated => updated?,
         };

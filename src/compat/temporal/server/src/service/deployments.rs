@@ -287,7 +287,7 @@ pub async fn set_metadata(
         change(call, &request.namespace, DeploymentRequest::for_version(&version, &request.identity, update))
             .await?;
     Ok(rpc::UpdateWorkerDeploymentVersionMetadataResponse {
-        metadata: all.describe_version(&version)?.metadata,
+        metadata: Some(all.describe_version(&version)?.metadata.unwrap_or_default()),
     })
 }
 

@@ -73,13 +73,12 @@ pub async fn describe(
     }
     let configured = namespace.queues.rate_per_s(name, kind).map(|rate| (rate, RateLimitSource::Api));
     let limit = configured.or(total.worker_rate_per_s.map(|rate| (rate, RateLimitSource::Worker)));
-    response.effective_rate_limit = limit.map(|(rate, source)| EffectiveRateLimit {
-        requests_per_second: rate as f32,
-        rate_limit_source: source.into(),
-    });
+    let (rate, source) = limit.unwrap_or((UNLIMITED_PER_S, RateLimitSource::System));
+    response.effective_rate_limit =
+        Some(EffectiveRateLimit { requests_per_second: rate as f32, rate_limit_source: source.into() });
     response.task_queue_status = request.include_task_queue_status.then(|| TaskQueueStatus {
         backlog_count_hint: total.stats().approximate_backlog_count,
-        rate_per_second: limit.map_or(UNLIMITED_PER_S, |(rate, _)| rate),
+        rate_per_second: rate,
         task_id_block: Some(Default::default()),
         ..Default::default()
     });
@@ -113,7 +112,9 @@ async fn describe_by_version(
             });
             if is_selected {
                 let stats = request.report_stats.then(|| report.stats());
-                let info = TaskQueueTypeInfo { pollers: pollers(version.as_ref(), &report), stats };
+                let pollers =
+                    if request.report_pollers { pollers(version.as_ref(), &report) } else { Vec::new() };
+                let info = TaskQueueTypeInfo { pollers, stats };
                 response.versions_info.entry(id).or_default().types_info.insert(kind.into(), info);
             }
         }

@@ -72,11 +72,17 @@ pub async fn cancel(
 
 pub async fn terminate(
     call: &TemporalCall,
-    request: rpc::TerminateWorkflowExecutionRequest,
+    mut request: rpc::TerminateWorkflowExecutionRequest,
 ) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::payloads(&request.details)?;
     check_callbacks(&mut [], &request.links)?;
+    if request.reason.is_empty() {
+        request.reason.push_str("terminated by user via frontend");
+    }
+    if request.identity.is_empty() {
+        request.identity.push_str("frontend-service");
+    }
     call.send(&name, WorkflowCall::Terminate(Proto(request))).await
 }
 

@@ -219,6 +219,7 @@ impl Deployment {
                 let what = format!("Worker Deployment Version \"{deployment}.{build_id}\"");
                 let version = self.add_version(build_id, request_id, now_ms);
                 check_repeated(&version.request_id, request_id, &what)?;
+                version.modifier.clone_from(identity);
             }
             DeploymentChange::AddQueue { name, kind } => {
                 let version = self.add_version(build_id, "", now_ms);

@@ -22,14 +22,14 @@ use crate::limits::{DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EV
 use crate::namespace::namespace_id;
 use crate::observation::MetricEvent;
 use crate::proto::{Proto, unwrapped};
-use crate::time::{duration, optional_duration, timestamp};
+use crate::time::{duration, timestamp};
 use kvorum_types::codec;
 
 /// Returns the timeouts of a run and of its workflow tasks. Each is capped by its enclosing timeout.
 pub fn run_timeouts(execution_ms: u64, run_ms: u64, task_ms: u64) -> (Option<Duration>, Option<Duration>) {
     let run_ms = capped(run_ms, execution_ms);
     let task_ms = if task_ms == 0 { DEFAULT_TASK_TIMEOUT_MS } else { task_ms.min(MAX_TASK_TIMEOUT_MS) };
-    (optional_duration(run_ms), duration(capped(task_ms, run_ms)))
+    (duration(run_ms), duration(capped(task_ms, run_ms)))
 }
 
 /// Returns the shorter of two timeouts, where 0 means that there is none.
@@ -155,7 +155,7 @@ impl WorkflowTransition<'_> {
             completion_callbacks: self.inherited_callbacks(),
             eager_execution_accepted: false,
             first_workflow_task_backoff: duration(delay_ms),
-            workflow_execution_timeout: optional_duration(run.execution_timeout_ms),
+            workflow_execution_timeout: run.execution_timeout_ms.and_then(duration),
             workflow_execution_expiration_time: run.expires_ms.and_then(timestamp),
             root_workflow_execution: unwrapped(&run.root),
             priority: unwrapped(&run.priority),

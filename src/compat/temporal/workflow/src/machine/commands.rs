@@ -10,7 +10,7 @@ use super::transition::WorkflowTransition;
 use crate::api::activity::ActivityOptions;
 use crate::api::command::{self, command::Attributes as Command};
 use crate::api::enums::{
-    ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status,
+    ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status, WorkflowIdReusePolicy,
     WorkflowTaskFailedCause as Cause,
 };
 use crate::api::history::{self, history_event::Attributes as Event};
@@ -191,7 +191,12 @@ impl WorkflowTransition<'_> {
             header: it.header,
             input: it.input,
             workflow_task_completed_event_id: task_id,
-            ..scheduled_event(it.activity_id, it.activity_type, options, self.run().run_timeout_ms)?
+            ..scheduled_event(
+                it.activity_id,
+                it.activity_type,
+                options,
+                self.run().run_timeout_ms.unwrap_or(0),
+            )?
         };
         Ok(scheduled.into())
     }
@@ -294,7 +299,9 @@ impl WorkflowTransition<'_> {
             parent_close_policy: it.parent_close_policy.max(ParentClosePolicy::Terminate.into()),
             control: it.control,
             workflow_task_completed_event_id: task_id,
-            workflow_id_reuse_policy: it.workflow_id_reuse_policy,
+            workflow_id_reuse_policy: it
+                .workflow_id_reuse_policy
+                .max(WorkflowIdReusePolicy::AllowDuplicate.into()),
             versioning_override: it.versioning_override,
             retry_policy: it.retry_policy,
             cron_schedule: it.cron_schedule,
@@ -399,8 +406,8 @@ impl WorkflowTransition<'_> {
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
-            run.execution_timeout_ms,
-            optional_ms(&it.workflow_run_timeout).unwrap_or(run.run_timeout_ms),
+            run.execution_timeout_ms.unwrap_or(0),
+            optional_ms(&it.workflow_run_timeout).or(run.run_timeout_ms).unwrap_or(0),
             optional_ms(&it.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
         );
         let delay_ms = duration_ms(&it.backoff_start_interval)

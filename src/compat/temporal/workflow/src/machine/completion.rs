@@ -80,6 +80,8 @@ impl WorkflowTransition<'_> {
         let run_number = self.workflow.head.runs;
         let task_id = if self.can_drop(task, request) {
             response.reset_history_event_id = self.run().previous_started_id;
+            // A first task is only speculative during the start delay, which now continues.
+            self.run_mut().is_delayed = self.run().previous_started_id == 0;
             0
         } else {
             self.record_completion(task, start, request)

@@ -10,12 +10,15 @@ use crate::api::workflow::{
     PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, RequestIdInfo,
     WorkflowExecutionConfig, WorkflowExecutionExtendedInfo, WorkflowExecutionInfo,
 };
-use crate::api::{execution, normal_queue};
+use crate::api::{Timestamp, execution, normal_queue};
 use crate::keys::ObjectName;
 use crate::namespace::namespace_id;
 use crate::nexus::links::event_link;
 use crate::proto::unwrapped;
-use crate::time::{duration, optional_duration, timestamp};
+use crate::time::{duration, timestamp};
+
+/// The time that Temporal reports for a run without a timeout: the beginning of the year 1, which is Go's zero time.
+const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
 
 impl WorkflowRun {
     pub fn workflow_type(&self) -> Option<WorkflowType> {
@@ -48,7 +51,9 @@ impl WorkflowRun {
             parent_execution: parent.and_then(|parent| parent.execution()),
             root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
             memo: Some(details.map(|details| details.memo.0.clone()).unwrap_or_default()),
-            search_attributes: details.map(|details| details.search_attributes.0.clone()),
+            search_attributes: Some(
+                details.map(|details| details.search_attributes.0.clone()).unwrap_or_default(),
+            ),
             task_queue: self.queue.clone(),
             first_run_id: self.first_id.clone(),
             versioning_info: self.versions.describe(false),
@@ -65,8 +70,8 @@ impl WorkflowRun {
     ) -> DescribeWorkflowExecutionResponse {
         let config = WorkflowExecutionConfig {
             task_queue: normal_queue(&self.queue),
-            workflow_execution_timeout: optional_duration(self.execution_timeout_ms),
-            workflow_run_timeout: optional_duration(self.run_timeout_ms),
+            workflow_execution_timeout: self.execution_timeout_ms.and_then(duration),
+            workflow_run_timeout: self.run_timeout_ms.and_then(duration),
             default_workflow_task_timeout: duration(self.task_timeout_ms),
             user_metadata: details.and_then(|details| unwrapped(&details.metadata)),
         };
@@ -81,7 +86,7 @@ impl WorkflowRun {
                 .into_iter()
                 .collect(),
             execution_expiration_time: self.expires_ms.and_then(timestamp),
-            run_expiration_time: self.run_expires_ms().and_then(timestamp),
+            run_expiration_time: self.run_expires_ms().map_or(Some(NO_EXPIRATION), timestamp),
             reset_run_id: self.extras.reset_run_id.clone(),
             cancel_requested: self.is_cancel_requested,
             pause_info: self.extras.pause.as_ref().map(|pause| pause.0.clone()),

@@ -14,7 +14,7 @@
 use super::state::{MessageBody, MessageKey, OutboxMessage, ParentRun};
 use super::tasks::SERVER_IDENTITY;
 use super::transition::WorkflowTransition;
-use crate::api::common::WorkflowType;
+use crate::api::common::{Header, WorkflowType};
 use crate::api::enums::{
     CancelExternalWorkflowExecutionFailedCause as CancelCause,
     SignalExternalWorkflowExecutionFailedCause as SignalCause,
@@ -41,6 +41,16 @@ impl OutboxMessage {
     pub fn asked_child(&self) -> Option<(&str, u64)> {
         let MessageBody::AskChild { first_run_id, since_ms } = &self.body else { return None };
         Some((first_run_id.as_str(), *since_ms))
+    }
+
+    /// If the message starts a child, returns the child's header.
+    fn child_header(&self) -> Option<Header> {
+        match &self.body {
+            MessageBody::StartChild { request, .. } | MessageBody::StartVersionedChild { request, .. } => {
+                request.header.clone()
+            }
+            _ => None,
+        }
     }
 
     /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.
@@ -118,7 +128,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Records the start of a child, unless it is known already.
-    fn record_child_start(&mut self, initiated_event_id: i64, run_id: &str) {
+    fn record_child_start(&mut self, initiated_event_id: i64, run_id: &str, header: Option<Header>) {
         let Some(child) =
             self.workflow.children.get(&initiated_event_id).filter(|child| child.run_id.is_empty())
         else {
@@ -131,7 +141,7 @@ impl WorkflowTransition<'_> {
             initiated_event_id,
             workflow_execution: execution(&child.workflow_id, run_id),
             workflow_type: Some(WorkflowType { name: child.type_name.clone() }),
-            header: None,
+            header,
         }));
     }
 
@@ -151,7 +161,9 @@ impl WorkflowTransition<'_> {
             return;
         }
         // This message can arrive before the reply to the message that started the child.
-        self.record_child_start(initiated_event_id, first_run_id);
+        let start = self.workflow.outbox.get(&(self.workflow.head.runs, initiated_event_id));
+        let header = start.and_then(OutboxMessage::child_header);
+        self.record_child_start(initiated_event_id, first_run_id, header);
         let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
         let (namespace, started_event_id) = (self.workflow.name.namespace.clone(), child.started_id);
         let (namespace_id, workflow_execution) = (namespace_id(&namespace), from.execution());
@@ -198,7 +210,7 @@ impl WorkflowTransition<'_> {
         if let (MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. }, Ok(run_id)) =
             (&message.body, receipt)
         {
-            self.record_child_start(message.from.initiated_id, run_id);
+            self.record_child_start(message.from.initiated_id, run_id, message.child_header());
             self.schedule_task();
         } else if let Some(outcome) = outcome(&self.workflow.name.namespace, message, receipt.as_ref().err())
         {

@@ -135,7 +135,8 @@ impl WorkflowTransition<'_> {
             original_execution_run_id: run_id.clone(),
             first_execution_run_id: run_id.clone(),
             workflow_execution_timeout: request.workflow_execution_timeout,
-            workflow_run_timeout,
+            workflow_run_timeout: workflow_run_timeout
+                .filter(|_| request.workflow_run_timeout.is_some() || execution_ms > 0),
             workflow_task_timeout,
             workflow_execution_expiration_time: timestamp(self.now_ms + delay_ms + execution_ms)
                 .filter(|_| execution_ms > 0),

@@ -100,11 +100,11 @@ pub struct WorkflowRun {
     pub(super) started_ms: u64,
     pub(super) original_started_ms: u64,
     /// The start time plus the start delay.
-    pub(super) execution_ms: u64,
+    pub execution_ms: u64,
     pub closed_ms: u64,
-    /// Timeouts are 0 if there is none.
-    pub(super) execution_timeout_ms: u64,
-    pub(super) run_timeout_ms: u64,
+    /// For both timeouts, 0 also means that there is none. SDKs show whether the request has set it.
+    pub(super) execution_timeout_ms: Option<u64>,
+    pub(super) run_timeout_ms: Option<u64>,
     pub(super) task_timeout_ms: u64,
     /// When the whole chain of runs times out.
     pub(super) expires_ms: Option<u64>,
@@ -384,7 +384,7 @@ impl WorkflowRun {
     }
 
     pub(super) fn run_expires_ms(&self) -> Option<u64> {
-        let own_ms = (self.run_timeout_ms > 0).then_some(self.execution_ms + self.run_timeout_ms);
+        let own_ms = self.run_timeout_ms.filter(|ms| *ms > 0).map(|ms| self.execution_ms + ms);
         own_ms.into_iter().chain(self.expires_ms).min()
     }
 

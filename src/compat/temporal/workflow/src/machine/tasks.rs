@@ -31,7 +31,7 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    /// Schedules a workflow task, unless there is one already. This ends the start delay.
+    /// Schedules a workflow task, unless there is one already. This ends the start delay, unless the task is dropped.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
         let (now_ms, has_code) = (self.now_ms, self.workflow.name.kind() == ExecutionKind::Workflow);
         let run = self.run_mut();

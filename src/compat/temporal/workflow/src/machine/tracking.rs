@@ -105,8 +105,8 @@ impl Workflow {
         run.original_started_ms = run.started_ms;
         run.execution_ms = run.started_ms + duration_ms(&started.first_workflow_task_backoff);
         run.is_delayed = run.execution_ms > run.started_ms;
-        run.execution_timeout_ms = duration_ms(&started.workflow_execution_timeout);
-        run.run_timeout_ms = duration_ms(&started.workflow_run_timeout);
+        run.execution_timeout_ms = started.workflow_execution_timeout.map(|it| duration_ms(&Some(it)));
+        run.run_timeout_ms = started.workflow_run_timeout.map(|it| duration_ms(&Some(it)));
         run.task_timeout_ms = duration_ms(&started.workflow_task_timeout);
         run.expires_ms = started.workflow_execution_expiration_time.map(|time| unix_ms(&Some(time)));
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {

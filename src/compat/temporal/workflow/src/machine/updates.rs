@@ -84,12 +84,7 @@ impl WorkflowTransition<'_> {
         };
         self.workflow.updates.insert(id.to_owned(), admitted);
         self.attach_to_update(id, request.request.as_ref())?;
-        let kind = if self.run().completed_tasks == 0 {
-            WorkflowTaskKind::Recorded
-        } else {
-            WorkflowTaskKind::Speculative
-        };
-        self.schedule_task_of_kind(kind);
+        self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         Ok(())
     }
 

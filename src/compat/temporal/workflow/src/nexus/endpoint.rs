@@ -40,7 +40,7 @@ pub fn check_id(id: &str) -> ApiResult<()> {
     require!(uuid::Uuid::try_parse(id).is_ok(), "malformed endpoint ID: it must be a UUID")
 }
 
-fn is_valid_name(name: &str) -> bool {
+pub(super) fn is_valid_name(name: &str) -> bool {
     let [first, inner @ .., last] = name.as_bytes() else { return false };
     first.is_ascii_alphabetic()
         && last.is_ascii_alphanumeric()

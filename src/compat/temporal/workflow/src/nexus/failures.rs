@@ -27,6 +27,12 @@ pub fn canceled_failure(message: &str, details: Option<Payloads>, identity: Stri
     failure(message, FailureInfo::CanceledFailureInfo(CanceledFailureInfo { details, identity }))
 }
 
+/// The failure of a callback that its receiver has refused.
+pub fn callback_failure(message: &str) -> Failure {
+    let info = ApplicationFailureInfo { non_retryable: true, ..Default::default() };
+    failure(message, FailureInfo::ApplicationFailureInfo(info))
+}
+
 /// `kind` is a type from the Nexus specification, such as `NOT_FOUND`.
 pub fn handler_failure(kind: &str, message: &str) -> Failure {
     let info = NexusHandlerFailureInfo { r#type: kind.to_owned(), retry_behavior: 0 };

@@ -45,6 +45,17 @@ pub fn request_link(name: &ObjectName, run_id: &str, request_id: &str, kind: Eve
     link_to(name, run_id, Reference::RequestIdRef(reference))
 }
 
+/// Returns the link for a rejected update, which has no event.
+pub fn rejection_link(name: &ObjectName, run_id: &str) -> Link {
+    let run = link::Workflow {
+        namespace: name.namespace.clone(),
+        workflow_id: name.id.clone(),
+        run_id: run_id.to_owned(),
+        reason: "Update rejected".to_owned(),
+    };
+    Link { variant: Some(Variant::Workflow(run)) }
+}
+
 pub fn namespace_of(link: &Link) -> Option<&str> {
     match link.variant.as_ref()? {
         Variant::WorkflowEvent(it) => Some(&it.namespace),

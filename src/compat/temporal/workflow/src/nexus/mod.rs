@@ -1,6 +1,7 @@
 //! The parts of Nexus that don't depend on a workflow's state. docs/guides/nexus.md describes the behaviour.
 
 pub mod callback;
+pub mod callers;
 pub mod endpoint;
 pub mod failures;
 pub mod links;

@@ -6,13 +6,16 @@ use crate::calls::{NexusCall, WorkflowCall};
 use crate::engine::state::WorkflowEngine;
 use kvorum_workflow::api::common::{Link, Payload};
 use kvorum_workflow::api::enums::TaskQueueType;
+use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::service::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
 use kvorum_workflow::deployment::versioned_queue;
 use kvorum_workflow::machine::MessageKey;
 use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
-use kvorum_workflow::nexus::endpoint::target_of;
+use kvorum_workflow::nexus::callers::{CALLERS_KEY, may_call};
+use kvorum_workflow::nexus::endpoint::{name_of, target_of};
+use kvorum_workflow::nexus::failures::handler_failure;
 use kvorum_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
 use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
@@ -55,18 +58,37 @@ impl WorkflowEngine {
         }
     }
 
-    async fn find_target(&self, caller: &ObjectName, id: &str, name: &str) -> ApiResult<Option<NexusTarget>> {
+    async fn find_target(
+        &self,
+        caller: &ObjectName,
+        id: &str,
+        name: &str,
+    ) -> ApiResult<Result<NexusTarget, Failure>> {
         let endpoint = self.router.find_endpoint(id, name).await?;
-        let Some(worker) = endpoint.as_ref().and_then(target_of) else { return Ok(None) };
-        let version = match self.routed_namespace(&worker.namespace).await {
-            Ok(namespace) => {
-                namespace.deployments.routing(&worker.task_queue, TaskQueueType::Nexus).target(&caller.id)
-            }
-            Err(error) if error.is_temporary() => return Err(error),
-            // The namespace was deleted, so the attempt times out.
-            Err(_) => None,
+        let Some((name, worker)) = endpoint.as_ref().and_then(|it| Some((name_of(it), target_of(it)?)))
+        else {
+            return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
         };
-        Ok(Some(NexusTarget {
+        let namespace = match self.routed_namespace(&worker.namespace).await {
+            Err(error) if !error.is_temporary() => {
+                return Ok(Err(handler_failure(
+                    "UNAVAILABLE",
+                    "the endpoint's target namespace doesn't exist",
+                )));
+            }
+            found => found?,
+        };
+        if !may_call(&namespace.data, name, &caller.namespace) {
+            let message = format!(
+                "the namespace {:?} may not call the endpoint {name:?}, so this attempt was not sent. An administrator \
+                 of the endpoint's target namespace can add it to {CALLERS_KEY}.{name}",
+                caller.namespace
+            );
+            return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
+        }
+        let version =
+            namespace.deployments.routing(&worker.task_queue, TaskQueueType::Nexus).target(&caller.id);
+        Ok(Ok(NexusTarget {
             namespace: worker.namespace.clone(),
             queue: versioned_queue(&worker.task_queue, version.as_ref()),
         }))

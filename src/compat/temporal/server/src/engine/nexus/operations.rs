@@ -10,6 +10,7 @@ use kvorum_process_driver::WaitDeadline;
 use kvorum_types::Error;
 use kvorum_workflow::api::history::history_event::Attributes;
 use kvorum_workflow::api::nexus::request::Variant;
+use kvorum_workflow::api::null_payload;
 use kvorum_workflow::api::service::{DescribeNexusOperationExecutionResponse, PollNexusTaskQueueResponse};
 use kvorum_workflow::machine::describe_operation;
 use kvorum_workflow::nexus::answer::NexusAnswer;
@@ -61,7 +62,9 @@ impl WorkflowEngine {
             return Ok(());
         };
         match self.event(run, scheduled_id).await?.attributes {
-            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => start.payload = it.input,
+            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => {
+                start.payload = Some(it.input.unwrap_or_else(null_payload));
+            }
             _ => Err(Error::corrupt(format!(
                 "event {scheduled_id} of run {} is not an operation",
                 run.run.id

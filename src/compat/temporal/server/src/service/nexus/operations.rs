@@ -81,11 +81,9 @@ pub async fn describe(
     };
     let describe = WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
     let Proto(found) = send::<DescribedOperation>(call, &name, describe).await?.unwrap_or_default();
-    let running = found.info.as_ref().filter(|_| found.outcome.is_none());
+    let token = found.info.as_ref().map(|it| it.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
-        long_poll_token: running
-            .map(|it| it.state_transition_count.to_be_bytes().to_vec())
-            .unwrap_or_default(),
+        long_poll_token: token.unwrap_or_default(),
         input: found.input.filter(|_| request.include_input),
         outcome: found.outcome.filter(|_| request.include_outcome),
         ..found

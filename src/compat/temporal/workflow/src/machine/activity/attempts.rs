@@ -113,7 +113,7 @@ impl WorkflowTransition<'_> {
             task_token: self.token(TokenTask::Activity { scheduled_id, start: activity.starts }),
             workflow_namespace: name.namespace.clone(),
             workflow_type: run.workflow_type().filter(|_| !is_standalone),
-            workflow_execution: execution(&name.id, &run.id).filter(|_| !is_standalone),
+            workflow_execution: if is_standalone { execution("", "") } else { execution(&name.id, &run.id) },
             activity_run_id: if is_standalone { run.id.clone() } else { String::new() },
             activity_type: Some(ActivityType { name: activity.type_name.clone() }),
             activity_id: activity.id.clone(),
@@ -330,6 +330,7 @@ impl WorkflowTransition<'_> {
         let Some(activity) = self.workflow.activities.get(&id) else { return };
         if let ActivityPhase::Running(started_ms) = activity.phase {
             let started = history::ActivityTaskStartedEventAttributes {
+                request_id: format!("{id}/{}", activity.starts),
                 scheduled_event_id: id,
                 identity: activity.identity.clone(),
                 attempt: activity.attempt,

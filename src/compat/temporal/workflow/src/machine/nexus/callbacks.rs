@@ -15,7 +15,7 @@ use crate::machine::transition::WorkflowTransition;
 use crate::machine::updates::abandoned_update;
 use crate::nexus::answer::NexusOutcome;
 use crate::nexus::callback::{CallbackAddress, operation_token};
-use crate::nexus::failures::handler_failure;
+use crate::nexus::failures::callback_failure;
 use crate::nexus::operation::{AttachedCallback, CallbackReceiver, NexusMessage};
 use crate::time::timestamp;
 
@@ -173,8 +173,7 @@ impl WorkflowTransition<'_> {
             info.set_state(if receipt.is_ok() { CallbackState::Succeeded } else { CallbackState::Failed });
             info.attempt = 1;
             info.last_attempt_complete_time = timestamp(self.now_ms);
-            info.last_attempt_failure =
-                receipt.as_ref().err().map(|error| handler_failure("NOT_FOUND", &error.message));
+            info.last_attempt_failure = receipt.as_ref().err().map(|error| callback_failure(&error.message));
         }
     }
 }

@@ -47,7 +47,8 @@ impl WorkflowTransition<'_> {
         {
             checks::not_negative("operation timeout", &timeout)?;
         }
-        let total_ms = capped(duration_ms(&it.schedule_to_close_timeout), self.run().run_timeout_ms);
+        let total_ms =
+            capped(duration_ms(&it.schedule_to_close_timeout), self.run().run_timeout_ms.unwrap_or(0));
         let total = if total_ms > 0 { duration(total_ms) } else { it.schedule_to_close_timeout };
         let within_total = |timeout: Option<Duration>| {
             if total_ms > 0 && duration_ms(&timeout) > total_ms { total } else { timeout }

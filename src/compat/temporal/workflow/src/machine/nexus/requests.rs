@@ -33,22 +33,22 @@ impl WorkflowTransition<'_> {
         self.workflow.outbox.remove(&key).is_some() && key.0 == self.workflow.head.runs
     }
 
-    /// Applies the result of the message `FindEndpoint`. `target` is `None` if the endpoint doesn't exist.
-    pub fn confirm_endpoint(&mut self, key: MessageKey, target: Option<&NexusTarget>) {
+    /// Applies the result of the message `FindEndpoint`. It is a failure if the endpoint is missing or refuses the caller.
+    pub fn confirm_endpoint(&mut self, key: MessageKey, target: Result<&NexusTarget, &Failure>) {
         if !self.take_message(key) {
             return;
         }
         let Some(operation) = self.workflow.operations.get_mut(&key.1) else { return };
-        if let Some(target) = target {
+        if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
         match target {
             _ if operation.phase != NexusPhase::Resolving => {}
-            Some(target) => {
+            Ok(target) => {
                 operation.target.clone_from(target);
                 self.workflow.set_phase(key.1, NexusPhase::Ready, self.now_ms);
             }
-            None => self.fail_request(key.1, handler_failure("NOT_FOUND", "endpoint not registered")),
+            Err(failure) => self.fail_request(key.1, failure.clone()),
         }
     }
 

@@ -10,7 +10,10 @@ use prost::Message;
 
 use crate::api::command::ScheduleNexusOperationCommandAttributes;
 use crate::api::common::WorkflowType;
-use crate::api::enums::{IndexedValueType, NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
+use crate::api::enums::{
+    IndexedValueType, NexusOperationCancellationState, NexusOperationExecutionStatus,
+    PendingNexusOperationState, WorkflowExecutionStatus as Status,
+};
 use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::api::nexus::{
@@ -191,6 +194,11 @@ pub fn describe_operation(
     rpc::DescribeNexusOperationExecutionResponse { run_id, info, input, outcome, ..Default::default() }
 }
 
+/// The description of a workflow counts finished attempts. That of a standalone operation includes the current one.
+fn current_attempt(finished: i32, is_scheduled: bool) -> i32 {
+    finished.saturating_add(is_scheduled.into()).max(1)
+}
+
 /// Adds the fields that don't come from events to `info`. `reason` belongs to the request to cancel.
 fn complete(
     info: NexusOperationExecutionInfo,
@@ -207,7 +215,8 @@ fn complete(
         operation: listed.operation,
         status: listed.status,
         schedule_time: listed.schedule_time,
-        expiration_time: timestamp(unix_ms(&listed.schedule_time) + total_ms).filter(|_| total_ms > 0),
+        expiration_time: timestamp(unix_ms(&listed.schedule_time) + total_ms)
+            .filter(|_| pending.schedule_to_close_timeout.is_some()),
         close_time: listed.close_time,
         execution_duration: listed.execution_duration,
         state_transition_count: listed.state_transition_count,
@@ -218,14 +227,20 @@ fn complete(
         schedule_to_close_timeout: pending.schedule_to_close_timeout,
         schedule_to_start_timeout: pending.schedule_to_start_timeout,
         start_to_close_timeout: pending.start_to_close_timeout,
-        attempt: pending.attempt,
+        attempt: current_attempt(
+            pending.attempt,
+            pending.state == PendingNexusOperationState::Scheduled as i32,
+        ),
         last_attempt_complete_time: pending.last_attempt_complete_time,
         last_attempt_failure: pending.last_attempt_failure,
         next_attempt_schedule_time: pending.next_attempt_schedule_time,
         cancellation_info: pending.cancellation_info.map(|it| NexusOperationExecutionCancellationInfo {
             requested_time: it.requested_time,
             state: it.state,
-            attempt: it.attempt,
+            attempt: current_attempt(
+                it.attempt,
+                it.state == NexusOperationCancellationState::Scheduled as i32,
+            ),
             last_attempt_complete_time: it.last_attempt_complete_time,
             last_attempt_failure: it.last_attempt_failure,
             next_attempt_schedule_time: it.next_attempt_schedule_time,

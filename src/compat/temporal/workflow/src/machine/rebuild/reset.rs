@@ -213,7 +213,7 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
         run.reset_request_id = request_id.to_owned();
         (run.started_ms, run.execution_ms, run.is_delayed) = (now_ms, now_ms, false);
-        run.expires_ms = run.expires_ms.map(|_| now_ms + run.execution_timeout_ms);
+        run.expires_ms = run.expires_ms.map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
         for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
             self.change_activity(id, |it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
         }

@@ -27,7 +27,7 @@ fn resolve(caller: &mut WorkflowWorld, namespace: &str) {
     let key = *caller.workflow.outbox().last().expect("a lookup").0;
     let target = NexusTarget { namespace: namespace.to_owned(), queue: "queue".to_owned() };
     let confirmed = caller.apply(|it| {
-        it.confirm_endpoint(key, Some(&target));
+        it.confirm_endpoint(key, Ok(&target));
         Ok(())
     });
     confirmed.expect("can't fail");

@@ -1,12 +1,13 @@
 //! Races and retries that tests with real workers can't produce on purpose.
 
-use super::world::{WorkflowWorld, activity, answer, child, continue_as_new, finish, timer};
+use super::world::{WorkflowWorld, activity, answer, child, continue_as_new, finish, start_request, timer};
 use crate::api::common::{Payload, Payloads};
 use crate::api::failure::Failure;
 use crate::api::{command, update};
 use crate::machine::{
     ActivityAction, ActivityControl, ActivityReport, MessageKey, MessageReceipt, OutboxMessage,
 };
+use crate::time::duration;
 use crate::{ApiCode, ApiError, Proto};
 
 fn outbox(world: &WorkflowWorld) -> Vec<(MessageKey, OutboxMessage)> {
@@ -110,6 +111,25 @@ fn a_rejected_update_leaves_no_events() {
         world.complete(&task.task_token, Vec::new(), vec![answer("u", &update::Rejection::default())]);
     assert_eq!(response.expect("a valid token").expect("valid messages").reset_history_event_id, 3);
     assert_eq!((world.events_from(4).as_str(), world.workflow.update("u")), ("TaskCompleted", None));
+}
+
+#[test]
+fn a_rejected_update_neither_shortens_nor_extends_a_start_delay() {
+    // The delay can also end while a worker has the update.
+    for task_ms in [0, 2_000] {
+        let (mut world, mut request) = (WorkflowWorld::new("w"), start_request());
+        request.workflow_start_delay = duration(1_000);
+        world.apply(|it| it.start(&request, None)).expect("started");
+        let due_ms = world.workflow.due_ms();
+        world.update("u").expect("admitted");
+        let task = world.take_task().expect("ready").task_token;
+        world.pass(task_ms);
+        let rejection = vec![answer("u", &update::Rejection::default())];
+        world.complete(&task, Vec::new(), rejection).expect("a valid token").expect("valid messages");
+        assert_eq!((world.events_from(1).as_str(), world.workflow.due_ms()), ("Started", due_ms));
+        world.pass(1_000);
+        assert_eq!(world.events_from(1), "Started TaskScheduled");
+    }
 }
 
 #[test]

@@ -1,0 +1,71 @@
+//! The lists of namespaces that may call endpoints. They are in the data of the endpoints' target namespace:
+//!
+//! ```text
+//! kvorum.nexus_callers           = shop,billing    for endpoints without their own list
+//! kvorum.nexus_callers.greetings = *               for the endpoint "greetings"
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::endpoint::is_valid_name;
+use crate::error::ApiResult;
+
+pub const CALLERS_KEY: &str = "kvorum.nexus_callers";
+
+fn names(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim)
+}
+
+/// Whether the namespace `caller` may call an endpoint whose target namespace has this data. Temporal's API can't
+/// remove a key, so an empty list counts as missing.
+pub fn may_call(data: &BTreeMap<String, String>, endpoint: &str, caller: &str) -> bool {
+    let lists = [data.get(&format!("{CALLERS_KEY}.{endpoint}")), data.get(CALLERS_KEY)];
+    let list = lists.into_iter().flatten().find(|list| !list.is_empty());
+    list.is_none_or(|list| names(list).any(|name| name == "*" || name == caller))
+}
+
+/// Checks the lists in a namespace's data. A misspelled key is an error, because it would leave its endpoints open.
+pub fn check_caller_lists(data: &BTreeMap<String, String>) -> ApiResult<()> {
+    for (key, list) in data.iter().filter(|(key, list)| key.starts_with("kvorum.nexus") && !list.is_empty()) {
+        let endpoint = key.strip_prefix(CALLERS_KEY).and_then(|rest| rest.strip_prefix('.'));
+        require!(
+            key == CALLERS_KEY || endpoint.is_some_and(is_valid_name),
+            "unknown setting {key:.300}; expected {CALLERS_KEY} or {CALLERS_KEY}.ENDPOINT. Nothing was changed"
+        )?;
+        require!(
+            names(list).all(|name| !name.is_empty()),
+            "{key:.300} must be * or a comma-separated list of namespaces, but is {list:.300}. Nothing was changed"
+        )?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_an_endpoint_replaces_that_of_its_namespace() {
+        for (shared, own, allowed) in
+            [("", "", "a b ab"), ("a, b", "", "a b"), ("a", "ab", "ab"), ("", "b", "b"), ("a", "*", "a b ab")]
+        {
+            let lists = [("", shared), (".shop", own), (".other", "*")];
+            let data = BTreeMap::from(
+                lists.map(|(suffix, list)| (format!("{CALLERS_KEY}{suffix}"), list.to_owned())),
+            );
+            assert_eq!(check_caller_lists(&data), Ok(()));
+            let callers = ["a", "b", "ab"].into_iter().filter(|caller| may_call(&data, "shop", caller));
+            assert_eq!(Vec::from_iter(callers).join(" "), allowed);
+        }
+    }
+
+    #[test]
+    fn malformed_lists_are_rejected() {
+        for (key, list) in
+            [("caller", "a"), ("callers.", "a"), ("callers.a_b", "a"), ("callers", "a,,b"), ("callers", " ")]
+        {
+            let data = BTreeMap::from([(format!("kvorum.nexus_{key}"), list.to_owned())]);
+            assert!(check_caller_lists(&data).is_err(), "{key}={list}");
+        }
+    }
+}
