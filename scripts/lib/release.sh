@@ -66,3 +66,30 @@ set_source_date() {
   SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct)}
   export SOURCE_DATE_EPOCH
 }
+
+# check_source FILE: exits if this kvorum program was built from other code than the checkout has, unless this is a trial.
+check_source() {
+  local commit
+  [ "$trial" = no ] || return 0
+  commit=$(version_field "$1" commit:)
+  git -C "$root" diff --quiet "${commit%-modified}" -- Cargo.toml Cargo.lock src proto ':!*.md' ||
+    fail "the code has changed since $1 was built from commit $commit: build it again, or add --trial"
+}
+
+# use_release_rocksdb: makes cargo link the library that scripts/release rocksdb has provided. Unlike RUSTFLAGS, these
+# variables affect only the crates that depend on RocksDB, so cargo reuses all others.
+use_release_rocksdb() {
+  [ -d "$dist/rocksdb" ] || fail "$dist/rocksdb is missing: run scripts/release build"
+  ROCKSDB_LIB_DIR=$(realpath "$dist/rocksdb")
+  export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1 KVORUM_RELEASE_ROCKSDB=1
+  unset ROCKSDB_COMPILE
+}
+
+# provide_python_tools: installs the packaging tools from PyPI, and sets python_tools to the directory of their programs.
+provide_python_tools() {
+  install_packages python3 python3-venv
+  python_tools=$dist/tools/bin
+  [ -x "$python_tools/pip" ] || python3 -m venv "$dist/tools"
+  "$python_tools/pip" install --quiet --disable-pip-version-check \
+    maturin==1.17.1 wheel==0.48.0 'cyclonedx-python-lib[json-validation]==11.14.0'
+}

@@ -3,7 +3,8 @@
 //!
 //! The bindings of the crate refer to a few functions that older libraries lack. `shim.cc` defines those that
 //! are missing in the installed header. Without `ROCKSDB_LIB_DIR`, the bundled RocksDB is used. It has all
-//! functions, and this script does nothing.
+//! functions, and this script does nothing. The same holds for the library of `scripts/release`, which has the
+//! bundled version and no assertions, and is announced by `KVORUM_RELEASE_ROCKSDB`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // A build script may use the operating system.
 
@@ -21,8 +22,12 @@ const NEWER: [&str; 3] =
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=shim.cc");
     println!("cargo::rustc-check-cfg=cfg(system_rocksdb)");
-    for name in ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE", "ROCKSDB_SYSTEM_INCLUDE_DIR"] {
+    for name in ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE", "ROCKSDB_SYSTEM_INCLUDE_DIR", "KVORUM_RELEASE_ROCKSDB"]
+    {
         println!("cargo::rerun-if-env-changed={name}");
+    }
+    if env::var_os("KVORUM_RELEASE_ROCKSDB").is_some() {
+        return Ok(());
     }
     // This condition must be the same as in the build script of librocksdb-sys.
     let compiles =
