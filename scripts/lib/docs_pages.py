@@ -22,6 +22,14 @@ def paragraph(text):
     return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)
 
 
+def origin(part):
+    """Says where the results of a part come from."""
+    programs = f", with etcd {part['etcd']}" if "etcd" in part else ""
+    if program := part.get("program"):
+        programs += f", with {program['build']} (SHA-256 `{program['sha256'][:12]}`)"
+    return f"Measured at commit {part['commit']} ({part['date']}){programs}, on {part['machine']}. {part.get('note', '')}".strip()
+
+
 def fill(path, parts):
     """Returns the text of a page, with new text between the comments "BEGIN name" and "END name"."""
     text = read(path)

@@ -1,9 +1,9 @@
-"""Generates the tables and the chart for the results of benchmarks and fault-injection tests.
+"""Generates the tables and the chart for the results of benchmarks.
 
-usage: docs_results.py bench|jepsen|sizing DIR COMMIT [NOTE]
+usage: docs_results.py bench|sizing DIR COMMIT [NOTE]
 
 Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
-`scripts/jepsen --write-docs` call this script after their runs. If DIR lacks a section of the benchmark, or the section
+`scripts/sim sizing` call this script after their runs. If DIR lacks a section of the benchmark, or the section
 has failed, its stored results are kept. NOTE is a sentence that is shown with the results, for example about an unusual build.
 """
 
@@ -17,11 +17,12 @@ import statistics
 import sys
 
 import charts
+import docs_evidence
 import docs_sizing
-from docs_pages import fill, paragraph, read, table, write
+from docs_pages import fill, origin, paragraph, read, table, write
 
-BENCH, JEPSEN = "docs/results/bench/results.json", "docs/results/jepsen/results.json"
-PERFORMANCE, FAULTS = "docs/reference/performance.md", "docs/reference/fault-injection.md"
+BENCH = "docs/results/bench/results.json"
+PERFORMANCE = "docs/reference/performance.md"
 BENCHMARKS = "docs/reference/benchmarks.md"
 MAX_PERFORMANCE_LINES = 150
 CHART_TEXT = "Throughput and p99 latency of kvorum and etcd."
@@ -62,12 +63,6 @@ OTHER_PARTS = ["tpcc", "fixed_rate", "growth", "reclaim", "queue", "search", "sn
 COST_PARTS = ["scale", "resize"]
 # The fields that only the rows of COST_PARTS have, and their headings.
 COSTS = {"busiest_cpu_us": "Busiest node, µs", "entries": "Entries", "messages": "Messages", "syncs": "Syncs"}
-
-
-def origin(part):
-    """Says where the results of a part come from."""
-    peer = f", with etcd {part['etcd']}" if "etcd" in part else ""
-    return f"Measured at commit {part['commit']} ({part['date']}){peer}, on {part['machine']}. {part.get('note', '')}".strip()
 
 
 def deviations(part):
@@ -258,28 +253,9 @@ def readme_performance(results):
     return "\n\n".join([f"![{CHART_TEXT}](docs/images/performance.svg)", paragraph(text), *sharded_text(results)])
 
 
-def workload_table(part):
-    rows = []
-    for workload in sorted({run["workload"] for run in part["runs"]}):
-        runs = [run for run in part["runs"] if run["workload"] == workload]
-        totals = [f"{sum(run[field] for run in runs):,}" for field in ["seconds", "operations", "faults"]]
-        seeds = ", ".join(str(run["seed"]) for run in runs)
-        rows.append([f"`{workload}`", seeds, *totals, ", ".join(sorted({run["result"] for run in runs}))])
-    nodes = " or ".join(sorted({str(run["nodes"]) for run in part["runs"]}))
-    kinds = sorted({kind for run in part["runs"] for kind in run["fault_kinds"]})
-    about = f"{origin(part)} Each cluster had {nodes} nodes. These faults occurred: {', '.join(f'`{kind}`' for kind in kinds)}."
-    return f"{paragraph(about)}\n\n{table(['Workload', 'Seeds', 'Seconds', 'Successful operations', 'Faults', 'Result'], rows)}"
-
-
-def bug_table(part):
-    effects = dict(re.findall(r'bug: "(\w+)",\s*about: "([^"]+)"', read("jepsen/src/run/bugs.rs")))
-    rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"], ", ".join(bug["anomalies"])] for bug in part["runs"]]
-    return f"{paragraph(origin(part))}\n\n{table(['Bug', 'Effect', 'Workload', 'Found in attempt', 'Anomalies'], rows)}"
-
-
 def files():
     """Returns the new text of each file."""
-    bench, jepsen = json.loads(read(BENCH)), json.loads(read(JEPSEN))
+    bench = json.loads(read(BENCH))
     performance = fill(PERFORMANCE, {"results": bench_tables(bench), "advantages": advantages_text(bench)})
     if performance.count("\n") > MAX_PERFORMANCE_LINES:
         sys.exit(f"error: {PERFORMANCE} would have more than {MAX_PERFORMANCE_LINES} lines")
@@ -287,9 +263,9 @@ def files():
         **docs_sizing.files(),
         PERFORMANCE: performance,
         BENCHMARKS: fill(BENCHMARKS, {name: other_part(name, bench.get(name)) for name in OTHER_PARTS}),
-        "README.md": fill("README.md", {"performance": readme_performance(bench)}),
+        "README.md": fill("README.md", {"performance": readme_performance(bench), "correctness": docs_evidence.readme(docs_evidence.stored())}),
         "docs/images/performance.svg": charts.curve(bench["curve"]["results"], bench.get("scale")),
-        FAULTS: fill(FAULTS, {"workloads": workload_table(jepsen["workloads"]), "bugs": bug_table(jepsen["bugs"])}),
+        **docs_evidence.files(),
     }
 
 
@@ -325,29 +301,6 @@ def collect_bench(directory, run):
     return results
 
 
-def summarise_run(results):
-    faults = [fault["nemesis"] for fault in results["faults"] if not fault["error"]]
-    return {
-        **{field: results["parameters"][field] for field in ["workload", "seed", "seconds", "nodes"]},
-        "operations": sum(counts["ok"] for counts in results["counts"].values()),
-        "faults": len(faults),
-        "fault_kinds": sorted(set(faults)),
-        "result": results["valid"],
-    }
-
-
-def collect_jepsen(directory, run):
-    """Summarises the runs. `scripts/jepsen` calls this only if all bugs were found, each in its last attempt."""
-    runs = [summarise_run(load(path)) for path in sorted(directory.glob("all/*/results.json"))]
-    bugs = []
-    for bug in re.findall(r'bug: "(\w+)"', read("jepsen/src/run/bugs.rs")):
-        attempts = sorted(directory.glob(f"bugs/{bug}-*"), key=lambda path: int(path.name.split("-")[-1]))
-        last = load(attempts[-1] / "results.json")
-        anomalies = sorted({anomaly["name"] for anomaly in last["verdict"]["anomalies"] + last["findings"]})
-        bugs.append({"bug": bug, "workload": last["parameters"]["workload"], "attempts": len(attempts), "anomalies": anomalies})
-    return {"workloads": {**run, "runs": runs}, "bugs": {**run, "runs": bugs}}
-
-
 def to_json(results):
     """Formats results with one line for each row."""
     text = json.dumps(results, indent=2)
@@ -355,7 +308,7 @@ def to_json(results):
 
 
 def main(kind, directory, commit, note=None):
-    path, collect = {"bench": (BENCH, collect_bench), "jepsen": (JEPSEN, collect_jepsen), "sizing": (docs_sizing.RESULTS, docs_sizing.collect)}[kind]
+    path, collect = {"bench": (BENCH, collect_bench), "sizing": (docs_sizing.RESULTS, docs_sizing.collect)}[kind]
     run = this_run(commit) | ({"note": note} if note else {})
     write({path: to_json(collect(pathlib.Path(directory), run))})
     write(files())
