@@ -5,6 +5,8 @@
 //! anything. If kvorum differs from etcd, the next line contains kvorum's result, and names the row of the table of
 //! differences in docs/guides/etcd.md.
 //!
+//! One test also compares which fields are present in the responses of the two servers: see `presence.rs`.
+//!
 //! | Notation | Meaning |
 //! | --- | --- |
 //! | `$a` | a number; its first use in a response defines it |
@@ -15,7 +17,7 @@
 //! | `Next`, `Event` | reads the next response or the next event of the last stream |
 //! | `Start`, `Finish`, `Abandon` | begins a call that waits; reads its response; cancels it |
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -27,26 +29,29 @@ use prost_reflect::{
 };
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{RealEtcd, connect};
+use super::{connect, plain_channel};
 use crate::security::RawCodec;
 use crate::support::TIMEOUT;
 
 const CASES: &str = include_str!("conformance.txt");
-const DOCUMENT: &str = include_str!("../../../docs/guides/etcd.md");
+pub const DOCUMENT: &str = include_str!("../../../docs/guides/etcd.md");
+
+/// The response to each successful step, by a description of the step. For `Event`, it is the event.
+pub type StepResponses = BTreeMap<String, DynamicMessage>;
 
 /// The state of a case.
 struct CaseRun {
     channel: Channel,
     numbers: HashMap<String, i64>,
     stream: Option<(MethodDescriptor, UnboundedSender<Bytes>, Streaming<Bytes>)>,
-    events: VecDeque<Value>,
-    started: Option<AbortOnDropHandle<Result<Value, Status>>>,
+    events: VecDeque<DynamicMessage>,
+    started: Option<AbortOnDropHandle<Result<DynamicMessage, Status>>>,
 }
 
-fn method(name: &str) -> MethodDescriptor {
+pub fn method(name: &str) -> MethodDescriptor {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors"));
     let found = POOL.services().find_map(|service| service.methods().find(|method| method.name() == name));
@@ -84,7 +89,8 @@ fn to_json(message: &DynamicMessage) -> Value {
         .collect()
 }
 
-async fn open(
+/// Begins a call that requires a leader. The stream of requests stays open if the method takes several.
+pub async fn open(
     channel: Channel,
     method: &MethodDescriptor,
     first: Bytes,
@@ -105,9 +111,12 @@ async fn open(
     Ok((requests, grpc.streaming(request, path.parse().expect("a path"), RawCodec).await?.into_inner()))
 }
 
-async fn receive(method: &MethodDescriptor, responses: &mut Streaming<Bytes>) -> Result<Value, Status> {
+async fn receive(
+    method: &MethodDescriptor,
+    responses: &mut Streaming<Bytes>,
+) -> Result<DynamicMessage, Status> {
     let response = responses.message().await?.expect("a response");
-    Ok(to_json(&DynamicMessage::decode(method.output(), response).expect("a valid response")))
+    Ok(DynamicMessage::decode(method.output(), response).expect("a valid response"))
 }
 
 impl CaseRun {
@@ -177,27 +186,33 @@ impl CaseRun {
         }
     }
 
-    async fn next(&mut self) -> Result<Value, Status> {
+    async fn next(&mut self) -> Result<DynamicMessage, Status> {
         let (method, _, responses) = self.stream.as_mut().expect("an open stream");
         receive(method, responses).await
     }
 
-    async fn execute(&mut self, name: &str, request: &str) -> Result<Value, Status> {
+    async fn execute(&mut self, name: &str, request: &str) -> Result<Option<DynamicMessage>, Status> {
         match name {
-            "Next" => return self.next().await,
+            "Next" => return self.next().await.map(Some),
             "Event" => loop {
                 if let Some(event) = self.events.pop_front() {
-                    return Ok(event);
+                    return Ok(Some(event));
                 }
-                self.events = self.next().await?["events"].as_array().expect("events").clone().into();
+                let response = self.next().await?;
+                let events = response.get_field_by_name("events").expect("a response of Watch");
+                self.events.extend(
+                    events.as_list().expect("a list").iter().filter_map(|event| event.as_message().cloned()),
+                );
             },
-            "Finish" => return self.started.take().expect("a started call").await.expect("no panic"),
+            "Finish" => {
+                return self.started.take().expect("a started call").await.expect("no panic").map(Some);
+            }
             "Abandon" => {
                 assert!(
                     !self.started.take().expect("a started call").is_finished(),
                     "the call has not waited"
                 );
-                return Ok(json!({}));
+                return Ok(None);
             }
             _ => {}
         }
@@ -214,25 +229,26 @@ impl CaseRun {
                     )
                 }
             }
-            return self.next().await;
+            return self.next().await.map(Some);
         }
         let channel = self.channel.clone();
         let call = async move { receive(&method, &mut open(channel, &method, request).await?.1).await };
         if name.starts_with("Start ") {
             self.started = Some(AbortOnDropHandle::new(tokio::spawn(call)));
-            return Ok(json!({}));
+            return Ok(None);
         }
-        call.await
+        call.await.map(Some)
     }
 
-    /// Returns the actual result if it differs from the expected one.
-    async fn step(&mut self, call: &str, expected: &str) -> Option<String> {
+    /// Returns the response, if there is one. Fails with the actual result if it differs from the expected one.
+    async fn step(&mut self, call: &str, expected: &str) -> Result<Option<DynamicMessage>, String> {
         let (name, request) = call.split_at(call.find(" {").expect("a request"));
         let Ok(result) = tokio::time::timeout(TIMEOUT, self.execute(name, request)).await else {
-            return Some("no response".into());
+            return Err("no response".into());
         };
-        let (holds, actual) = match result {
+        let (holds, actual) = match &result {
             Ok(response) => {
+                let response = response.as_ref().map_or(json!({}), to_json);
                 (expected.starts_with('{') && self.matches(&yaml(expected), &response), response.to_string())
             }
             Err(status) => {
@@ -246,13 +262,42 @@ impl CaseRun {
                 )
             }
         };
-        (!holds).then(|| actual.chars().take(1000).collect())
+        if holds { Ok(result.ok().flatten()) } else { Err(actual.chars().take(1000).collect()) }
     }
 }
 
+/// Runs a case up to its first unexpected result.
+pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<StepResponses, String> {
+    let mut run =
+        CaseRun { channel, numbers: HashMap::new(), stream: None, events: VecDeque::new(), started: None };
+    let mut lines = case.lines().filter(|line| !line.is_empty()).enumerate().peekable();
+    let (title, mut responses) = (lines.next().expect("a title").1, StepResponses::new());
+    while let Some((number, line)) = lines.next() {
+        let (call, mut expected) = line.split_once(" => ").expect("a step");
+        if let Some((_, difference)) = lines.next_if(|(_, line)| line.starts_with("  kvorum, ")) {
+            let (row, own) = difference.split_once(" => ").expect("a result");
+            let row = row.split('"').nth(1).expect("the name of a difference");
+            assert!(
+                DOCUMENT.contains(&format!("\n| {row} |")),
+                "docs/guides/etcd.md doesn't list the difference {row}"
+            );
+            expected = if is_kvorum { own } else { expected };
+        }
+        match run.step(call, expected).await {
+            Ok(response) => {
+                responses.extend(response.map(|one| (format!("{title}, line {number}: {call}"), one)))
+            }
+            Err(actual) => {
+                return Err(format!("{title}\n  {call}\n  expected {expected}\n  actual   {actual}"));
+            }
+        }
+    }
+    Ok(responses)
+}
+
 /// Runs all cases. They use the addresses in turn.
-async fn run_cases(addresses: &[&str], is_kvorum: bool) {
-    let mut problems = Vec::new();
+pub async fn run_cases(addresses: &[&str], is_kvorum: bool) -> StepResponses {
+    let (mut responses, mut problems) = (StepResponses::new(), Vec::new());
     for (case, address) in CASES.split("\ncase: ").skip(1).zip(addresses.iter().cycle()) {
         let mut client = connect(address).await;
         for lease in client.leases().await.expect("listed").leases() {
@@ -260,40 +305,13 @@ async fn run_cases(addresses: &[&str], is_kvorum: bool) {
             let _ = client.lease_revoke(lease.id()).await;
         }
         client.delete("", Some(etcd_client::DeleteOptions::new().with_all_keys())).await.expect("deleted");
-        let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
-        let mut run = CaseRun {
-            channel,
-            numbers: HashMap::new(),
-            stream: None,
-            events: VecDeque::new(),
-            started: None,
-        };
-        let mut lines = case.lines().filter(|line| !line.is_empty()).peekable();
-        let title = lines.next().expect("a title");
-        while let Some(line) = lines.next() {
-            let (call, mut expected) = line.split_once(" => ").expect("a step");
-            if let Some(difference) = lines.next_if(|line| line.starts_with("  kvorum, ")) {
-                let (row, own) = difference.split_once(" => ").expect("a result");
-                let row = row.split('"').nth(1).expect("the name of a difference");
-                assert!(
-                    DOCUMENT.contains(&format!("\n| {row} |")),
-                    "docs/guides/etcd.md doesn't list the difference {row}"
-                );
-                expected = if is_kvorum { own } else { expected };
-            }
-            if let Some(actual) = run.step(call, expected).await {
-                problems.push(format!("{title}\n  {call}\n  expected {expected}\n  actual   {actual}"));
-                break;
-            }
+        match run_case(plain_channel(address), case, is_kvorum).await {
+            Ok(more) => responses.extend(more),
+            Err(problem) => problems.push(problem),
         }
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a real peer: run scripts/test --full"]
-async fn etcd_behaves_as_the_table_says() {
-    run_cases(&[&RealEtcd::start(&[]).await.address], false).await;
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,9 +1,10 @@
 //! `kvorum import --from-etcd` with a real etcd.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use etcd_client::{Client as EtcdClient, DeleteOptions, PutOptions, Txn, TxnOp};
+use etcd_client::{Client as EtcdClient, DeleteOptions, LeaseGrantOptions, PutOptions, Txn, TxnOp};
 use kvorum_backup::{ImportTarget, unfinished_restore};
 use kvorum_types::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
@@ -143,4 +144,69 @@ async fn a_huge_revision_does_not_move_the_time_of_a_cluster_with_other_keys() {
     assert!(begun.is_err_and(|error| error.message.contains("with other keys")));
     assert!(client.timestamp().await.expect("a timestamp") < tomorrow);
     assert!(unfinished_restore(&client, Some(&prefix)).await.is_err());
+}
+
+/// Grants a lease. If its id is odd, it gets a key.
+async fn grant(client: &mut EtcdClient, id: i64, ttl_s: i64) {
+    client.lease_grant(ttl_s, Some(LeaseGrantOptions::new().with_id(id))).await.expect("granted");
+    if id % 2 == 1 {
+        client.put(id.to_string(), "", Some(PutOptions::new().with_lease(id))).await.expect("written");
+    }
+}
+
+async fn granted_ttls_s(client: &mut EtcdClient) -> BTreeMap<i64, i64> {
+    let mut ttls_s = BTreeMap::new();
+    for lease in client.leases().await.expect("listed").leases() {
+        ttls_s.insert(
+            lease.id(),
+            client.lease_time_to_live(lease.id(), None).await.expect("read").granted_ttl(),
+        );
+    }
+    ttls_s
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_ends_with_the_leases_of_etcd_whenever_they_have_changed() {
+    let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
+    let etcd = RealEtcd::start(&[]).await;
+    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    // The leases of another import and of a client must stay.
+    grant(&mut source, 100, 600).await;
+    success(import(&cluster, &etcd, &["--no-follow", "--prefix", "other/"]).output());
+    source.lease_revoke(100).await.expect("revoked");
+    grant(&mut target, 102, 600).await;
+
+    // The leases change after the command was killed, after it has finished, and while it follows.
+    for (first, signal) in [(10, Some(Signal::KILL)), (20, Some(Signal::INT)), (30, None)] {
+        for id in first..first + 6 {
+            grant(&mut source, id, 600).await;
+        }
+        let mut command = import(&cluster, &etcd, &["--prefix", "etcd/"]);
+        command.args((first > 10).then_some("--replace")).stdout(Stdio::piped());
+        let mut running = Background(command.spawn().expect("started"));
+        BufReader::new(running.0.stdout.as_mut().expect("a pipe"))
+            .read_line(&mut String::new())
+            .expect("read");
+        let mut stop = |signal| {
+            kill_process(Pid::from_child(&running.0), signal).expect("signalled");
+            assert_eq!(running.0.wait().expect("ended").success(), signal == Signal::INT);
+        };
+        if let Some(signal) = signal {
+            stop(signal);
+        }
+        for id in first..first + 4 {
+            source.lease_revoke(id).await.expect("revoked");
+        }
+        for id in [first, first + 1, first + 6, first + 7] {
+            grant(&mut source, id, 900).await;
+        }
+        match signal {
+            Some(_) => _ = success(command.arg("--no-follow").output()),
+            None => stop(Signal::INT),
+        }
+        let mut expected = granted_ttls_s(&mut source).await;
+        expected.extend([(100, 600), (102, 600)]);
+        assert_eq!(granted_ttls_s(&mut target).await, expected, "{signal:?}");
+        assert_eq!(contents(&mut target).await, contents(&mut source).await, "{signal:?}");
+    }
 }

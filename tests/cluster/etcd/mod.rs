@@ -6,7 +6,9 @@ mod conformance;
 mod deletions;
 mod import;
 mod kubernetes;
+mod leader;
 mod operations;
+mod presence;
 mod reads;
 mod security;
 mod snapshots;
@@ -21,6 +23,7 @@ use etcd_client::{
     Client as EtcdClient, Event, GetOptions, KeyValue, Txn, TxnOp, WatchOptions, WatchResponse, WatchStream,
 };
 use tempfile::TempDir;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::support::{Cluster, TIMEOUT, WITH_ETCD, eventually, reserve_address};
 
@@ -80,11 +83,22 @@ impl RealEtcd {
         etcd
     }
 
+    /// Creates the user `root`, without which etcd doesn't enable authentication.
+    async fn add_root(&self) {
+        let mut client = connect(&self.address).await;
+        client.user_add("root", crate::security::PASSWORD, None).await.expect("added");
+        client.user_grant_role("root", "root").await.expect("granted");
+    }
+
     async fn restart(&mut self) {
         self.process = None;
         self.process = Some(Background(self.command.spawn().expect("etcd starts")));
         connect(&self.address).await;
     }
+}
+
+fn plain_channel(address: &str) -> Channel {
+    Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy()
 }
 
 /// Connects to one node, and waits until it serves keys and leases.

@@ -3,7 +3,7 @@
 use std::process::Output;
 
 use bytes::Bytes;
-use kvorum::client::LeaseId;
+use kvorum::client::{LeaseId, TlsFiles};
 use kvorum_etcd::pb::watch_client::WatchClient;
 use kvorum_etcd::pb::watch_request::RequestUnion;
 use kvorum_etcd::{METHODS, pb};
@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::program;
-use crate::security::{PASSWORD, RawCodec, SecureCluster, success};
+use super::conformance::run_case;
+use super::{RealEtcd, plain_channel, program};
+use crate::security::{Certificates, PASSWORD, RawCodec, SecureCluster, success};
 use crate::support::{WITH_ETCD, eventually, kvorum};
 
 /// Runs `etcdctl` on the first node. `user` is `NAME:PASSWORD`, or the name of a certificate.
@@ -36,12 +37,19 @@ pub fn assert_permission_denied(output: std::io::Result<Output>) {
     assert!(String::from_utf8_lossy(&output.stderr).contains("etcdserver: permission denied"), "{output:?}");
 }
 
+pub async fn tls_channel(address: &str, files: TlsFiles) -> Channel {
+    let (connector, endpoint) = (
+        Connector::new(Some(files)).expect("valid files"),
+        Connector::endpoint(address).expect("an address"),
+    );
+    eventually("the node listens", async || {
+        connector.connect(&endpoint).await.map_err(|error| error.to_string())
+    })
+    .await
+}
+
 async fn channel(cluster: &SecureCluster) -> Channel {
-    let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
-    connector
-        .connect(&Connector::endpoint(&cluster.nodes[0].etcd).expect("an address"))
-        .await
-        .expect("connected")
+    tls_channel(&cluster.nodes[0].etcd, cluster.certificates.only_ca()).await
 }
 
 fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
@@ -326,4 +334,59 @@ async fn permissions_apply_to_any_range_and_can_be_write_only() {
     }
     cluster.certificates.issue("create-client Ada.L");
     crate::security::assert_denied(cluster.client("Ada.L").await.add("x", 0).await, "no write permission");
+}
+
+const BEFORE_AUTHENTICATION: &str = "leases and a user
+LeaseGrant {TTL: 600, ID: 1} => {}
+LeaseGrant {TTL: 600, ID: 2} => {}
+Put {key: app/lock, lease: 1} => {}
+Put {key: other/lock, lease: 2} => {}
+RoleAdd {name: app} => {}
+RoleGrantPermission {name: app, perm: {permType: READWRITE, key: app/, range_end: app0}} => {}
+UserAdd {name: app, password: correct horse} => {}
+UserGrantRole {user: app, role: app} => {}";
+
+/// Checks that the user `app` can do everything with its earlier lease, but can't change the keys of the other one.
+async fn assert_earlier_leases_work(channel: Channel) {
+    let token = eventually("the user has logged in", async || {
+        let login = pb::AuthenticateRequest { name: "app".into(), password: PASSWORD.into() };
+        let response = pb::auth_client::AuthClient::new(channel.clone()).authenticate(login).await;
+        response.map(|response| response.into_inner().token).map_err(|status| status.to_string())
+    })
+    .await;
+    let call = async |method: &str, request: Vec<u8>| {
+        send(&channel, &format!("/etcdserverpb.{method}"), &token, request).await
+    };
+    let id = |id| pb::LeaseRevokeRequest { id }.encode_to_vec();
+    let renewed = call("Lease/LeaseKeepAlive", id(1)).await.expect("renewed");
+    assert_eq!(pb::LeaseKeepAliveResponse::decode(renewed).expect("a response").ttl, 600);
+    let found = call("Lease/LeaseTimeToLive", id(1)).await.expect("read");
+    assert_eq!(pb::LeaseTimeToLiveResponse::decode(found).expect("a response").granted_ttl, 600);
+    for (lease, error) in [(1, None), (2, Some(Code::PermissionDenied))] {
+        let put = pb::PutRequest { key: "app/key".into(), lease, ..Default::default() };
+        for (method, request) in [("KV/Put", put.encode_to_vec()), ("Lease/LeaseRevoke", id(lease))] {
+            assert_eq!(
+                call(method, request).await.err().map(|status| status.code()),
+                error,
+                "{method} {lease}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_both_servers_a_client_keeps_its_lease_when_authentication_is_enabled() {
+    let etcd = RealEtcd::start(&[]).await;
+    etcd.add_root().await;
+    let steps = format!("{BEFORE_AUTHENTICATION}\nAuthEnable {{}} => {{}}");
+    run_case(plain_channel(&etcd.address), &steps, false).await.expect("prepared");
+    assert_earlier_leases_work(plain_channel(&etcd.address)).await;
+
+    let mut cluster = super::start(1, &[]).await;
+    let certificates = Certificates::create(cluster.dir.path().join("certs"));
+    let node = &mut cluster.nodes[0];
+    run_case(plain_channel(&node.etcd), BEFORE_AUTHENTICATION, true).await.expect("prepared");
+    node.kill();
+    node.start_as(certificates.command("node"));
+    assert_earlier_leases_work(tls_channel(&node.etcd, certificates.only_ca()).await).await;
 }

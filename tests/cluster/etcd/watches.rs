@@ -66,20 +66,6 @@ async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_as_compacted
     assert!(cancelled.await.compact_revision() > first);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_node_without_a_majority_ends_the_watches_that_require_a_leader() {
-    let mut cluster = super::start(3, &[]).await;
-    let options = etcd_client::ConnectOptions::new().with_require_leader(true);
-    let mut client =
-        etcd_client::Client::connect([&cluster.nodes[0].etcd], Some(options)).await.expect("connected");
-    let mut watch = client.watch("key", None).await.expect("watching");
-    assert!(next_response(&mut watch).await.created());
-    (1..3).for_each(|node| cluster.kill(node));
-    let error = watch.message().await.expect_err("the stream ends").to_string();
-    assert!(error.contains("etcdserver: no leader"), "{error}");
-}
-
 pub fn peak_memory_mib(node: &Process) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("the status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the peak");

@@ -142,13 +142,19 @@ async fn users_see_and_change_only_their_own_leases() {
     root.put("secret", "").await.expect("detached");
     assert!(ada.leases().revoke(lease).await.expect("revoked").is_some());
 
-    // Only an administrator can create a lease that all users may renew, as an import does.
+    // Only an administrator can create a lease that all users may use, as an import does.
     let grant = kvorum_protocol::v1::lease_request::What::GrantTtlMs(600_000);
     ada.connection().lease_request_as("*", 1, grant).await.expect("granted");
     root.connection().lease_request_as("*", 2, grant).await.expect("granted");
     assert_denied(bob.leases().keep_alive(LeaseId(1)).await, "another user");
     assert!(bob.leases().keep_alive(LeaseId(2)).await.expect("renewed").is_some());
-    assert_denied(bob.leases().revoke(LeaseId(2)).await, "another user");
+    root.put_with_lease("ada/key", "", LeaseId(2)).await.expect("written");
+    assert_eq!(bob.leases().list().all().await.expect("listed"), []);
+    assert!(bob.leases().get(LeaseId(2)).await.expect("read").expect("a lease").keys.is_empty());
+    assert_denied(bob.leases().revoke(LeaseId(2)).await, "may not delete");
+    assert!(ada.leases().revoke(LeaseId(2)).await.expect("revoked").is_some());
+    root.connection().lease_request(3, grant).await.expect("granted");
+    assert_denied(bob.leases().keep_alive(LeaseId(3)).await, "another user");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,8 @@ pub struct Lease {
     pub ttl: Duration,
     /// The time until the lease expires.
     pub remaining: Duration,
-    /// The user who was granted the lease. `None` for administrators, and in clusters without TLS.
+    /// The user who was granted the lease. `None` for administrators. Starts with `*` if the lease was granted without
+    /// TLS, or imported from etcd.
     pub owner: Option<String>,
     /// The attached keys that the caller may read. Only [`Leases::get`] returns them.
     pub keys: Vec<Bytes>,

@@ -2834,7 +2834,8 @@ pub struct Lease {
     /// The time until the lease expires.
     #[prost(uint64, tag = "3")]
     pub remaining_ms: u64,
-    /// The user who was granted the lease. Empty for administrators, and in clusters without TLS.
+    /// The user who was granted the lease. Empty for administrators. Starts with `*` if the lease was granted without
+    /// TLS, or imported from etcd.
     #[prost(string, tag = "4")]
     pub owner: ::prost::alloc::string::String,
     /// The attached keys that the caller may read, if they were requested.

@@ -2,7 +2,8 @@
 
 use kvorum_types::{Error, Result, limits};
 
-/// The owner of imported leases, which every user may renew. No user can have this name.
+/// The owner of the leases that were granted without TLS, and the start of the owner of imported leases. Their clients
+/// are unknown, so every user may use them. No user's name can start like this.
 pub const SHARED_OWNER: &str = "*";
 
 /// Checks that a lease can have this id.

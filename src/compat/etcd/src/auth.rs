@@ -73,9 +73,7 @@ pub async fn authenticate(
     }
     let login = v1::LoginRequest { user: request.name, password: request.password, lifetime_s: 0 };
     match call.admitted.node.log_in(&call.admitted.caller, login).await {
-        Ok(reply) => {
-            Ok(pb::AuthenticateResponse { header: call.header(Default::default()), token: reply.token })
-        }
+        Ok(reply) => Ok(pb::AuthenticateResponse { header: call.recent_header(), token: reply.token }),
         Err(error) if error.kind == ErrorKind::Denied => {
             Err(errors::with_details(errors::authentication_failed(), &error.message))
         }

@@ -107,7 +107,7 @@ impl EtcdCall {
 
     /// Whether the client wants its streams to end if the node loses contact with the cluster.
     pub fn requires_leader(&self) -> bool {
-        self.admitted.head.header("hasleader") == Some("true")
+        crate::leader::is_required(&self.admitted.head)
     }
 
     /// Checks that the caller would still be admitted, and may read and write these stored keys. The permission to

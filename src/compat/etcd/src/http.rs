@@ -16,11 +16,13 @@ use tonic::codegen::http::{HeaderName, HeaderValue, Method, Response, StatusCode
 use crate::call::{EtcdApi, EtcdCall};
 use crate::cluster::health::{self, TextPage};
 use crate::keys::KeyPrefix;
+use crate::leader::LeaderMonitor;
 use crate::methods::{DIALECT, METHODS};
 use crate::node::EtcdNode;
 use crate::{cluster, errors, json};
 use kvorum_gateway::{
-    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcReplies, MessageStream, PortHandler, admit, http_status,
+    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, GrpcReplies, MessageStream, PortHandler, admit,
+    http_status,
 };
 use kvorum_memory::{CallMemory, Purpose};
 
@@ -32,6 +34,7 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub struct EtcdPort {
     api: Arc<EtcdApi>,
     grpc: Arc<GrpcApi>,
+    leader: Arc<LeaderMonitor>,
     /// The origins of the web pages that may send requests.
     origins: Vec<String>,
 }
@@ -48,16 +51,20 @@ impl PortHandler for EtcdPort {
         let is_allowed = origin
             .as_ref()
             .is_none_or(|origin| self.origins.iter().any(|allowed| allowed == "*" || origin == allowed));
-        if is_grpc && is_allowed {
+        let checked = if is_allowed {
+            self.leader.check(&head)
+        } else {
+            Err(Status::permission_denied(
+                "kvorum: this web page may not send requests: add its origin to --etcd-cors",
+            ))
+        };
+        if is_grpc && checked.is_ok() {
             return self.grpc.clone().handle(head, body);
         }
         Box::pin(async move {
-            let served = if is_allowed {
-                self.serve_http(head, body).await
-            } else {
-                Err(Status::permission_denied(
-                    "kvorum: this web page may not send requests: add its origin to --etcd-cors",
-                ))
+            let served = match checked {
+                Ok(()) => self.serve_http(head, body).await,
+                Err(status) => Err(status),
             };
             self.grpc.count(served.as_ref().err());
             let (code, kind, body) = match served {
@@ -91,16 +98,19 @@ fn convert_token(head: &mut CallHead) {
 }
 
 impl EtcdPort {
-    /// Creates the API. All keys are stored with the prefix `prefix`.
+    /// Creates the API. All keys are stored with the prefix `prefix`. `health` has the methods of gRPC's health service.
     pub fn new(
         gateway: Arc<dyn GatewayNode>,
         node: Arc<dyn EtcdNode>,
         prefix: Bytes,
         origins: Vec<String>,
+        health: Vec<GrpcMethod>,
     ) -> Arc<Self> {
+        let leader = LeaderMonitor::start(node.clone(), gateway.stopping().clone());
         let api = EtcdApi::new(&gateway, node, KeyPrefix(prefix));
-        let methods = METHODS.iter().map(|method| method.bind(api.clone())).collect();
-        Arc::new(Self { api, origins, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
+        let methods = METHODS.iter().map(|method| method.bind(api.clone())).chain(health);
+        let methods = methods.map(|method| leader.guard(method)).collect();
+        Arc::new(Self { api, leader, origins, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
     }
 
     async fn serve_json(&self, mut head: Box<CallHead>, body: Body) -> Result<(StatusCode, Body), Status> {

@@ -26,6 +26,7 @@ pub mod json;
 
 mod events;
 mod gets;
+mod leader;
 
 mod call;
 

@@ -50,6 +50,9 @@ pub trait EtcdNode: Send + Sync + 'static {
 
     async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()>;
 
+    /// Whether this node has recent evidence of a working leader of the system shard. Sends no messages.
+    fn has_leader(&self) -> bool;
+
     /// Whether this node's store is larger than `--etcd-quota-mib`.
     fn exceeds_quota(&self) -> bool;
 

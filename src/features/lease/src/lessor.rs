@@ -104,10 +104,9 @@ impl LeaseFeature {
         if !matches!(what, What::List(_)) {
             lease::check_id(id)?;
         }
-        let renews = matches!(what, What::KeepAlive(_));
         let call = async || {
             let term = self.take_over(deadline).await?;
-            Ok::<_, Error>(LessorCall { lessor: self, term, rows: &rows, id, user: &request.user, renews })
+            Ok::<_, Error>(LessorCall { lessor: self, term, rows: &rows, id, user: &request.user })
         };
         match what {
             What::GrantTtlMs(ttl_ms) => {
@@ -134,7 +133,6 @@ struct LessorCall<'a> {
     id: u64,
     /// Empty if the caller may use all leases.
     user: &'a str,
-    renews: bool,
 }
 
 impl LessorCall<'_> {
@@ -152,8 +150,9 @@ impl LessorCall<'_> {
                 limits::MAX_LEASES
             )));
         }
-        let record =
-            LeaseRecord { ttl_ms, owner: self.user.into(), grant: request_id.unique, is_ending: false };
+        let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();
+        let owner = if is_anonymous { lease::SHARED_OWNER } else { self.user };
+        let record = LeaseRecord { ttl_ms, owner: owner.into(), grant: request_id.unique, is_ending: false };
         let (key, value) = (keyspace::lease_record(self.id), Some(codec::encode(&record).into()));
         let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value };
         match self.lessor.system()?.execute(request_id, &create, self.rows.deadline).await? {
@@ -187,10 +186,12 @@ impl LessorCall<'_> {
         }
     }
 
+    fn owns(&self, record: &LeaseRecord) -> bool {
+        self.user.is_empty() || record.owner == self.user
+    }
+
     fn may_use(&self, record: &LeaseRecord) -> bool {
-        self.user.is_empty()
-            || record.owner == self.user
-            || (self.renews && record.owner == lease::SHARED_OWNER)
+        self.owns(record) || record.owner.starts_with(lease::SHARED_OWNER)
     }
 
     async fn keep_alive(&self) -> Result<v1::LeaseReply> {
@@ -264,7 +265,7 @@ impl LessorCall<'_> {
             let listed = leases.len();
             for (key, row) in rows {
                 let record = decode(&row.value)?;
-                let id = keyspace::lease_of_record(&key).filter(|_| self.may_use(&record));
+                let id = keyspace::lease_of_record(&key).filter(|_| self.owns(&record));
                 leases.extend(id.and_then(|id| self.running(id, &record)));
             }
             kvorum_memory::charge((leases.len() - listed) * 2 * size_of::<v1::Lease>())?;

@@ -20,7 +20,8 @@ use kvorum_types::{TxnPart, TxnWrite};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LeaseRecord {
     pub ttl_ms: u64,
-    /// The user who was granted the lease. Empty for administrators, and in clusters without users.
+    /// The user who was granted the lease. Empty for administrators. See also
+    /// [`SHARED_OWNER`](kvorum_protocol::lease::SHARED_OWNER).
     pub owner: String,
     /// The id of the request that created the lease. It distinguishes leases that had the same id at different times.
     pub grant: u128,

@@ -36,7 +36,7 @@ pub fn serve(
     methods.extend(changelog::methods());
     methods.extend(cluster::methods(core.clone()));
     methods.extend(access::methods());
-    methods.extend(standard::health(gateway.clone(), &methods));
+    methods.extend(standard::health(gateway.clone(), CallRoute::ANY_GRANT, &methods));
     methods.extend(standard::reflection()?);
     let peers = NodeServer::new(PeerService(core.clone()))
         .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)

@@ -11,3 +11,4 @@ mod host;
 
 pub use grpc::serve;
 pub use host::GatewayHost;
+pub use services::standard::health;

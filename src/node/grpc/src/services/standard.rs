@@ -33,7 +33,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// Returns the methods for the health of the node, and of the services to which `methods` belong.
-pub fn health(node: Arc<dyn GatewayNode>, methods: &[GrpcMethod]) -> Vec<GrpcMethod> {
+pub fn health(node: Arc<dyn GatewayNode>, route: CallRoute, methods: &[GrpcMethod]) -> Vec<GrpcMethod> {
     let (reporter, service) = health_reporter();
     let names = methods.iter().filter_map(|method| method.path.split('/').nth(1)).chain([""]);
     task::spawn(report_health(node, reporter, names.map(str::to_owned).collect()));
@@ -41,7 +41,7 @@ pub fn health(node: Arc<dyn GatewayNode>, methods: &[GrpcMethod]) -> Vec<GrpcMet
         let request = requests.only_message(call.head.path()).await?;
         forward(call, futures::stream::iter([Ok(request)]).boxed()).await
     };
-    GrpcService::new("grpc.health.v1.Health", CallRoute::ANY_GRANT, TonicService::new(service))
+    GrpcService::new("grpc.health.v1.Health", route, TonicService::new(service))
         .max_request_bytes(MAX_REQUEST_BYTES)
         .duplex("Check", handler)
         .duplex("Watch", handler)
@@ -49,7 +49,7 @@ pub fn health(node: Arc<dyn GatewayNode>, methods: &[GrpcMethod]) -> Vec<GrpcMet
 }
 
 /// Updates the gRPC health status. It has the same meaning as `/readyz`.
-async fn report_health(node: Arc<dyn GatewayNode>, reporter: HealthReporter, services: BTreeSet<String>) {
+async fn report_health(node: Arc<dyn GatewayNode>, mut reporter: HealthReporter, services: BTreeSet<String>) {
     let mut timer = AlignedTimer::new(HEALTH_INTERVAL);
     while node.stopping().run_until_cancelled(timer.tick()).await.is_some() {
         let status = if node.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -57,7 +57,12 @@ async fn report_health(node: Arc<dyn GatewayNode>, reporter: HealthReporter, ser
             reporter.set_service_status(service, status).await;
         }
     }
-    reporter.set_service_status("", ServingStatus::NotServing).await;
+    for service in &services {
+        reporter.set_service_status(service, ServingStatus::NotServing).await;
+        // This ends the streams of `Watch`, which would delay the shutdown.
+        reporter.clear_service_status(service).await;
+        reporter.set_service_status(service, ServingStatus::NotServing).await;
+    }
 }
 
 pub fn reflection() -> Result<Vec<GrpcMethod>> {

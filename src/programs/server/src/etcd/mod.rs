@@ -13,19 +13,22 @@ use futures::future::BoxFuture;
 
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord, EtcdTxnLocks, ListListener, MemberAlarm};
-use kvorum_gateway::{GatewayNode, PortSettings};
+use kvorum_gateway::{CallRoute, GatewayNode, PortSettings};
+use kvorum_multiraft::ReplicaOutage;
 use kvorum_node::txn_driver::{TxnLocks, TxnRouter};
 use kvorum_pacing::Backoff;
 use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
 use kvorum_tls::HttpVersion;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, Result, Timestamp};
+use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 pub use record::EtcdFeature;
 use record::EtcdRecordCall;
 
 /// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
 const MAX_WINDOW_BYTES: u32 = 256 * 1024;
+/// For this time, a timestamp is evidence that the system shard has a leader.
+const RECENT_TIMESTAMP_AGE: Duration = Duration::from_secs(1);
 
 /// Serves the etcd API until the node stops.
 pub fn serve(
@@ -43,7 +46,10 @@ pub fn serve(
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });
-    let port = EtcdPort::new(gateway.clone(), host, config.etcd_prefix.clone(), config.etcd_cors.clone());
+    // As in etcd, this needs no credentials: a client checks the health of a connection before it logs in.
+    let health = kvorum_grpc::health(gateway.clone(), CallRoute::PUBLIC, &[]);
+    let port =
+        EtcdPort::new(gateway.clone(), host, config.etcd_prefix.clone(), config.etcd_cors.clone(), health);
     kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
 }
 
@@ -91,6 +97,23 @@ impl EtcdNode for EtcdHost {
 
     async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()> {
         record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
+    }
+
+    fn has_leader(&self) -> bool {
+        let Ok(member) = self.core.member() else { return false };
+        if member.timestamps.newest_age().is_some_and(|age| age < RECENT_TIMESTAMP_AGE) {
+            return true;
+        }
+        let health = member.multiraft().health();
+        let outage =
+            health.outages.iter().find(|(shard, _)| *shard == ShardId::SYSTEM).map(|(_, outage)| *outage);
+        !health.lacks_system_shard
+            && !matches!(
+                outage,
+                Some(
+                    ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_) | ReplicaOutage::LeaderStuck(_)
+                )
+            )
     }
 
     fn exceeds_quota(&self) -> bool {

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::source::EtcdSource;
+use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::lease::SHARED_OWNER;
-use kvorum_protocol::v1::BackupRow;
 use kvorum_protocol::v1::lease_request::What;
+use kvorum_protocol::v1::{BackupRow, LeaseRequest};
 use kvorum_types::{Error, ErrorKind, Result};
 
 const RENEWAL_TICK: Duration = Duration::from_millis(250);
@@ -22,15 +24,25 @@ const CONCURRENT_REQUESTS: usize = 64;
 
 pub struct CopiedLeases {
     client: Client,
+    prefix: Bytes,
+    /// The owner of the copies. It is the same for all commands that import under this prefix.
+    owner: String,
     /// The time of each lease's next renewal.
     held: Mutex<BTreeMap<u64, Instant>>,
-    /// Whether a copy has expired, and its keys with it.
+    /// Whether a copy has ended before its lease, and its keys with it.
     has_lost_keys: AtomicBool,
 }
 
 impl CopiedLeases {
-    pub fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, held: Mutex::default(), has_lost_keys: AtomicBool::new(false) })
+    pub fn new(client: Client, prefix: Bytes) -> Arc<Self> {
+        let owner = format!("{SHARED_OWNER}import-{:.16}", checksum(&prefix));
+        Arc::new(Self {
+            client,
+            prefix,
+            owner,
+            held: Mutex::default(),
+            has_lost_keys: AtomicBool::new(false),
+        })
     }
 
     pub fn count(&self) -> usize {
@@ -61,7 +73,33 @@ impl CopiedLeases {
         }
         self.copy(source, existing).await?;
         if self.has_lost_keys.swap(false, Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has ended before it was renewed"));
+            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has expired, or was replaced"));
+        }
+        Ok(())
+    }
+
+    /// Revokes the copies, including those of earlier commands, whose leases have ended or were granted again with
+    /// another time to live. [`copy_all`](Self::copy_all) must follow.
+    pub async fn revoke_outdated(&self, source: &mut EtcdSource) -> Result<()> {
+        let connection = self.client.connection();
+        for copy in connection.lease_request_as(&self.owner, 0, What::List(true)).await?.leases {
+            let (id, ttl_s) = (copy.id, source.lease_ttl_s(copy.id).await?);
+            if ttl_s == Some(copy.ttl_ms / 1000) {
+                continue;
+            }
+            self.held.lock().remove(&id);
+            let (what, revoke_prefix) = (Some(What::Revoke(true)), self.prefix.clone());
+            match connection
+                .send_lease_request(LeaseRequest { id, what, revoke_prefix, ..Default::default() })
+                .await
+            {
+                Ok(_) => _ = self.has_lost_keys.fetch_or(ttl_s.is_some(), Ordering::Relaxed),
+                // The lease has keys outside the prefix, which the import must not delete.
+                Err(error) if error.kind == ErrorKind::Denied => {
+                    tracing::warn!(%error, id, "keeping the copy of a lease that has ended in etcd");
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }
@@ -79,7 +117,7 @@ impl CopiedLeases {
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
         let connection = self.client.connection();
         // After an interruption, the copy may still exist. If it has expired, it must be deleted first.
-        while connection.lease_request_as(SHARED_OWNER, id, What::GrantTtlMs(ttl_ms)).await?.leases.is_empty()
+        while connection.lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms)).await?.leases.is_empty()
             && connection.keep_lease_alive(id).await?.is_none()
         {
             connection.revoke_lease(id).await?;

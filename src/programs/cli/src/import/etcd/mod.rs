@@ -74,9 +74,9 @@ pub async fn run(
     let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
     let checked = source.check(&prefix).await.map_err(unwritten)?;
     let (name, revision) = source.identify().await.map_err(unwritten)?;
-    let target = ImportTarget::begin(&client, prefix, name, revision, args.replace).await?;
+    let target = ImportTarget::begin(&client, prefix.clone(), name, revision, args.replace).await?;
 
-    let leases = CopiedLeases::new(client.clone());
+    let leases = CopiedLeases::new(client.clone(), prefix);
     let _renewals = AbortOnDropHandle::new(tokio::spawn(leases.clone().keep_alive()));
     let stats = EtcdImportStats { checked, ..Default::default() };
     let mut import = EtcdImport { source, target, leases, stats, revision };
@@ -191,6 +191,8 @@ impl EtcdImport<'_> {
             }
             status.set_message(format!("{} changes, up to revision {}", self.stats.changes, self.revision));
         }
+        self.target.claim().await?;
+        self.leases.revoke_outdated(&mut self.source).await?;
         self.leases.renew_due(None).await?;
         self.copy_leases().await
     }
