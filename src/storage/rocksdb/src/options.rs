@@ -12,6 +12,10 @@ use kvorum_storage::shard_history;
 
 const MIB: usize = 1024 * 1024;
 
+/// Each flush and compaction appends to the manifest. At this size, RocksDB replaces it with a list of the current files.
+/// Its default is 1 GiB, all of which a node must read when it starts.
+const MAX_MANIFEST_BYTES: usize = 8 * MIB;
+
 /// The format of table files. RocksDB 6.6 and later can read it, so a data directory works with both the
 /// bundled RocksDB and an older RocksDB from the system.
 const TABLE_FORMAT: i32 = 5;
@@ -90,7 +94,10 @@ impl RocksOptions {
         options.set_bytes_per_sync(MIB as u64);
         options.set_manifest_preallocation_size(MIB / 16);
         options.set_keep_log_file_num(4);
-        options.set_max_log_file_size(16 * MIB);
+        options.set_max_log_file_size(MIB);
+        // The default level describes every flush of every family, which soon displaces the warnings.
+        options.set_log_level(LogLevel::Warn);
+        options.set_max_manifest_file_size(MAX_MANIFEST_BYTES);
         if cfg!(system_rocksdb) {
             // With assertions, as in Debian's build, RocksDB aborts the process if it can't write its own log
             // messages because the disk is full. So disable these messages.
@@ -279,6 +286,31 @@ mod tests {
             files.extend(db.live_files().expect("lists").into_iter().map(|file| (file.name, file.size)));
         }
         files.values().sum::<usize>() as f64 / (FLUSHES * rows_per_flush) as f64 / ROW_BYTES as f64
+    }
+
+    #[test]
+    fn the_manifest_and_the_log_do_not_grow_with_the_number_of_flushes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let open = || Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let size_bytes = |prefix: &str| -> u64 {
+            let files = std::fs::read_dir(dir.path()).expect("lists").flatten();
+            let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+            files.map(|file| file.metadata().expect("exists").len()).sum()
+        };
+        // The manifest contains the first and the last key of each file, so these flushes append twice its limit.
+        let (database, key) = (open(), vec![1; MAX_MANIFEST_BYTES / 128]);
+        let log_bytes = size_bytes("LOG");
+        for flush in 1..=128_u8 {
+            let mut batch = rocksdb::WriteBatch::default();
+            batch.put_cf(database.table(Family::Lock.name()).expect("exists"), &key, [flush]);
+            database.write(batch).and_then(|()| database.flush()).expect("writes");
+        }
+        drop(database);
+        assert!(size_bytes("MANIFEST") < 3 * MAX_MANIFEST_BYTES as u64 / 2);
+        assert!(size_bytes("LOG") < log_bytes + MIB as u64 / 8);
+        let database = open();
+        let table = database.table(Family::Lock.name()).expect("exists");
+        assert_eq!(database.db.get_cf(table, &key).expect("reads"), Some(vec![128]));
     }
 
     #[test]
