@@ -127,9 +127,12 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let words = files
         .iter()
         .flat_map(|text| text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_'));
-    let mut used: BTreeSet<&str> = words.filter(|word| word.starts_with("kvorum_")).collect();
+    let mut used: BTreeSet<&str> =
+        words.filter(|word| word.starts_with("kvorum_") || word.starts_with("process_")).collect();
     // This gauge exists only after a rebuild. The tests of damaged nodes check it.
     used.remove("kvorum_rebuild_timestamp_seconds");
+    // The tests of backups check this gauge.
+    used.remove("kvorum_backup_age_seconds");
     // These series exist only while workflows run. The tests of task queues check them.
     let help = include_str!("../../src/programs/server/src/http/help.rs");
     let has_help = |name: &str| {

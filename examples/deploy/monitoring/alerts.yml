@@ -185,6 +185,26 @@ groups:
           summary: "Node {{ $labels.instance }} reports an unfinished restore"
           description: "If the restore is no longer running, continue it or abandon it."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/restore-unfinished.md
+      # This limit suits daily backups. Lower it if you back up more often.
+      - alert: KvorumBackupTooOld
+        expr: min by (job) (kvorum_backup_age_seconds) > 26 * 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last backup is more than 26 hours old"
+          description: "Check the log of kvorum backup schedule."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md
+      # Remove this rule if the cluster needs no backups.
+      - alert: KvorumNoBackup
+        expr: count by (job) (kvorum_ready) unless count by (job) (kvorum_backup_age_seconds)
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster has no backup"
+          description: "Run kvorum backup schedule."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md
       - alert: KvorumCorruptReplies
         expr: sum by (instance) (increase(kvorum_requests_total{outcome="corrupt"}[10m])) > 0
         labels:

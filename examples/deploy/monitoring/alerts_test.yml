@@ -523,3 +523,33 @@ tests:
               summary: Sink orders has dead letters
               description: Its target has refused rows, and may differ from the source.
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md
+  # The node db2 has missed the last backup, and db3 has no replica of the system shard.
+  - interval: 1m
+    input_series:
+      - series: kvorum_backup_age_seconds{job="kvorum", instance="db1"}
+        values: 90000+60x400
+      - series: kvorum_backup_age_seconds{job="kvorum", instance="db2"}
+        values: 180000+60x400
+      - series: kvorum_ready{job="kvorum", instance="db3"}
+        values: 1x400
+      - series: kvorum_ready{job="other", instance="db4"}
+        values: 1x400
+    alert_rule_test:
+      - {alertname: KvorumBackupTooOld, eval_time: 55m}
+      - alertname: KvorumBackupTooOld
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum}
+            exp_annotations:
+              summary: The last backup is more than 26 hours old
+              description: Check the log of kvorum backup schedule.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md
+      - {alertname: KvorumNoBackup, eval_time: 5h}
+      - alertname: KvorumNoBackup
+        eval_time: 370m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: other}
+            exp_annotations:
+              summary: The cluster has no backup
+              description: Run kvorum backup schedule.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md

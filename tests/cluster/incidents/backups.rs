@@ -4,12 +4,13 @@ use std::process::Stdio;
 
 use futures::future::join_all;
 use kvorum::ErrorKind;
+use kvorum_types::Timestamp;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use super::wait_until_healthy;
+use super::{command, metric, overview, require, wait_until_healthy};
 use crate::backups::{Backups, StalledCommand, fill, on, stall_backup, test_each_storage};
-use crate::support::{Cluster, TIMEOUT, kvorum};
+use crate::support::{Cluster, TIMEOUT, eventually, kvorum};
 
 test_each_storage!(
     stalled_backups_never_damage_the_one_that_another_command_has_finished,
@@ -122,4 +123,42 @@ async fn no_backup_builds_on_writes_that_a_rolled_back_disk_has_lost() {
         backups.run(on(&cluster), "create --incremental");
     }
     assert_eq!(backups.run(kvorum(), "verify")["backups"], 6);
+}
+
+/// Waits until the metrics, the console and `kvorum status` all show this age of the last backup.
+async fn wait_for_backup_age(cluster: &Cluster, days: Option<u64>) {
+    let node = &cluster.nodes[0];
+    eventually("the age of the last backup is shown", async || {
+        let (_, status) = command(node, &["status", "--output", "json"]).await;
+        let status: serde_json::Value = serde_json::from_str(&status).map_err(|_| status.clone())?;
+        let overview = overview(node).await?;
+        let gauge = metric(node, "kvorum_backup_age_seconds").await.ok().map(|age_s| age_s as u64 * 1000);
+        let ages_ms = [gauge, overview["backup_age_ms"].as_u64(), status["backup_age_ms"].as_u64()];
+        require(ages_ms.map(|ms| Some(ms? / 86_400_000)) == [days; 3], format!("{ages_ms:?}"))?;
+        let problems = overview["problems"].to_string();
+        require(problems.contains("The last backup") == (days > Some(1)), problems)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_complete_and_newer_backup_lowers_the_age_of_the_last_backup() {
+    let (mut cluster, backups) = (Cluster::start_single().await, Backups::new());
+    let client = cluster.client().await;
+    wait_for_backup_age(&cluster, None).await;
+    let now = client.timestamp().await.expect("a timestamp");
+    for hours in [60, 200] {
+        let ts = Timestamp::from_ms(now.ms() - hours * 3_600_000);
+        client.connection().record_backup(ts).await.expect("recorded");
+    }
+    let refused = client.connection().record_backup(Timestamp::MAX).await.expect_err("it is in the future");
+    assert_eq!(refused.kind, ErrorKind::Invalid);
+    // An interrupted backup has stored its mark, too.
+    client.connection().mark_backup(None).await.expect("marked");
+    cluster.kill(0);
+    cluster.restart(0);
+    cluster.wait_serving().await;
+    wait_for_backup_age(&cluster, Some(2)).await;
+    backups.runbook(&cluster.endpoints(), "backup-failed").await;
+    wait_for_backup_age(&cluster, Some(0)).await;
 }

@@ -4,7 +4,7 @@ use kvorum::client::IndexKind;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{command, http_get, metric, require};
+use super::{command, http_get, metric, overview, require};
 use crate::support::{Cluster, Process, WITH_ETCD, eventually};
 
 const MIB: u64 = 1024 * 1024;
@@ -109,6 +109,57 @@ async fn the_gauges_of_removed_replicas_and_indexes_disappear() {
     eventually("the gauges have disappeared", async || {
         let left = series(node, &labels).await;
         require(left.is_empty(), format!("{left:?}"))
+    })
+    .await;
+}
+
+/// Returns a node's row in the overview that it serves.
+async fn own_row(node: &Process) -> Result<serde_json::Value, String> {
+    let overview = overview(node).await?;
+    let mut rows = overview["nodes"].as_array().into_iter().flatten();
+    rows.find(|row| row["address"] == node.grpc.as_str()).cloned().ok_or_else(|| overview.to_string())
+}
+
+async fn wait_for_safe_to_stop(node: &Process, is_safe: bool) {
+    eventually("the console, the metrics and the command agree", async || {
+        let row = own_row(node).await?;
+        require(
+            row["safe_to_stop"] == is_safe && row["stop_obstacle"].is_null() == is_safe,
+            row.to_string(),
+        )?;
+        require((metric(node, "kvorum_safe_to_stop").await? > 0.0) == is_safe, "the gauge is wrong")?;
+        let (_, text) = command(node, &["cluster", "nodes"]).await;
+        let line = text.lines().find(|line| line.contains(&node.grpc)).unwrap_or_default();
+        require(line.trim_end().ends_with(if is_safe { "yes" } else { "no" }), &text)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_shows_its_resources_its_errors_and_whether_it_is_safe_to_stop() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let leader = cluster.system_leader().await;
+    let node = &cluster.nodes[leader];
+    wait_for_safe_to_stop(node, true).await;
+    eventually("the node has measured its resources", async || {
+        let row = own_row(node).await?;
+        let memory_bytes = metric(node, "process_resident_memory_bytes").await?;
+        let ratio = row["memory_bytes"].as_f64().unwrap_or_default() / memory_bytes;
+        require(memory_bytes > 1e7 && (0.9..1.1).contains(&ratio), format!("{memory_bytes}, {row}"))?;
+        let cpu_s = metric(node, "process_cpu_seconds_total").await?;
+        require(cpu_s > 0.0 && row["cpu_cores"].as_f64() > Some(0.0), row.to_string())
+    })
+    .await;
+
+    cluster.kill((leader + 1) % 3);
+    wait_for_safe_to_stop(&cluster.nodes[leader], false).await;
+    cluster.kill((leader + 2) % 3);
+    let node = &cluster.nodes[leader];
+    eventually("failed requests are counted", async || {
+        command(node, &["get", "key", "--deadline", "1s"]).await;
+        let row = own_row(node).await?;
+        assert_ne!(row["safe_to_stop"], true);
+        require(row["errors_per_s"].as_f64() > Some(0.0), row.to_string())
     })
     .await;
 }

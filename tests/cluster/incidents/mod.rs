@@ -42,6 +42,12 @@ pub async fn metric(node: &Process, series: &str) -> Result<f64, String> {
     value.ok_or_else(|| format!("the metrics lack {series}"))
 }
 
+/// Returns the data of the console's overview.
+pub async fn overview(node: &Process) -> Result<serde_json::Value, String> {
+    let (_, text) = http_get(node, "/api/v1/overview").await?;
+    serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))
+}
+
 /// Runs `kvorum` with the node as its endpoint. Returns the exit code, and the standard output followed by the errors.
 pub async fn command(node: &Process, arguments: &[&str]) -> (i32, String) {
     let mut command = kvorum();

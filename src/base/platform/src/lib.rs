@@ -21,6 +21,8 @@ pub mod net;
 pub mod sync_mark;
 pub mod task;
 pub mod thread;
+#[cfg(feature = "server")]
+pub mod usage;
 
 use std::any::Any;
 use std::io;

@@ -2683,7 +2683,7 @@ pub struct Shard {
 pub struct BackupRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6, 7")]
     pub what: ::core::option::Option<backup_request::What>,
 }
 /// Nested message and enum types in `BackupRequest`.
@@ -2705,6 +2705,9 @@ pub mod backup_request {
         DiscardHistoryAt(::prost::bytes::Bytes),
         #[prost(message, tag = "6")]
         Mark(super::BackupMark),
+        /// Reports that the backup with this timestamp is complete, for `GetStatusReply.backup_age_ms`.
+        #[prost(uint64, tag = "7")]
+        CompletedTs(u64),
     }
 }
 /// Stores a random number in the cluster. If it is still there later, the cluster has not been put back to an earlier state.
@@ -5452,6 +5455,13 @@ pub struct GetStatusReply {
     /// How many more nodes, whichever they are, can fail before some shard loses its majority. Unset if unknown.
     #[prost(uint32, optional, tag = "10")]
     pub tolerated_failures: ::core::option::Option<u32>,
+    /// The age of the data in the newest complete backup. Unset if the cluster has no backup, or if the node has no replica
+    /// of the system shard.
+    #[prost(uint64, optional, tag = "11")]
+    pub backup_age_ms: ::core::option::Option<u64>,
+    /// Whether every shard would keep its majority without this node, as of a few seconds ago. Unset if unknown.
+    #[prost(bool, optional, tag = "12")]
+    pub safe_to_stop: ::core::option::Option<bool>,
 }
 /// A reason why a node is not healthy. Its texts never contain keys or values.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disk::space_obstacle;
 use super::policy::PlacementPolicy;
+use super::stop::stop_obstacle;
 use super::view::{ClusterView, OperatorState, PlacementNode, PlacementShard};
 use kvorum_types::{NodeId, ShardId};
 
@@ -15,6 +16,8 @@ use kvorum_types::{NodeId, ShardId};
 pub struct Redundancy {
     /// How many nodes, whichever they are, can fail before some shard loses its majority.
     pub tolerated_failures: u32,
+    /// Why some shard needs the node for its majority, if one does.
+    pub stop_obstacle: Option<String>,
     /// The nodes that were counted as running.
     pub running: Vec<NodeId>,
     /// The shards in which the node should vote, but doesn't serve.
@@ -79,6 +82,7 @@ impl Redundancy {
         });
         Self {
             tolerated_failures: view.shards.iter().map(tolerated).min().unwrap_or(0),
+            stop_obstacle: stop_obstacle(view, node, &serves),
             running: running.map(|known| known.id).collect(),
             owed: owed.map(|shard| shard.id).collect(),
             is_awaited: awaited.max() == Some(node),

@@ -150,7 +150,7 @@ impl RunningMember {
         task::spawn(self.replicas.clone().run(stopping.clone()));
         self.spawn(self.member.clocks.clone().run());
         self.spawn(history::prefetch(member.clone()));
-        self.spawn(backup::watch_restores(member.clone()));
+        self.spawn(backup::watch_records(member.clone()));
         task::spawn(own_record::run(member.clone(), stopping.clone()));
         if !config.in_memory {
             self.spawn(self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog)));

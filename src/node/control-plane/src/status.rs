@@ -1,5 +1,6 @@
 //! The status of a node's replicas, as shown by `kvorum status`.
 
+use crate::maintenance::gc;
 use crate::membership::{addresses, foreign_cluster};
 use crate::placement::redundancy;
 use crate::replica_problems;
@@ -79,6 +80,8 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     status.disk_total_bytes = disk.map(|disk| disk.total_bytes);
     status.problems = problems(member).into_iter().map(convert::problem_to_proto).collect();
     status.tolerated_failures = redundancy::tolerated_failures(member);
+    status.safe_to_stop = redundancy::check_stop(member).map(|checked| checked.is_ok());
+    status.backup_age_ms = backup_age_ms(member);
     let serving = member.multiraft().serving_shards();
     for group in member.multiraft().groups() {
         let replica = member.replicas().of(group.id());
@@ -90,6 +93,12 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
         false => "not_ready",
     };
     status.state = state.to_string();
+}
+
+/// Returns the age of the data in the newest complete backup that this node knows of.
+pub fn backup_age_ms(member: &Member) -> Option<u64> {
+    let last = *member.last_backup.lock();
+    last.map(|ts| gc::estimated_now(member).ms().saturating_sub(ts.ms()))
 }
 
 fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {

@@ -65,6 +65,8 @@ pub struct Member {
     pub history_start: OnceLock<Timestamp>,
     /// Whether this node's replica of the system shard contains the record of an unfinished restore.
     pub is_restoring: AtomicBool,
+    /// The timestamp of the newest complete backup, according to this node's replica of the system shard.
+    pub last_backup: parking_lot::Mutex<Option<Timestamp>>,
     started: Instant,
     /// The recent requests of this node, for the console.
     pub traffic: TrafficRecorder,
@@ -98,6 +100,7 @@ impl Member {
             rebuild: parking_lot::Mutex::default(),
             history_start: OnceLock::new(),
             is_restoring: AtomicBool::new(false),
+            last_backup: parking_lot::Mutex::default(),
             started: Instant::now(),
             traffic: TrafficRecorder::default(),
             lag: LagHistory::default(),

@@ -34,6 +34,11 @@ impl ClusterSample {
         self.nodes.iter().filter_map(|(_, sample)| sample.as_ref().ok())
     }
 
+    /// Returns the age of the newest backup that any reachable node knows of.
+    pub fn backup_age_ms(&self) -> Option<u64> {
+        self.replies().filter_map(|reply| reply.backup_age_ms).min()
+    }
+
     /// Returns the nodes that have not replied. A node with an older version replies with another error.
     pub fn unreachable(&self) -> impl Iterator<Item = &NodeRecord> {
         let is_down = |error: &Error| error.kind == ErrorKind::Unavailable;

@@ -29,6 +29,16 @@ pub struct NodeSample {
     pub problems: Vec<ProblemSample>,
     /// How many more nodes can fail, if this is known.
     pub tolerated_failures: Option<u32>,
+    /// Whether the node can be stopped, and otherwise the reason. `None` if this is unknown.
+    pub stop_check: Option<std::result::Result<(), String>>,
+    /// The age of the newest complete backup that the node knows of.
+    pub backup_age_ms: Option<u64>,
+    /// The CPU time of the process per second, over two seconds.
+    pub cpu_cores: Option<f64>,
+    /// The resident memory of the process.
+    pub memory_bytes: Option<u64>,
+    /// The limit from `--memory-mib`.
+    pub memory_limit_bytes: u64,
     /// The time since the node joined its cluster or was restarted.
     pub uptime_s: u64,
     /// The reply to [`SampleRequest::Traffic`].

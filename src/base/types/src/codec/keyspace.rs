@@ -84,6 +84,8 @@ pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
 
 /// The marks with which backups notice that the cluster was put back to an earlier state.
 pub const BACKUP_MARKS: &[u8] = b"\x00backup-marks";
+/// The timestamp of the newest complete backup.
+pub const LAST_BACKUP: &[u8] = b"\x00backup-last";
 
 /// Returns the ranges of the system keyspace that backups contain, in key order.
 pub fn backed_up_records() -> [KeyRange; 6] {

@@ -51,6 +51,12 @@ impl Connection {
         expect_reply!(reply, Reply::Backup).map(|_| mark.id)
     }
 
+    /// Reports that the backup with this timestamp is complete, so that the nodes can show its age.
+    pub async fn record_backup(&self, ts: Timestamp) -> Result<()> {
+        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::CompletedTs(ts.0));
+        expect_reply!(reply.await?, Reply::Backup).map(drop)
+    }
+
     /// Makes sure that all new timestamps of the cluster are above `ts`.
     pub async fn advance_time_past(&self, ts: Timestamp) -> Result<()> {
         let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::AdvancePastTs(ts.0));

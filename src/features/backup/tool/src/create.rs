@@ -159,7 +159,9 @@ impl BackupWriter<'_> {
             Err(error) => return Err(error),
         };
         let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
-        decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))
+        let manifest = decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))?;
+        self.source.record(&manifest).await?;
+        Ok(manifest)
     }
 
     fn explain_too_old(&self, error: &Error) -> Error {

@@ -1,8 +1,9 @@
 //! Where the rows of a backup come from.
 
+use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupReply;
-use kvorum_types::{ClusterId, ClusterVersion, KeyRange, Result, SupportedVersions, Timestamp};
+use kvorum_types::{ClusterId, ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
 
 /// The source of a backup.
 #[derive(Clone, Copy)]
@@ -52,6 +53,17 @@ impl BackupSource<'_> {
             Self::Cluster(client) => client.connection().mark_backup(after).await.map(Some),
             Self::Fixed { .. } => Ok(None),
         }
+    }
+
+    /// Tells a running cluster that a backup is complete.
+    pub(crate) async fn record(self, manifest: &Manifest) -> Result<()> {
+        let Self::Cluster(client) = self else { return Ok(()) };
+        client.connection().record_backup(manifest.ts).await.map_err(|error| {
+            Error::unavailable(format!(
+                "backup {} is complete, but the cluster may not show its age until the next backup: {error}",
+                manifest.id()
+            ))
+        })
     }
 
     pub(crate) async fn read(self, range: &KeyRange, ts: Timestamp) -> Result<BackupReply> {

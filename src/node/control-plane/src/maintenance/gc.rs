@@ -125,7 +125,7 @@ async fn next_limits(
 }
 
 /// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
-pub(super) fn estimated_now(member: &Member) -> Timestamp {
+pub(crate) fn estimated_now(member: &Member) -> Timestamp {
     let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
     let seen_ms = member.timestamps.newest_seen().ms() + member.timestamps.newest_age().map_or(0, as_ms);
     clock.max(Timestamp::from_ms(seen_ms))

@@ -126,10 +126,24 @@ pub fn problem(member: &Member) -> Option<Problem> {
 
 /// Returns how many more nodes can fail before some shard loses its majority, or `None` if this is unknown.
 pub fn tolerated_failures(member: &Member) -> Option<u32> {
+    let (redundancy, failed_since) = recent_answer(member)?;
+    Some(redundancy.tolerated_failures.saturating_sub(failed_since.len() as u32))
+}
+
+/// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if
+/// this is unknown.
+pub fn check_stop(member: &Member) -> Option<std::result::Result<(), String>> {
+    let (redundancy, failed_since) = recent_answer(member)?;
+    let has_failed = || failed_since.first().map(|node| format!("node {node} has just stopped replying"));
+    Some(redundancy.stop_obstacle.or_else(has_failed).map_or(Ok(()), Err))
+}
+
+/// Returns the driver's last answer unless it is outdated, and the nodes that have become silent since then.
+fn recent_answer(member: &Member) -> Option<(Redundancy, Vec<NodeId>)> {
     let silent = member.multiraft().health().silent_nodes;
     let state = member.redundancy.lock();
     let (redundancy, _) =
         state.last.as_ref().filter(|(_, received)| received.elapsed() < INTERVAL + TIMEOUT)?;
-    let failed_since = silent.iter().filter(|node| redundancy.running.contains(node)).count();
-    Some(redundancy.tolerated_failures.saturating_sub(failed_since as u32))
+    let failed_since = silent.into_iter().filter(|node| redundancy.running.contains(node)).collect();
+    Some((redundancy.clone(), failed_since))
 }

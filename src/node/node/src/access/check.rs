@@ -154,8 +154,9 @@ impl RequestAuthorizer<'_> {
     }
 
     fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
+        use v1::backup_request::What;
         match what {
-            Some(v1::backup_request::What::Read(_) | v1::backup_request::What::Mark(_)) => {
+            Some(What::Read(_) | What::Mark(_) | What::CompletedTs(_)) => {
                 self.any_in(Read, GrantScope::Backup)
             }
             _ => self.unrestricted(),

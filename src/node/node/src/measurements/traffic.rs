@@ -16,6 +16,7 @@ pub const INTERVAL_MS: u64 = 2_000;
 const MAX_INTERVALS: usize = (HISTORY_S * 1000 / INTERVAL_MS) as usize;
 /// There are four buckets for each power of two, from 4 µs to about a minute.
 const BUCKETS: usize = 96;
+const CLASSES: usize = TrafficClass::Failed as usize + 1;
 
 /// A class of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +29,8 @@ pub enum TrafficClass {
     Other,
     /// A request that was rejected because of overload. Its latency is ignored.
     Rejected,
+    /// A request that has failed through no fault of its client: as unavailable, undetermined or corrupt.
+    Failed,
 }
 
 /// The requests of one interval.
@@ -35,7 +38,7 @@ pub enum TrafficClass {
 pub struct TrafficInterval {
     pub start_unix_ms: u64,
     /// The number of requests in each [`TrafficClass`].
-    counts: [u32; 4],
+    counts: [u32; CLASSES],
     /// The number of requests in each latency bucket. Empty buckets are omitted.
     latencies: BTreeMap<u8, u32>,
 }
@@ -78,7 +81,7 @@ fn bucket_of(latency: Duration) -> usize {
 /// Counts the requests of a node.
 pub struct TrafficRecorder {
     start_unix_ms: AtomicU64,
-    counts: [AtomicU32; 4],
+    counts: [AtomicU32; CLASSES],
     latencies: [AtomicU32; BUCKETS],
     closed: Mutex<VecDeque<TrafficInterval>>,
 }
@@ -134,7 +137,7 @@ impl TrafficRecorder {
             counts: self.counts.each_ref().map(|count| count.swap(0, Relaxed)),
             latencies: latencies.filter(|(_, count)| *count > 0).collect(),
         };
-        if interval.counts != [0; 4] {
+        if interval.counts != [0; CLASSES] {
             closed.push_back(interval);
         }
         if closed.len() > MAX_INTERVALS {

@@ -14,6 +14,7 @@ use kvorum_access::{AccessRules, TokenKey};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_platform::AlignedTimer;
 use kvorum_protocol::convert::{backup_row, printable};
+use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::{v1, validate};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::{self, keyspace};
@@ -23,7 +24,8 @@ use kvorum_types::{
 };
 
 const ACCESS_RECORD: &str = "the record of users and roles";
-const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LAST_BACKUP_RECORD: &str = "the record of the last backup";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads a page of rows.
 ///
@@ -75,6 +77,27 @@ pub async fn mark(rows: &InternalRows, mark: v1::BackupMark, deadline: Instant) 
     records.check_leads()?;
     records.change(&keyspace::BACKUP_MARKS.into(), "the marks of backups", add).await?;
     Ok(v1::BackupReply::default())
+}
+
+/// Stores the timestamp of a complete backup, unless a newer backup is known.
+///
+/// # Errors
+///
+/// `Invalid` if the timestamp is in the future. `Moved` unless this node leads the system shard.
+pub async fn record_completion(rows: &InternalRows, ts: u64, deadline: Instant) -> Result<Reply> {
+    let advance = |old: Option<u64>, now: Timestamp| {
+        if !(1..=now.0).contains(&ts) {
+            return Err(Error::invalid(format!(
+                "completed_ts is {ts}, but must be from 1 to the current timestamp, {now}. Nothing was changed"
+            )));
+        }
+        Ok(old.max(Some(ts)))
+    };
+    let system = rows.system()?;
+    let records = rows.records(&system, deadline);
+    records.check_leads()?;
+    records.change(&keyspace::LAST_BACKUP.into(), LAST_BACKUP_RECORD, advance).await?;
+    Ok(Reply::Backup(v1::BackupReply::default()))
 }
 
 /// Converts a record to the row of a backup.
@@ -155,9 +178,10 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
     Ok(TxnWrite::RestoredPut { key, value, lease, expiry, origin: Box::new(origin) })
 }
 
-/// Keeps [`Member::is_restoring`] up to date. Reads only the local replica, so that the system shard can hibernate.
-pub async fn watch_restores(member: Weak<Member>) {
-    let (mut timer, mut checked) = (AlignedTimer::new(RESTORE_CHECK_INTERVAL), None);
+/// Keeps [`Member::is_restoring`] and [`Member::last_backup`] up to date. Reads only the local replica, so that the system
+/// shard can hibernate.
+pub async fn watch_records(member: Weak<Member>) {
+    let (mut timer, mut checked) = (AlignedTimer::new(CHECK_INTERVAL), None);
     loop {
         timer.tick().await;
         let Some(member) = member.upgrade() else { return };
@@ -165,18 +189,25 @@ pub async fn watch_restores(member: Weak<Member>) {
         if version == checked {
             continue;
         }
-        let records = match member.replicas().of(ShardId::SYSTEM) {
-            Some(system) => local_rows(&system, KeyRange::prefix(keyspace::RESTORE_PROGRESS), 1).await,
-            None => Ok(Vec::new()),
-        };
-        match records {
-            Ok(records) => {
-                member.is_restoring.store(!records.is_empty(), Ordering::Relaxed);
-                checked = version;
-            }
-            Err(error) => tracing::debug!(%error, "can't check whether a backup is being restored; retrying"),
+        match read_records(&member).await {
+            Ok(()) => checked = version,
+            Err(error) => tracing::debug!(%error, "can't read the records of backups and restores; retrying"),
         }
     }
+}
+
+async fn read_records(member: &Member) -> Result<()> {
+    let restore = first_local_value(member, keyspace::RESTORE_PROGRESS).await?;
+    member.is_restoring.store(restore.is_some(), Ordering::Relaxed);
+    let last = first_local_value(member, keyspace::LAST_BACKUP).await?;
+    let last = last.map(|value| codec::decode::<u64>(&value, LAST_BACKUP_RECORD)).transpose()?;
+    *member.last_backup.lock() = last.map(Timestamp);
+    Ok(())
+}
+
+async fn first_local_value(member: &Member, prefix: &'static [u8]) -> Result<Option<Bytes>> {
+    let Some(system) = member.replicas().of(ShardId::SYSTEM) else { return Ok(None) };
+    Ok(local_rows(&system, KeyRange::prefix(prefix), 1).await?.pop().map(|(_, value)| value))
 }
 
 /// Reports an unfinished restore. Only the nodes with a replica of the system shard know about it.

@@ -114,6 +114,9 @@ impl Dispatcher {
                     async move { backup::mark(&self.node.rows, mark, deadline).await.map(Reply::Backup) },
                 )
             }
+            ValidatedRequest::Backup(What::CompletedTs(ts)) => {
+                Box::pin(backup::record_completion(&self.node.rows, ts, deadline))
+            }
             ValidatedRequest::Backup(What::Write(write)) => Box::pin(self.restore(id, write, deadline)),
             ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
                 Box::pin(history::advance(&self.node.member, ts, deadline))

@@ -68,6 +68,14 @@ impl RequestGate {
             Err(error) if error.overloaded => traffic.record(now_unix_ms(), TrafficClass::Rejected, took),
             Err(error) if error.kind == ErrorKind::Moved => {}
             _ if is_wait => {}
+            Err(error)
+                if matches!(
+                    error.kind,
+                    ErrorKind::Unavailable | ErrorKind::Undetermined | ErrorKind::Corrupt
+                ) =>
+            {
+                traffic.record(now_unix_ms(), TrafficClass::Failed, took);
+            }
             _ => traffic.record(now_unix_ms(), class, took),
         }
         if took >= self.dispatcher.node.config.slow_request && !is_wait {

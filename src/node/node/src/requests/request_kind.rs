@@ -129,6 +129,7 @@ fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> 
     let (action, key) = match what {
         backup_request::What::Read(read) => ("backup.read", &read.start),
         backup_request::What::Mark(_) => return Some(("backup.mark", String::new())),
+        backup_request::What::CompletedTs(ts) => return Some(("backup.complete", ts.to_string())),
         backup_request::What::AdvancePastTs(ts) => return Some(("backup.advance_time", ts.to_string())),
         backup_request::What::DiscardHistoryAt(_) => return Some(("backup.discard_history", String::new())),
         backup_request::What::Write(write) => {

@@ -295,7 +295,16 @@ pub(crate) fn step_json(step: &PlacementStep) -> Value {
 
 fn nodes_text(placement: &GetPlacementReply) -> String {
     let mut table = output::table(&[
-        "NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADS", "ON DISK", "CAPACITY", "DOWN FOR",
+        "NODE",
+        "ADDRESS",
+        "ZONE",
+        "STATE",
+        "REPLICAS",
+        "LEADS",
+        "ON DISK",
+        "CAPACITY",
+        "DOWN FOR",
+        "SAFE TO STOP",
     ]);
     for placed in &placement.nodes {
         let node = placed.node.clone().unwrap_or_default();
@@ -308,7 +317,8 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
             placed.leaders,
             output::mebibytes(placed.store_bytes),
             or_dash(placed.capacity_bytes.map(output::mebibytes)),
-            or_dash(placed.down_ms.map(|ms| output::duration(ms - ms % 1000)))
+            or_dash(placed.down_ms.map(|ms| output::duration(ms - ms % 1000))),
+            if placed.stop_obstacle.is_empty() { "yes" } else { "no" }
         ]);
     }
     let mut text = format!("{table}{}", upgrade_text(placement));

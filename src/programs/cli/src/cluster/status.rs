@@ -77,8 +77,12 @@ async fn report(context: &CliContext) -> Result<(bool, String, Value)> {
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
     let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
     let (summary, details) = replication(&map, &statuses, placement::get_once(context).await.ok());
-    let text = format!("{}{problems}{summary}", text(&map, &statuses));
-    Ok((all_ready && all_have_leaders, text, json(&map, &statuses).with("replication", details)))
+    let backup_age_ms = statuses.iter().flatten().filter_map(|status| status.backup_age_ms).min();
+    let backup =
+        backup_age_ms.map(|ms| format!("\nage of the last backup: {}", output::duration(ms - ms % 1000)));
+    let text = format!("{}{problems}{summary}{}", text(&map, &statuses), backup.unwrap_or_default());
+    let json = json(&map, &statuses).with("replication", details).with("backup_age_ms", backup_age_ms);
+    Ok((all_ready && all_have_leaders, text, json))
 }
 
 /// Fails if all nodes have denied the request for their status.

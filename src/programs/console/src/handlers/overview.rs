@@ -24,13 +24,18 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         tokio::join!(cluster.traffic(seconds), cluster.report(REPORT_TIMEOUT, REPORT_AGE_PER_SHARD));
     let (sample, report) = (sample?, cached.report.as_ref());
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
+    let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
+    // The console can notice a failure before the nodes do. Until then, it must not call any of them safe to stop.
+    let has_new_failure =
+        sample.unreachable().any(|node| placed(node).is_none_or(|node| node.down_ms.is_none()));
     let node = |(record, reply): &(NodeRecord, Result<NodeSample>)| {
-        node_json(record, reply, report.and_then(|report| report.node(record.id.0)), end_unix_ms)
+        node_json(record, reply, placed(record), end_unix_ms, has_new_failure)
     };
     Ok(json!({
         "cluster_id": cluster.node.members()?.0.to_string(),
         "served_by": cluster.node.record().id.0,
         "tolerated_failures": sample.replies().filter_map(|reply| reply.tolerated_failures).min(),
+        "backup_age_ms": sample.backup_age_ms(),
         "nodes": sample.nodes.iter().map(node).collect::<Value>(),
         "shards": report.map(|report| report.placement.shards.len()),
         "traffic": traffic_json(&sample, end_unix_ms, seconds),
@@ -43,6 +48,7 @@ fn node_json(
     reply: &Result<NodeSample>,
     placed: Option<&v1::PlacedNode>,
     end_unix_ms: u64,
+    has_new_failure: bool,
 ) -> Value {
     let state = match (reply, placed.map(v1::PlacedNode::state)) {
         (Err(error), _) if error.kind == ErrorKind::Unavailable => "unreachable",
@@ -60,6 +66,9 @@ fn node_json(
     });
     let running = placed.filter(|placed| placed.down_ms.is_none() && state != "unreachable");
     let executed = [TrafficClass::Read, TrafficClass::Write, TrafficClass::Other];
+    let stop_check = sample
+        .and_then(|sample| sample.stop_check.as_ref())
+        .filter(|check| check.is_err() || !has_new_failure);
     json!({
         "id": record.id.0,
         "address": record.grpc_addr,
@@ -69,11 +78,32 @@ fn node_json(
         "uptime_s": sample.map(|sample| sample.uptime_s),
         "requests_per_s": last.as_ref().map(|last| executed.iter().map(|class| last.per_s(*class)).sum::<f64>()),
         "p99_ms": last.and_then(|last| last.quantile_ms(0.99)),
+        "errors_per_s": sample.map(|sample| errors_per_s(&sample.traffic, end_unix_ms)),
+        "cpu_cores": sample.and_then(|sample| sample.cpu_cores),
+        "memory_bytes": sample.and_then(|sample| sample.memory_bytes),
+        "memory_limit_bytes": sample.map(|sample| sample.memory_limit_bytes),
+        "safe_to_stop": stop_check.map(std::result::Result::is_ok),
+        "stop_obstacle": stop_check.and_then(|check| check.as_ref().err()),
         "replicas": placed.map(|placed| placed.replicas),
         "leaders": running.map(|placed| placed.leaders),
         "store_bytes": running.map(|placed| placed.store_bytes),
         "capacity_bytes": running.and_then(|placed| placed.capacity_bytes),
     })
+}
+
+fn failures_per_s(interval: &TrafficInterval) -> f64 {
+    interval.per_s(TrafficClass::Failed) + interval.per_s(TrafficClass::Rejected)
+}
+
+/// Returns the average of the last [`RECENT_S`] seconds, so that a single error stays visible.
+fn errors_per_s(traffic: &[TrafficInterval], end_unix_ms: u64) -> f64 {
+    let recent = end_unix_ms.saturating_sub(RECENT_S * 1000)..end_unix_ms;
+    let mut sum = TrafficInterval::default();
+    traffic
+        .iter()
+        .filter(|interval| recent.contains(&interval.start_unix_ms))
+        .for_each(|interval| sum.add(interval));
+    failures_per_s(&sum) / (RECENT_S * 1000 / INTERVAL_MS) as f64
 }
 
 /// Adds up the requests of all nodes. The series starts when the oldest of the running nodes was started.
@@ -94,6 +124,7 @@ fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value
             "reads_per_s": sum.per_s(TrafficClass::Read),
             "writes_per_s": sum.per_s(TrafficClass::Write),
             "other_per_s": sum.per_s(TrafficClass::Other),
+            "errors_per_s": failures_per_s(&sum),
             "p50_ms": sum.quantile_ms(0.5),
             "p99_ms": sum.quantile_ms(0.99),
         })

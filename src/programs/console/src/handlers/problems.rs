@@ -20,10 +20,13 @@ use kvorum_types::Result;
 
 const MAX_CONSUMER_LAG_MS: u64 = 30 * 60 * 1000;
 const MAX_INDEX_LAG_MS: u64 = 5 * 60 * 1000;
+/// The same as in the alert `KvorumBackupTooOld`.
+const MAX_BACKUP_AGE_HOURS: u64 = 26;
 const MAX_PAUSED_SAGAS: usize = 100;
 
 const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
 const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
+const NEW_BACKUP: &str = "docs/runbooks/backup-failed.md#create-a-new-backup";
 const SHARDS: &str = "docs/guides/operations.md#shards";
 const CONSUMERS: &str = "docs/guides/retention.md#consumers";
 const SINKS: &str = "docs/guides/sinks.md#monitoring";
@@ -59,6 +62,7 @@ fn critical(topic: &'static str, message: String, command: &str, document: &str)
 /// Returns the problems of nodes and shards, the critical ones first.
 pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleProblem> {
     let mut problems = of_nodes(sample);
+    problems.extend(sample.backup_age_ms().and_then(of_backup));
     if let Some(error) = &cached.error {
         let message = format!("The state of the shards can't be read: {}.", error.message);
         problems.push(critical("shards", message, "status", HEALTH_CHECKS));
@@ -68,6 +72,12 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
     }
     problems.sort_by_key(|problem| problem.severity != "critical");
     problems
+}
+
+fn of_backup(age_ms: u64) -> Option<ConsoleProblem> {
+    let hours = age_ms / 3_600_000;
+    let message = format!("The last backup is {hours} hours old.");
+    (hours >= MAX_BACKUP_AGE_HOURS).then(|| warning("nodes", message, "backup create", NEW_BACKUP))
 }
 
 fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
@@ -265,6 +275,12 @@ mod tests {
     }
 
     #[test]
+    fn a_daily_backup_may_be_late_but_not_missing() {
+        assert!(of_backup(25 * 3_600_000).is_none());
+        assert_eq!(of_backup(48 * 3_600_000).unwrap().message, "The last backup is 48 hours old.");
+    }
+
+    #[test]
     fn an_idle_consumer_is_not_a_problem() {
         let severity = |changes| {
             let point = LagPoint { unix_ms: 0, lag_ms: 2 * MAX_CONSUMER_LAG_MS, changes };
@@ -281,6 +297,7 @@ mod tests {
         for link in [
             HEALTH_CHECKS,
             REPLACE_NODE,
+            NEW_BACKUP,
             SHARDS,
             CONSUMERS,
             SINKS,

@@ -125,7 +125,26 @@ export function controls(page) {
   };
 }
 
-/** Checks the current page with axe-core: light, dark, and at the width of a phone. */
+/** The pages whose layout has been checked. */
+export const checkedPages = new Set();
+
+/** Runs in the browser. Returns the tables that scroll, and the cells that overflow, also with very long names in them. */
+function findCutOffTables() {
+  const overflowing = (box) =>
+    [box, ...box.querySelectorAll("th, td")]
+      .filter((part) => part.scrollWidth > part.clientWidth + 1)
+      .map((part) => `${box.ariaLabel}: ${part.textContent.slice(0, 40)}`);
+  return [...document.querySelectorAll(".scroll")].flatMap((box) => {
+    const copy = box.cloneNode(true);
+    for (const name of copy.querySelectorAll("td :is(a, code)")) name.append("x".repeat(200));
+    box.after(copy);
+    const found = [box, copy].flatMap(overflowing);
+    copy.remove();
+    return found;
+  });
+}
+
+/** Checks the current page with axe-core: light, dark, and at the width of a phone. On a desktop, all tables must fit. */
 export async function checkAccessibility(page) {
   if (await page.evaluate(() => !window.axe)) await page.evaluate(axe.source);
   for (const [colorScheme, viewport] of [
@@ -150,6 +169,12 @@ export async function checkAccessibility(page) {
       `${page.url()} needs ${width} pixels, but the screen has ${viewport.width}`,
     );
   }
+  const name = new URL(page.url()).hash.match(/\w+/)?.[0] ?? "overview";
+  const directory = process.env.CONSOLE_SCREENSHOTS;
+  if (directory)
+    await page.screenshot({ path: join(directory, `${Date.now()}-${name}.png`), fullPage: true });
+  assert.deepEqual(await page.evaluate(findCutOffTables), [], `${page.url()} has tables that are cut off`);
+  checkedPages.add(name);
 }
 
 /** Kills the last node while the overview is open. Returns the time until the overview shows it. */

@@ -1,8 +1,13 @@
 // Uses every page of the console, on a cluster without TLS that has the data of tests/cluster/console/shop.rs.
 
 import assert from "node:assert/strict";
+import { mkdtempSync, readdirSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { spawn } from "node:child_process";
 import {
   checkAccessibility,
+  checkedPages,
   controls,
   killNode,
   kvorum,
@@ -22,6 +27,14 @@ async function overview(page) {
   await text("kvorum index dead-letters by_city").waitFor();
   await page.getByRole("img", { name: /^Requests per second.*Writes: now .*, at most [1-9]/ }).waitFor();
   await page.getByRole("img", { name: /^Latency.*p99: now [\d.]+ m?s/ }).waitFor();
+  await row("Nodes", /yes.*\d %.*MiB/)
+    .nth(nodes.length - 1)
+    .waitFor();
+  await text(/Age of last backup\s*None/).waitFor();
+  const backups = mkdtempSync(join(tmpdir(), "kvorum-backups-"));
+  kvorum("backup", "create", backups);
+  rmSync(backups, { recursive: true });
+  await text(/Age of last backup\s*\d/).waitFor();
   await checkAccessibility(page);
 }
 
@@ -123,6 +136,24 @@ async function consumersAndIndexes(page) {
   await text("1 row could not be indexed").waitFor();
   await page.getByRole("img", { name: /^Lag of by_city/ }).waitFor();
   await checkAccessibility(page);
+}
+
+async function failingSink(page) {
+  const { row, section } = controls(page);
+  const name = "orders_for_the_data_warehouse_of_the_finance_department";
+  const target = "postgres://replication@127.0.0.1:1/the_data_warehouse_of_the_finance_department";
+  const sink = spawn(process.env.KVORUM_BIN, ["sink", "run", name, "--prefix=order/", `--to=${target}`], {
+    stdio: "ignore",
+  });
+  try {
+    await section("Consumers").click();
+    await row("Sinks", name)
+      .getByText(/refused/i)
+      .waitFor();
+    await checkAccessibility(page);
+  } finally {
+    sink.kill("SIGKILL");
+  }
 }
 
 async function searchAndExpiry(page) {
@@ -241,17 +272,21 @@ async function failedNode(page) {
   const { row, section, text } = controls(page);
   console.log(`the overview has shown the killed node after ${await killNode(page)} ms`);
   await text("shards have a replica on an unreachable node").waitFor();
+  await text(/is not safe to stop: shard \d+ needs 2/).waitFor();
   await checkAccessibility(page);
   await section("Shards").click();
   await row("Shards", "(system)").getByText("unreachable").waitFor();
+  await checkAccessibility(page);
 }
 
 await withPage(async (page) => {
-  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, searchAndExpiry];
+  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failingSink, searchAndExpiry];
   for (const step of [...steps, failedSaga, otherSagaActions, workflows, hiddenPage, failedNode]) {
     await step(page);
     console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);
   }
+  const pages = readdirSync(new URL("../src/pages", import.meta.url)).map((file) => file.split(".")[0]);
+  assert.deepEqual(checkedPages, new Set(pages));
   // login.js uses this endpoint.
   assert.deepEqual([...unusedEndpoints], ["post /api/v1/login"]);
 });

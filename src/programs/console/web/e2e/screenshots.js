@@ -22,7 +22,7 @@ await withPage(async (page) => {
   await sleep(WARM_UP_MS);
   await page.goto("/");
   await text("1 saga is paused").waitFor();
-  await take("overview", { viewport: { ...DESKTOP, height: 900 } });
+  await take("overview", { viewport: { ...DESKTOP, height: 980 } });
   await take("phone", { colorScheme: "dark", viewport: PHONE });
   await page.goto("/#/shards");
   await row("Shards", "(system)").waitFor();

@@ -133,13 +133,17 @@ export interface Column<Row> {
   kind?: "number" | "wide";
 }
 
+/** The widths of the columns on a large screen. If space is short, the columns with the longest texts wrap first. */
+const tracks = (columns: Column<never>[]) =>
+  columns.map(({ kind }) => (kind === "wide" ? "minmax(15rem, 1fr)" : "minmax(0, auto)")).join(" ");
+
 export function Table<Row>(props: { label: string; columns: Column<Row>[]; rows: Row[]; empty?: string }) {
   const { label, columns, rows, empty } = props;
   if (rows.length === 0) return <p class="empty">{empty}</p>;
   return (
     // On a narrow screen, the table scrolls, so it must be reachable with the keyboard.
     <div class="scroll" role="group" aria-label={label} tabIndex={0}>
-      <table aria-label={label}>
+      <table aria-label={label} style={{ gridTemplateColumns: tracks(columns) }}>
         <thead>
           <tr>
             {columns.map(({ title, kind }) => (

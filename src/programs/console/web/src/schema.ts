@@ -205,6 +205,8 @@ export interface Overview {
   served_by: number;
   /** How many more nodes can fail before some shard loses its majority. */
   tolerated_failures: number | null;
+  /** The age of the data in the newest complete backup that a reachable node knows of. */
+  backup_age_ms: number | null;
   nodes: ClusterNode[];
   /** The number of shards. */
   shards: number | null;
@@ -224,6 +226,17 @@ export interface ClusterNode {
   uptime_s: number | null;
   requests_per_s: number | null;
   p99_ms: number | null;
+  /** Requests that were unavailable, undetermined, corrupt or overloaded, over ten seconds. */
+  errors_per_s: number | null;
+  /** The CPU time of the process per second. */
+  cpu_cores: number | null;
+  /** The resident memory of the process. */
+  memory_bytes: number | null;
+  memory_limit_bytes: number | null;
+  /** Whether every shard would keep its majority without this one node, as of a few seconds ago. */
+  safe_to_stop: boolean | null;
+  /** Why the node is not safe to stop. */
+  stop_obstacle: string | null;
   replicas: number | null;
   /** The number of shards that the node leads. */
   leaders: number | null;
@@ -238,6 +251,8 @@ export interface TrafficPoint {
   writes_per_s: number;
   /** Requests for sagas, indexes, leases, changes and timestamps. */
   other_per_s: number;
+  /** Requests that were unavailable, undetermined, corrupt or overloaded. The other rates exclude them. */
+  errors_per_s: number;
   p50_ms: number | null;
   p99_ms: number | null;
 }

@@ -1,12 +1,19 @@
 //! The call with which a console collects the measurements of each node.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest};
+use kvorum_control_plane::placement::redundancy;
 use kvorum_control_plane::status;
 use kvorum_multiraft::{Group, Role};
-use kvorum_node::measurements::now_unix_ms;
+use kvorum_node::measurements::{INTERVAL_MS, now_unix_ms};
 use kvorum_node::{Feature, FeatureContext};
+use kvorum_platform::{AlignedTimer, usage};
 use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
 use kvorum_types::Result;
 
@@ -15,11 +22,17 @@ pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallKind::Sa
 
 kvorum_replica::peer_calls!(CALL);
 
-pub struct ConsoleFeature(Arc<FeatureContext>);
+pub struct ConsoleFeature(Arc<NodeSampler>);
 
+struct NodeSampler {
+    node: Arc<FeatureContext>,
+    cpu_cores: watch::Sender<Option<f64>>,
+}
+
+#[tonic::async_trait]
 impl Feature for ConsoleFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self(node)
+        Self(Arc::new(NodeSampler { node, cpu_cores: watch::Sender::new(None) }))
     }
 
     fn name(&self) -> &'static str {
@@ -29,14 +42,30 @@ impl Feature for ConsoleFeature {
     fn add_peer_calls(&self, handlers: &mut CallHandlers) {
         handlers.add(CALL, &self.0, answer);
     }
+
+    async fn run(&self, stopping: CancellationToken) {
+        let (mut timer, mut last) = (AlignedTimer::new(Duration::from_millis(INTERVAL_MS)), None);
+        while stopping.run_until_cancelled(timer.tick()).await.is_some() {
+            let Some(used) = usage::cpu_time() else { return };
+            if let Some((since, used_before)) = last.replace((Instant::now(), used)) {
+                let cores = used.saturating_sub(used_before).div_duration_f64(since.elapsed());
+                self.0.cpu_cores.send_replace(Some(cores));
+            }
+        }
+    }
 }
 
-async fn answer(node: Arc<FeatureContext>, request: SampleRequest) -> Result<NodeSample> {
-    let FeatureContext { member, security, .. } = &*node;
+async fn answer(sampler: Arc<NodeSampler>, request: SampleRequest) -> Result<NodeSample> {
+    let FeatureContext { member, security, config, .. } = &*sampler.node;
     let warnings = security.problems(kvorum_platform::wall_time());
     let mut sample = NodeSample {
         problems: status::problems(member).into_iter().chain(warnings).map(ProblemSample::from).collect(),
-        tolerated_failures: kvorum_control_plane::placement::redundancy::tolerated_failures(member),
+        tolerated_failures: redundancy::tolerated_failures(member),
+        stop_check: redundancy::check_stop(member),
+        backup_age_ms: status::backup_age_ms(member),
+        cpu_cores: *sampler.cpu_cores.borrow(),
+        memory_bytes: usage::resident_bytes(),
+        memory_limit_bytes: config.memory_mib.saturating_mul(1 << 20),
         uptime_s: member.uptime().as_secs(),
         ..NodeSample::default()
     };

@@ -7,6 +7,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use super::help;
 use kvorum_health::ProblemKind;
+use kvorum_platform::usage;
 use kvorum_protocol::v1::{GetStatusReply, ReplicaStatus};
 
 /// Returns all metrics in Prometheus format. `status` is `None` while the node starts. Gauges whose value is NaN are
@@ -21,8 +22,20 @@ pub fn render(recorded: &PrometheusHandle, status: Option<&GetStatusReply>) -> S
             None => gauge!("kvorum_ready").set(0),
         }
     });
-    let text = recorded.render() + &current.handle().render();
+    let text = recorded.render() + &current.handle().render() + &process_metrics();
     text.split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
+}
+
+/// Returns the metrics that Prometheus's own client libraries report. The recorder has no counters with fractions.
+fn process_metrics() -> String {
+    let series = |name: &str, kind: &str, help: &str, value: Option<f64>| {
+        let text = |value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
+        value.map(text).unwrap_or_default()
+    };
+    let cpu_s = usage::cpu_time().map(|time| time.as_secs_f64());
+    let memory_bytes = usage::resident_bytes().map(|bytes| bytes as f64);
+    series("process_cpu_seconds_total", "counter", "User and system CPU time of the process.", cpu_s)
+        + &series("process_resident_memory_bytes", "gauge", "Resident memory of the process.", memory_bytes)
 }
 
 fn set(status: &GetStatusReply) {
@@ -32,6 +45,8 @@ fn set(status: &GetStatusReply) {
         gauge!("kvorum_problems", "kind" => kind.name()).set(count as f64);
     }
     gauge!("kvorum_tolerated_failures").set(status.tolerated_failures.map_or(f64::NAN, f64::from));
+    gauge!("kvorum_safe_to_stop").set(status.safe_to_stop.map_or(f64::NAN, f64::from));
+    gauge!("kvorum_backup_age_seconds").set(status.backup_age_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0));
     gauge!("kvorum_uptime_seconds").set(status.uptime_s as f64);
     gauge!("kvorum_store_bytes").set(status.store_bytes as f64);
     gauge!("kvorum_disk_free_bytes").set(status.disk_free_bytes.map_or(f64::NAN, |bytes| bytes as f64));

@@ -99,6 +99,14 @@ const GAUGES: &[(&str, &str)] = &[
         "Unix time at which the certificate of the node expires.",
     ),
     (
+        "kvorum_backup_age_seconds",
+        "Age of the data in the newest complete backup. Absent if the node knows of none.",
+    ),
+    (
+        "kvorum_safe_to_stop",
+        "1 if every shard would keep its majority without this node, otherwise 0. Absent if unknown.",
+    ),
+    (
         "kvorum_tolerated_failures",
         "How many more nodes can fail before some shard loses its majority. Absent if unknown.",
     ),

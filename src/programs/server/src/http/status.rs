@@ -26,6 +26,8 @@ pub fn status_json(status: &GetStatusReply) -> Value {
         "ready": status.is_ready(),
         "problems": status.problems.iter().map(problem_json).collect::<Vec<_>>(),
         "tolerated_failures": status.tolerated_failures,
+        "safe_to_stop": status.safe_to_stop,
+        "backup_age_ms": status.backup_age_ms,
         "uptime_s": status.uptime_s,
         "store_bytes": status.store_bytes,
         "replicas": status.replicas.iter().map(replica_json).collect::<Vec<_>>(),

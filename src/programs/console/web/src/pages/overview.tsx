@@ -1,5 +1,6 @@
 // The overview: problems, traffic and nodes.
 
+import type { ComponentChildren } from "preact";
 import { call } from "../api";
 import { Chart } from "../chart";
 import { Alert, Badge, Card, type Column, Facts, Page, Show, Table } from "../components";
@@ -20,28 +21,63 @@ async function loadOverview(signal: AbortSignal, previous?: TimedOverview): Prom
   return { ...reply, requestedMs, traffic: extendHistory(previous?.traffic, reply.traffic) };
 }
 
-function Disk({ node }: { node: ClusterNode }) {
-  const { store_bytes: used, capacity_bytes: capacity } = node;
-  if (used === null || capacity === null) return <>{bytes(used)}</>;
-  return (
-    <>
-      <meter value={used} max={capacity} high={capacity * 0.85} aria-label={`Disk of node ${node.id}`} />{" "}
-      {bytes(used)} <span class="muted">of {bytes(capacity)}</span>
-    </>
+const withDetail = (value: ComponentChildren, detail: string | null | false) => (
+  <>
+    {value} <div class="muted">{detail}</div>
+  </>
+);
+
+function usage(used: number | null, limit: number | null) {
+  if (used === null || limit === null) return bytes(used);
+  return withDetail(
+    <span class={used > limit * 0.85 ? "error" : undefined}>{bytes(used)}</span>,
+    `of ${bytes(limit)}`,
+  );
+}
+
+function safeToStop({ safe_to_stop: isSafe }: ClusterNode) {
+  return isSafe === null ? (
+    "–"
+  ) : (
+    <span class={`badge ${isSafe ? "good" : "warn"}`}>{isSafe ? "yes" : "no"}</span>
   );
 }
 
 const NODE_COLUMNS: Column<ClusterNode>[] = [
   { title: "Node", cell: (node) => <strong>{node.id}</strong> },
-  { title: "State", cell: (node) => <Badge state={node.state} /> },
-  { title: "Zone", cell: (node) => node.zone ?? "–" },
-  { title: "Address", cell: (node) => <code>{node.address}</code> },
-  { title: "Requests/s", kind: "number", cell: (node) => count(node.requests_per_s) },
-  { title: "p99", kind: "number", cell: (node) => duration(node.p99_ms) },
-  { title: "Leaders", kind: "number", cell: (node) => count(node.leaders) },
-  { title: "Replicas", kind: "number", cell: (node) => count(node.replicas) },
-  { title: "Disk", cell: (node) => <Disk node={node} /> },
-  { title: "Uptime", kind: "number", cell: (node) => duration(node.uptime_s && node.uptime_s * 1000) },
+  { title: "Address and zone", cell: (node) => withDetail(<code>{node.address}</code>, node.zone) },
+  {
+    title: "State",
+    cell: (node) =>
+      withDetail(
+        <Badge state={node.state} />,
+        node.uptime_s !== null && `up ${duration(node.uptime_s * 1000)}`,
+      ),
+  },
+  { title: "Safe to stop", cell: safeToStop },
+  {
+    title: "Requests/s",
+    kind: "number",
+    cell: (node) =>
+      withDetail(count(node.requests_per_s), node.p99_ms !== null && `p99 ${duration(node.p99_ms)}`),
+  },
+  {
+    title: "Errors/s",
+    kind: "number",
+    cell: ({ errors_per_s: rate }) => <span class={rate ? "error" : undefined}>{count(rate)}</span>,
+  },
+  {
+    title: "CPU",
+    kind: "number",
+    cell: ({ cpu_cores: cores }) => (cores === null ? "–" : `${Math.round(cores * 100)} %`),
+  },
+  { title: "Memory", kind: "number", cell: (node) => usage(node.memory_bytes, node.memory_limit_bytes) },
+  { title: "Disk", kind: "number", cell: (node) => usage(node.store_bytes, node.capacity_bytes) },
+  {
+    title: "Replicas",
+    kind: "number",
+    cell: (node) => withDetail(count(node.replicas), node.leaders !== null && `leads ${count(node.leaders)}`),
+  },
   { title: "Version", cell: (node) => node.version },
 ];
 
@@ -63,7 +99,10 @@ function ProblemItem({ problem: { severity, topic, message, command, document } 
   );
 }
 
-function Summary({ overview: { nodes, shards, traffic } }: { overview: Overview }) {
+function Summary({ overview }: { overview: Overview }) {
+  const { nodes, shards, traffic, backup_age_ms: backupAgeMs } = overview;
+  // Without an answer from the system shard, a backup may exist that no reachable node knows of.
+  const hasNoBackup = backupAgeMs === null && overview.tolerated_failures !== null;
   const last = traffic.at(-1);
   const sizes = nodes.flatMap((node) => node.store_bytes ?? []);
   const facts = {
@@ -73,6 +112,7 @@ function Summary({ overview: { nodes, shards, traffic } }: { overview: Overview 
     "p50 latency": duration(last?.p50_ms),
     "p99 latency": duration(last?.p99_ms),
     "On disk": bytes(sizes.length > 0 ? sizes.reduce((sum, size) => sum + size) : null),
+    "Age of last backup": hasNoBackup ? "None" : duration(backupAgeMs),
   };
   return <Facts large facts={facts} />;
 }
@@ -88,6 +128,7 @@ function Traffic({ points }: { points: Overview["traffic"] }) {
             Reads: (at) => at.reads_per_s,
             Writes: (at) => at.writes_per_s,
             Other: (at) => at.other_per_s,
+            Errors: (at) => at.errors_per_s,
           }}
           format={count}
         />
@@ -136,6 +177,13 @@ export function OverviewPage() {
               aside={`Nodes that may fail now: ${overview.tolerated_failures ?? "unknown"}. Cluster ${overview.cluster_id}, as seen from node ${overview.served_by}`}
             >
               <Table label="Nodes" columns={NODE_COLUMNS} rows={overview.nodes} />
+              {overview.nodes
+                .filter((node) => node.stop_obstacle)
+                .map((node) => (
+                  <p key={node.id} class="muted">
+                    Node {node.id} is not safe to stop: {node.stop_obstacle}.
+                  </p>
+                ))}
             </Card>
           </>
         )}
