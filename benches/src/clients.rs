@@ -166,14 +166,6 @@ async fn execute(
         BenchOperation::Increment(locking) => system.increment("increment", locking).await?,
         BenchOperation::EmptyCall => system.defragment(client).await.map(|()| 1)?,
         BenchOperation::Ycsb(workload) => workload.execute(system, client, &shared.inserts, random).await?,
-        BenchOperation::Mixed => match random.random_range(0..10) {
-            0..5 => return get(system, client, iteration, key(number), Consistency::Linearizable).await,
-            5..9 => system.put(client, key(number), value(random)).await.map(|()| 1)?,
-            _ => {
-                let other = (number + KEYS / 2) % KEYS;
-                system.put_two(client, [key(number), key(other)], value(random)).await?
-            }
-        },
         BenchOperation::ReadModifyWrite(contention) => {
             // Use keys that are distributed over all shards.
             let number = random.random_range(0..contention.keys()) * (KEYS / contention.keys());

@@ -104,8 +104,6 @@ pub enum BenchOperation {
     SharedCounter,
     /// An import of a file with the command `kvorum import`.
     Import,
-    /// 50 % gets, 40 % puts, and 10 % transactions that write two keys.
-    Mixed,
     /// Calls `Defragment` of etcd's API. kvorum does nothing, so this shows the highest rate of gRPC calls.
     EmptyCall,
     Ycsb(YcsbWorkload),
@@ -166,7 +164,6 @@ impl BenchOperation {
             Self::Increment(Locking::Explicit) => "increment of 1 key, locking read",
             Self::SharedCounter => "txn with a shared counter, 2 shards",
             Self::Import => "import",
-            Self::Mixed => "gets, puts and txns",
             Self::EmptyCall => "empty call",
             Self::Ycsb(workload) => workload.name(),
             Self::Tpcc => "New-Order and Payment",

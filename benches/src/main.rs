@@ -36,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::{compare, growth, queue, reclaim, resize, run, scale, search, sink, soak, tpcc};
+use sections::{compare, growth, queue, reclaim, resize, run, scale, search, sink, tpcc};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -62,12 +62,6 @@ struct Args {
     /// with --only.
     #[arg(long)]
     gate: bool,
-    /// Instead of comparing the systems, run gets, puts and transactions at 80 % of kvorum's maximum rate for
-    /// this number of minutes, and show whether memory, open files, threads, tasks and latency
-    /// level off.
-    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["section", "only", "targets", "gate", "quick"],
-        value_parser = clap::value_parser!(u32).range(1..=1440))]
-    soak: Option<u32>,
 }
 
 /// The clients of all systems share the cores with the servers, so they should need little CPU time.
@@ -94,11 +88,6 @@ async fn main() -> ExitCode {
 async fn run(args: &Args) -> Result<()> {
     let options = &args.options;
     std::fs::create_dir_all(&args.out)?;
-    if let Some(minutes) = args.soak {
-        let report = soak::run(options, minutes).await?;
-        println!("{}", report.table());
-        return write_json(&args.out, "soak.json", &report.json());
-    }
     let etcd_version = servers::etcd_version(&options.etcd)?;
     let (mut all_targets, mut failures, mut has_results) = (Vec::new(), Vec::new(), false);
     for &section in options.sections() {
@@ -215,14 +204,10 @@ mod tests {
     }
 
     #[test]
-    fn options_of_different_modes_are_rejected() {
-        for valid in
-            [&["--gate", "--quick", "--only", "put"][..], &["--section", "curve,etcd-api"], &["--soak", "10"]]
-        {
+    fn options_are_validated() {
+        for valid in [&["--gate", "--quick", "--only", "put"][..], &["--section", "curve,etcd-api"]] {
             parse(valid).unwrap_or_else(|error| panic!("{valid:?}: {error}"));
         }
-        for invalid in [&["--rounds", "0"][..], &["--soak", "10", "--targets"], &["--soak", "0"]] {
-            parse(invalid).expect_err("options that don't belong together");
-        }
+        parse(&["--rounds", "0"]).expect_err("too few rounds");
     }
 }

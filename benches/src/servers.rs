@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use kvorum_launcher::{NodeOptions, Ports, Process};
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Serialize;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -41,16 +40,6 @@ impl ServerSetup {
     pub fn new(nodes: usize, shards: u32) -> Self {
         Self { nodes, shards, keys: KEYS, split_keys: Vec::new(), round_trip: None, environment: Vec::new() }
     }
-}
-
-/// The total resource usage of several processes.
-#[derive(Clone, Copy, Default, Serialize, Debug)]
-pub struct ResourceUsage {
-    pub memory_kib: u64,
-    pub open_files: u64,
-    pub threads: u64,
-    /// The number of asynchronous tasks. 0 for etcd.
-    pub tasks: u64,
 }
 
 /// The addresses of one server.
@@ -400,21 +389,6 @@ impl Servers {
             };
         }
         Ok(bytes)
-    }
-
-    /// Returns the current resource usage of all servers together.
-    pub async fn usage(&self) -> Result<ResourceUsage> {
-        let mut usage = ResourceUsage::default();
-        for pid in self.pids() {
-            usage.memory_kib += read_status(pid, "VmRSS:")?;
-            usage.threads += read_status(pid, "Threads:")?;
-            usage.open_files += fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        }
-        for at in 0..self.http_addrs.len() {
-            let [tasks] = self.metrics(at, ["kvorum_async_tasks"]).await?;
-            usage.tasks += tasks.ok_or("a node has no metric kvorum_async_tasks")?;
-        }
-        Ok(usage)
     }
 
     /// Returns metrics without labels from the node with the endpoint at this position.

@@ -1,4 +1,4 @@
-"""Draws the results of the benchmark as bar charts in SVG.
+"""Draws the results of the benchmark as charts in SVG.
 
 usage: charts.py DIR
 
@@ -12,6 +12,7 @@ import re
 import sys
 
 COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00", "empty calls": "#8c959f"}
+LINE_COLOURS = ["#0969da", "#bc4c00", "#1a7f37", "#8250df"]
 PANEL_WIDTH, PANEL_HEIGHT = 420, 270
 SHARDED_OPERATIONS = {"put": "puts", "txn": "transactions"}
 AXES = {"clients": "clients", "shards": "shards in kvorum"}
@@ -42,8 +43,27 @@ def panel(left, top, title, rows, field, label, axis="clients"):
     yield text(centre, base + 37, AXES[axis])
 
 
-def chart(title, panels):
-    """Returns an SVG document with a legend, and the panels in two columns."""
+def time_panel(left, top, title, series, minutes, marks):
+    """Draws a line for each list of (minute, value) in `series`, on a scale from zero, and a dashed line at each mark."""
+    start, width, base, height = left + 45, PANEL_WIDTH - 70, top + 220, 170
+    largest = max(value for points in series.values() for _, value in points) or 1
+    yield text(left + PANEL_WIDTH / 2, top + 32, title, 'text-anchor="middle" font-size="15" font-weight="bold"')
+    for share in (0, 1 / 3, 2 / 3, 1):
+        yield f'<path d="M{start} {base - share * height:.0f}h{width}" stroke="#d0d7de"/>'
+        yield text(start - 6, base - share * height + 4, f"{share * largest:,.{int(largest < 30)}f}", 'text-anchor="end" font-size="11"')
+        yield text(start + share * width, base + 18, f"{round(share * minutes, 1):g} min")
+    for minute in marks:
+        yield f'<path d="M{start + minute / minutes * width:.0f} {base}v-{height}" stroke="#8c959f" stroke-dasharray="3"/>'
+    x = start
+    for (name, points), colour in zip(series.items(), LINE_COLOURS):
+        path = " ".join(f"{start + minute / minutes * width:.0f},{base - value / largest * height:.0f}" for minute, value in points)
+        yield f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"/>'
+        yield text(x, base + 40, name, f'fill="{colour}"')
+        x += 7 * len(name) + 16
+
+
+def frame(title, panels, draw):
+    """Returns the height and the lines of an unfinished SVG document, with the panels in two columns."""
     height = (len(panels) + 1) // 2 * PANEL_HEIGHT + 40
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {height}" font-size="13" fill="#1f2328" role="img" '
@@ -52,7 +72,19 @@ def chart(title, panels):
         f'<rect x="1" y="1" width="898" height="{height - 2}" rx="12" fill="#f6f8fa" stroke="#d0d7de"/>',
     ]
     for index, contents in enumerate(panels):
-        lines += panel(20 + index % 2 * (PANEL_WIDTH + 20), index // 2 * PANEL_HEIGHT, *contents)
+        lines += draw(20 + index % 2 * (PANEL_WIDTH + 20), index // 2 * PANEL_HEIGHT, *contents)
+    return height, lines
+
+
+def over_time(title, panels, minutes, marks):
+    """Returns an SVG document with a `time_panel` for each title in `panels`."""
+    height, lines = frame(title, [(*contents, minutes, marks) for contents in panels.items()], time_panel)
+    return "\n".join([*lines, text(450, height - 17, title), "</svg>\n"])
+
+
+def chart(title, panels):
+    """Returns an SVG document with bar charts and a legend."""
+    height, lines = frame(title, panels, panel)
     measured = {row["system"] for _, rows, *_ in panels for row in rows}
     for index, system in enumerate(system for system in COLOURS if system in measured):
         x = 375 + index * 90

@@ -105,6 +105,25 @@ install_packages() {
   "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# provide_release_program: builds the release profile and sets KVORUM_BIN, unless this variable is already set.
+provide_release_program() {
+  [ -z "${KVORUM_BIN:-}" ] || return 0
+  say "Build the release profile (the first build compiles RocksDB, about half an hour on two cores)"
+  (cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --release --package kvorum)
+  KVORUM_BIN=$target_dir/release/kvorum
+}
+
+# provide_temporal_sdk DIR: creates a virtual environment with Temporal's server and Python SDK, unless it is up to date.
+provide_temporal_sdk() {
+  local requirements=$root/tests/cluster/temporal/requirements.txt
+  if cmp -s "$requirements" "$1/installed"; then return; fi
+  need python3 "install Python 3 with its venv module"
+  say "Install Temporal's server and SDK"
+  python3 -m venv --clear "$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check --requirement "$requirements"
+  cp "$requirements" "$1/installed"
+}
+
 # install_fault_tools: installs the tools for faults of networks, disks and clocks. Most of these faults need root, so
 # this does nothing for other users. They can use clock faults if libfaketime is already installed.
 install_fault_tools() {

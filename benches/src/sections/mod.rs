@@ -9,5 +9,4 @@ pub mod run;
 pub mod scale;
 pub mod search;
 pub mod sink;
-pub mod soak;
 pub mod tpcc;
