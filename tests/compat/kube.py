@@ -69,7 +69,7 @@ class ApiServer:
         self.process.start()
         self.wait_until_ready()
 
-    def start_controller_manager(self, name):
+    def write_kubeconfig(self, name):
         cluster = {"server": f"https://{self.address}", "certificate-authority": "pki/ca.crt"}
         config = {
             "clusters": [{"name": "test", "cluster": cluster}],
@@ -77,8 +77,11 @@ class ApiServer:
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
             "current-context": "test",
         }
-        path = self.sandbox.write(f"{name}.json", config)
-        return self.sandbox.spawn(name, "kube-controller-manager", f"--kubeconfig={path}", "--secure-port=0")
+        return self.sandbox.write(f"{name}.json", config)
+
+    def start_controller_manager(self, name, *flags):
+        path = self.write_kubeconfig(name)
+        return self.sandbox.spawn(name, "kube-controller-manager", f"--kubeconfig={path}", "--secure-port=0", *flags)
 
     def call(self, method, path, body=None, headers=None, **query):
         """Each thread keeps its connection, so that measurements don't include handshakes."""

@@ -1,0 +1,90 @@
+"""The objects of the Helm chart. pods.py runs them."""
+
+import re
+
+import pytest
+import yaml
+
+from chart import CHART, MANIFEST, ROOT, helm, kubectl, use_cluster
+from kube import ApiServer
+from stores import Etcd
+
+SECRETS = {name: "secret" for name in ("envSecretName", "keySecretName", "tlsSecretName")}
+EVERYTHING = {
+    "replicas": 6,
+    "image": {"pullSecrets": [{"name": "registry"}]},
+    "bootstrap": {"extraArgs": ["--shards=8"]},
+    "tls": {"certManager": {"enabled": True, "extraDnsNames": ["db.example"]}},
+    "zones": {"required": True},
+    "etcd": {"enabled": True},
+    "temporal": {"enabled": True},
+    "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
+    "storage": {"className": "fast"},
+    "extraArgs": ["--changelog-retention=6h"],
+    "extraEnv": [{"name": "KVORUM_LOG", "value": "debug"}],
+    "nodeSelector": {"a": "b"},
+    "tolerations": [{"operator": "Exists"}],
+    "priorityClassName": "high",
+    "podAnnotations": {"a": "b"},
+    "backup": {"enabled": True, "location": "/backups", "claimName": "backups", "serviceAccountName": "s3", **SECRETS},
+    "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
+}
+MINIMAL = {"replicas": 1, "bootstrap": {"enabled": False}, "zones": {"enabled": False}, "onePodPerMachine": False}
+CUSTOM_KINDS = ("Issuer", "Certificate", "PodMonitor", "PrometheusRule")
+
+
+def render(sandbox, values):
+    return [item for item in yaml.safe_load_all(helm(sandbox, "template", values)) if item]
+
+
+def specs(objects, kind):
+    return [item["spec"] for item in objects if item["kind"] == kind]
+
+
+def test_the_manifest_and_the_version_are_current(sandbox):
+    script = "scripts/lib/kubernetes-manifest"
+    assert MANIFEST.read_text() == sandbox.run(ROOT / script), f"run {script} >{MANIFEST}"
+    version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
+    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
+
+
+def test_an_api_server_accepts_the_chart_as_restricted(sandbox):
+    use_cluster(sandbox, ApiServer(sandbox, Etcd(sandbox).urls))
+
+    def submit(values):
+        objects = [item for item in render(sandbox, values) if item["kind"] not in CUSTOM_KINDS]
+        kubectl(sandbox, "create", "--dry-run=server", "--validate=strict", "-f-", stdin=yaml.dump_all(objects))
+
+    for values in ({}, MINIMAL, EVERYTHING):
+        sandbox.run("helm", "lint", "--strict", CHART, "--values", sandbox.write("values.json", values))
+        submit(values)
+    with pytest.raises(ChildProcessError, match="would violate PodSecurity"):
+        submit({"podSecurityContext": {"runAsNonRoot": False}})
+
+
+def test_cert_manager_provides_the_secrets_for_nodes_and_prometheus(sandbox):
+    objects = render(sandbox, EVERYTHING)
+    certificates = {spec["secretName"]: spec for spec in specs(objects, "Certificate")}
+    node = certificates[specs(objects, "StatefulSet")[0]["template"]["spec"]["volumes"][0]["secret"]["secretName"]]
+    scrape = specs(objects, "PodMonitor")[0]["podMetricsEndpoints"][0]["tlsConfig"]
+    assert {"*.kvorum.kvorum.svc", "kvorum-client.kvorum.svc", scrape["serverName"]} <= set(node["dnsNames"])
+    assert certificates[scrape["keySecret"]["name"]]["commonName"] == "prometheus"
+    assert specs(objects, "PrometheusRule") == [yaml.safe_load((CHART / "../monitoring/alerts.yml").read_text())]
+
+
+def test_scaling_restarts_no_pod(sandbox):
+    one, six = (specs(render(sandbox, {"replicas": count}), "StatefulSet")[0]["template"] for count in (1, 6))
+    assert one == six
+
+
+@pytest.mark.parametrize(
+    "values, error",
+    [
+        ({"replicaCount": 5}, "replicaCount"),
+        ({"etcd": {"port": 7400}}, "port"),
+        ({"backup": {"enabled": True, "location": "/backups"}}, "backup.claimName"),
+    ],
+)
+def test_wrong_values_are_rejected(sandbox, values, error):
+    with pytest.raises(ChildProcessError, match=error):
+        render(sandbox, values)
