@@ -117,7 +117,8 @@ fn import(source: &Deployments, target: &mut Deployments) -> ApiResult<()> {
     let info = source.describe("d")?.worker_deployment_info.unwrap();
     let mut copy = Deployment::import(&info)?;
     for summary in &info.version_summaries {
-        let worker_deployment_version_info = Some(source.describe_version(&version(&summary.version))?);
+        let worker_deployment_version_info =
+            Some(source.describe_version(&summary.deployment_version.as_ref().unwrap().into())?);
         let original =
             DescribeWorkerDeploymentVersionResponse { worker_deployment_version_info, ..Default::default() };
         copy.import_version(summary, original)?;
