@@ -29,7 +29,8 @@ use_archive() {
 
   grep '^kvorum cluster local' quick-start | bash >cluster.log 2>&1 &
   await grep KVORUM_ENDPOINTS cluster.log
-  bash -ec "$(sed -n 's/^\$ //p' session)" | tee output
+  # In a pipe, `kvorum get` doesn't end the line.
+  bash -ec "$(sed -n 's/^\$ /echo; /p' session)" | grep . | tee output
   grep -v '^\$ ' session | without_timestamps >expected
   without_timestamps <output | diff expected -
   echo "unpacking and the quick start took $SECONDS s"
