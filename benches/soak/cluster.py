@@ -78,6 +78,7 @@ class Cluster:
             "memory_mib": sum(int(status[name].split()[0]) for name in ("RssAnon", "VmSwap")) / 1024,
             "disk_mib": size_mib(data),
             "log_mib": size_mib(data / "log"),
+            "tables": sum(name.endswith(".sst") for name in os.listdir(data / "store")),
             "descriptors": len(os.listdir(process / "fd")),
             "tasks": int(metrics["kvorum_async_tasks"]),
             "threads": int(status["Threads"]),

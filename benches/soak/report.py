@@ -15,7 +15,7 @@ PROGRESS_PERIOD_S = 300
 # These counts are small, and vary with the timing of their sweeps. An object that is never deleted adds two thirds.
 OBJECT_TOLERANCE = 0.25
 JUDGED = {"memory_mib": "Memory, MiB", "disk_mib": "Disk, MiB", "descriptors": "File descriptors", "tasks": "Tasks"}
-PLOTTED = {**JUDGED, "log_mib": "Raft log, MiB", "threads": "Threads", "leaders": "Shards led"}
+PLOTTED = {**JUDGED, "log_mib": "Raft log, MiB", "tables": "Table files", "threads": "Threads", "leaders": "Shards led"}
 
 
 def periods(run, count):
@@ -63,6 +63,11 @@ def failures(run):
 
 def summary(run, failed):
     lines = [f"{run['program']}; {run['duration_s'] // 60} min, {len(run['kills'])} kills.", ""]
+    led = sum(not any(sample["nodes"][index]["leaders"] for index in VICTIMS) for sample in run["samples"])
+    lines += [
+        f"Node {SURVIVOR + 1} was never killed, and was the only leader in {led} of {len(run['samples'])} samples.",
+        "",
+    ]
     lines += ["| Mean | Second third | Last third | Change | Limit |", "| --- " * 5 + "|"]
     for name, before, last, tolerance in trends(run):
         change = f"{last / before - 1:+.1%}" if before else ""
