@@ -106,11 +106,15 @@ async fn a_former_leader_or_follower_refuses_these_callers_until_the_majority_re
         let mut client = connect(&address).await;
         let streams = open_streams(&channel).await;
         let (mut keeper, mut renewals) = client.lease_keep_alive(1).await.expect("renewed");
-        others.into_iter().for_each(|node| cluster.kill(node));
+        for node in others {
+            cluster.kill(node);
+        }
         assert_refuses(&channel, streams, &[]).await;
         assert_refuses_json_only_on_request(&address).await;
 
-        others.into_iter().for_each(|node| cluster.restart(node));
+        for node in others {
+            cluster.restart(node);
+        }
         cluster.wait_serving().await;
         wait_for_health(&channel, ServingStatus::Serving).await;
         // This stream doesn't require a leader, so it is still open.
