@@ -27,7 +27,7 @@ def summarise_run(results):
 
 
 def workloads(directory):
-    runs = [summarise_run(load(path)) for path in sorted(directory.glob("runs/*/results.json"))]
+    runs = [summarise_run(load(path.with_name("results.json"))) for path in sorted(directory.glob("runs/*/report.html"))]
     return {"unfinished_runs": len(list(directory.glob("runs/*"))) - len(runs), "runs": runs}
 
 
