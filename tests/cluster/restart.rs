@@ -134,7 +134,7 @@ async fn a_node_with_another_clusters_data_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_with_an_unknown_format_is_rejected_and_unchanged() {
+async fn data_with_a_damaged_identity_is_rejected_and_unchanged() {
     let _machine = share_machine().await;
     let dir = tempdir().expect("a directory");
     let mut node = Process::new(dir.path(), "node");

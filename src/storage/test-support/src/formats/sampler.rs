@@ -87,6 +87,7 @@ impl<'de> Deserializer<'de> for &mut Schema {
         deserialize_u128: "u128", visit_u128(1 << 70);
         deserialize_i32: "i32", visit_i32(-32);
         deserialize_i64: "i64", visit_i64(-640);
+        deserialize_i128: "i128", visit_i128(-(1 << 70));
         deserialize_f32: "f32", visit_f32(3.2);
         deserialize_f64: "f64", visit_f64(6.4);
         deserialize_str: "string", visit_str(TEXT);
