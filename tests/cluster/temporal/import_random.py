@@ -198,7 +198,9 @@ async def finish_schedule(side, name):
         start = attributes(task.history.events[0])
         is_canceled = "WORKFLOW_EXECUTION_CANCEL_REQUESTED" in map(event_type, task.history.events)
         inputs = [it.data for it in start.last_completion_result.payloads], start.continued_failure.message
-        seen.append((task.workflow_execution.workflow_id[-9:], is_canceled, *inputs))
+        # If Temporal's scheduler was behind, nothing reveals which time BUFFER_ONE has kept. The guide says so.
+        nominal_time = "" if name.startswith("BUFFER_ONE") else task.workflow_execution.workflow_id[-9:]
+        seen.append((nominal_time, is_canceled, *inputs))
         await side.respond(task, ENDINGS["fail"])
     return sorted(seen)
 

@@ -63,7 +63,8 @@ pub async fn visit_schedule(
     let Some(mut original) = original else { return Ok(None) };
     add_hidden_workflow(copier, &mut original).await?;
     let info = original.info.clone().unwrap_or_default();
-    let mut record = ScheduleRecord::import(id, original, &copier.settings, wall_time_ms())?;
+    let closed_ms = previous_closed_ms(source, &info).await?;
+    let mut record = ScheduleRecord::import(id, original, closed_ms, &copier.settings, wall_time_ms())?;
     if target.schedule::<bool>(id, ScheduleCall::IsHeld).await? == Some(false) {
         return Err(CopyError::Unmovable("kvorum has another schedule with this id: delete it".to_owned()));
     }
@@ -107,6 +108,14 @@ async fn add_hidden_workflow(
         info.running_workflows.push(started);
     }
     Ok(())
+}
+
+/// Returns when the latest workflow has closed whose end the schedule has noticed.
+async fn previous_closed_ms(source: &TemporalSource, info: &ScheduleInfo) -> ApiResult<Option<u64>> {
+    let action = info.recent_actions.iter().rfind(|it| it.start_workflow_status() != Status::Running);
+    let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else { return Ok(None) };
+    let run = source.describe(&started.workflow_id, "").await?;
+    Ok(run.map(|it| unix_ms(&it.info.close_time)).filter(|ms| *ms > 0))
 }
 
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.

@@ -11,10 +11,12 @@ use kvorum_workflow::time::{duration_ms, unix_ms};
 use kvorum_workflow::{ApiResult, Proto, require};
 
 impl ScheduleRecord {
-    /// Returns a held schedule. `now_ms` is the time of the description.
+    /// Returns a held schedule. `now_ms` is the time of the description. `previous_closed_ms` is when the workflow before
+    /// the running one has closed, if this is known.
     pub fn import(
         id: &str,
         original: DescribeScheduleResponse,
+        previous_closed_ms: Option<u64>,
         namespace: &Namespace,
         now_ms: u64,
     ) -> ApiResult<Self> {
@@ -44,7 +46,7 @@ impl ScheduleRecord {
         record.recent_actions = info.recent_actions.into_iter().skip(older).map(Proto).collect();
         record.running =
             info.running_workflows.pop().map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
-        record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0))?;
+        record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0), previous_closed_ms)?;
         // The original has already asked its running workflow to make way for the buffered starts.
         record.finish_stop();
         Ok(record)
@@ -59,7 +61,7 @@ impl ScheduleRecord {
 
     /// A description has only the number of buffered starts. They get the times that follow the running workflow. If there
     /// are too few of these, the other starts come from triggers or backfills, and get the time of that workflow.
-    fn restore_buffer(&mut self, count: usize) -> ApiResult<()> {
+    fn restore_buffer(&mut self, count: usize, previous_closed_ms: Option<u64>) -> ApiResult<()> {
         require!(
             count <= MAX_WAITING_ACTIONS,
             "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
@@ -68,9 +70,11 @@ impl ScheduleRecord {
         // Actions after that of the running workflow have bypassed the buffer.
         let position = self.recent_actions.iter().position(|action| action.start_workflow_result == running);
         let earlier = self.recent_actions.iter().take(position.map_or(usize::MAX, |index| index + 1));
-        // `BufferOne` has skipped the times that were due while an action waited.
-        let times = earlier.map(|it| if policy == BufferOne { &it.actual_time } else { &it.schedule_time });
-        let last_ms = times.map(unix_ms).fold(self.created_ms, u64::max);
+        // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
+        let skipped_ms = if policy == BufferOne { previous_closed_ms.unwrap_or(u64::MAX) } else { 0 };
+        let times_ms =
+            earlier.map(|it| unix_ms(&it.actual_time).min(skipped_ms).max(unix_ms(&it.schedule_time)));
+        let last_ms = times_ms.fold(self.created_ms, u64::max);
         let capacity = match policy {
             Skip | AllowAll => 0,
             BufferOne => 1,

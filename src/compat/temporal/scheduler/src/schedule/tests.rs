@@ -261,7 +261,7 @@ fn an_import_keeps_the_buffered_starts_and_those_that_become_due_before_the_rele
     let trigger = SchedulePatch { trigger_immediately: Some(Default::default()), ..Default::default() };
     original.patch(trigger, "", 36_000).unwrap();
     let namespace = Namespace::default_namespace();
-    let mut copy = ScheduleRecord::import("s", original.describe(36_000), &namespace, 45_000).unwrap();
+    let mut copy = ScheduleRecord::import("s", original.describe(36_000), None, &namespace, 45_000).unwrap();
     assert!(copy.is_held());
     assert_eq!(info(&copy), info(&original));
     copy.release();
@@ -288,7 +288,7 @@ fn an_imported_schedule_continues_like_its_original() {
             }
             let namespace = Namespace::default_namespace();
             let mut copy =
-                ScheduleRecord::import("s", original.describe(56_000), &namespace, 56_000).unwrap();
+                ScheduleRecord::import("s", original.describe(56_000), None, &namespace, 56_000).unwrap();
             copy.release();
             let rest = |record: &mut ScheduleRecord| {
                 [run(record, 57), step(record, 6, endings), step(record, 7, endings), drain(record, 76)]
@@ -296,4 +296,16 @@ fn an_imported_schedule_continues_like_its_original() {
             assert_eq!(rest(&mut copy), rest(&mut original), "{policy:?}, {endings:b}");
         }
     }
+}
+
+#[test]
+fn an_import_finds_the_start_that_was_buffered_while_the_original_was_late() {
+    let mut original = create(BufferOne);
+    assert_eq!([run(&mut original, 10), run(&mut original, 30)].concat(), ["00:10"]);
+    original.observe(ScheduledRunProgress::Canceled);
+    assert_eq!(run(&mut original, 55), ["00:20"]);
+    let (description, namespace) = (original.describe(56_000), Namespace::default_namespace());
+    let mut copy = ScheduleRecord::import("s", description, Some(35_000), &namespace, 56_000).unwrap();
+    copy.release();
+    assert_eq!(drain(&mut copy, 57), drain(&mut original, 57));
 }
