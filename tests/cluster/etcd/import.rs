@@ -166,6 +166,7 @@ async fn granted_ttls_s(client: &mut EtcdClient) -> BTreeMap<i64, i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn an_import_ends_with_the_leases_of_etcd_whenever_they_have_changed() {
     let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
     let etcd = RealEtcd::start(&[]).await;

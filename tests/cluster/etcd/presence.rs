@@ -15,10 +15,14 @@ use crate::security::SecureCluster;
 use crate::support::WITH_ETCD;
 
 /// On kvorum, these calls succeed only with TLS.
-const LOGIN: &str = "logging in
+const LOGIN: &str = r#"logging in
 UserAdd {name: ada, password: correct horse} => {}
+UserAdd {name: bob, password: correct horse} => {}
+UserGrantRole {user: ada, role: root} => {}
 AuthEnable {} => {}
-Authenticate {name: ada, password: correct horse} => {}";
+Authenticate {name: ada, password: correct horse} => {}
+Authenticate {name: bob, password: correct horse} => {}
+  kvorum, "Users without permissions" => INVALID_ARGUMENT etcdserver: authentication failed*"#;
 
 /// Returns the paths of the fields that only `own` has. A field that our protos lack is named by its number.
 fn extra_fields(path: &str, own: &DynamicMessage, other: &DynamicMessage) -> Vec<String> {
