@@ -117,11 +117,11 @@ async def new_options(t, suffix):
 
 @scenario
 async def the_run_starts_after_its_delay(t):
-    await t.start(workflow_start_delay=15 * SECOND)
+    await t.start(workflow_start_delay=30 * SECOND)
     await update(t, "main")
     events = (await t.poll()).history.events
     t.note("task", [event_name(event) for event in events])
-    t.note("has waited", events[1].event_time.seconds - events[0].event_time.seconds >= 15)
+    t.note("has waited", events[1].event_time.seconds - events[0].event_time.seconds >= 30)
 
 
 @scenario

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvorum_temporal::METHODS;
 
 use super::comparison::{Differences, compare, differences};
-use super::start;
+use super::start_single_node;
 
 /// The server that sets a field, and `Message.field`. A name without a message stands for the field in all messages.
 type ListedField = (&'static str, &'static str);
@@ -46,7 +46,8 @@ fn remove_listed(found: &mut Differences, listed: &BTreeSet<ListedField>) -> BTr
 async fn the_responses_of_all_calls_have_the_same_fields_as_with_temporal() {
     let (listed, mut seen) = (listed_fields(), BTreeSet::new());
     let observed =
-        compare("fields.py", &start().await, |found| seen.extend(remove_listed(found, &listed))).await;
+        compare("fields.py", &start_single_node().await, |found| seen.extend(remove_listed(found, &listed)))
+            .await;
     let outdated = Vec::from_iter(listed.difference(&seen).filter(|(_, field)| !OCCASIONAL.contains(field)));
     assert!(outdated.is_empty(), "the guide lists {outdated:?}, but both servers agree");
     let names = METHODS.iter().filter_map(|method| method.path.rsplit('/').next());
