@@ -212,6 +212,9 @@ class Pod:
         return False
 
     def terminate(self):
+        # A job may be deleted before it handles signals, and must tolerate being killed.
+        if self.spec["restartPolicy"] != "Always":
+            return self.kill()
         if hook := self.container.get("lifecycle", {}).get("preStop"):
             try:
                 self.execute(*hook["exec"]["command"])
