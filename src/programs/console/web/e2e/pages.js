@@ -73,6 +73,7 @@ async function data(page) {
   await section("Data").click();
   await link("customer/").click();
   await link("customer/049").waitFor();
+  await checkAccessibility(page);
   await link("Next page").click();
   await link("customer/050").waitFor();
   assert.equal(await link("customer/049").count(), 0);

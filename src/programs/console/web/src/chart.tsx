@@ -49,7 +49,13 @@ function options<Point>(element: HTMLElement, { series, format }: ChartProps<Poi
     height: HEIGHT_PX,
     cursor: { y: false, drag: { x: false, y: false } },
     scales: {
-      x: { range: (_, min, max) => [Math.min(min, max - MIN_SPAN_S), max] },
+      // For a single point, uPlot proposes a maximum far in the future.
+      x: {
+        range: ({ data: [times] }, min, max) => {
+          const end = times?.length === 1 ? min : max;
+          return [Math.min(min, end - MIN_SPAN_S), end];
+        },
+      },
       y: { range: (_, __, max) => [0, (max || 1) * 1.1] },
     },
     axes: [

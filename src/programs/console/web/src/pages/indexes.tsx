@@ -44,7 +44,8 @@ function Excerpt({ name, html }: { name: string; html: string }) {
     .map((part) => part.replace(/&(#?\w+);/g, (all, entity) => ENTITIES[entity] ?? all));
   return (
     <div>
-      <code>{name}</code> {parts.map((part, position) => (position % 2 ? <mark>{part}</mark> : part))}
+      <code class="muted">{name}:</code>{" "}
+      {parts.map((part, position) => (position % 2 ? <mark>{part}</mark> : part))}
     </div>
   );
 }
