@@ -156,12 +156,9 @@ async def families(t, k, rng):
 
 
 async def schedule_state(side, name):
-    """Returns the description of a schedule, and the names of its open workflows."""
+    """Returns the description of a schedule, and the names of those of its last two workflows that are open."""
     info = (await side.call("DescribeSchedule", schedule_id=name)).info
-    listed = (await side.call("ListWorkflowExecutions", query=f"TaskQueue = '{side.id(name)}' AND ExecutionStatus = 'Running'")).executions
-    # The list lags behind, and the description has only the latest actions.
-    runs = [it.execution for it in listed] + [it.start_workflow_result for it in info.recent_actions[-2:]]
-    names = {it.workflow_id.removeprefix(side.id("")) for it in runs}
+    names = {it.start_workflow_result.workflow_id.removeprefix(side.id("")) for it in info.recent_actions[-2:]}
     return info, sorted([it for it in names if await is_open(side, it)])
 
 
@@ -181,20 +178,22 @@ async def grow_schedule(t, name, policy, is_busy, rng):
     await t.until(lambda: schedule_state(t, name), lambda it: (is_busy and it[1]) or not it[0].future_action_times)
 
 
-async def finish_schedule(side, name):
-    """Completes all workflows after the schedule's last time, and returns what their worker has seen."""
+async def wait_for_last_time(side, name):
+    def is_over(it):
+        return not it.info.future_action_times and not (name.startswith("TERMINATE") and it.info.buffer_size)
 
-    def is_over(state):
-        return not state[0].future_action_times and not (name.startswith("TERMINATE") and state[0].buffer_size)
+    await side.until(lambda: side.call("DescribeSchedule", schedule_id=name), is_over)
 
-    await side.until(lambda: schedule_state(side, name), is_over)
-    await asyncio.sleep(QUIET_S)
-    query = f"TaskQueue = '{side.id(name)}' AND ExecutionStatus = 'Paused'"
-    for paused in (await side.call("ListWorkflowExecutions", query=query)).executions:
-        await side.code(side.call("UnpauseWorkflowExecution", workflow_id=paused.execution.workflow_id))
-    seen = []
-    while (await side.until(lambda: schedule_state(side, name), lambda it: it[1] or not it[0].buffer_size))[1]:
+
+async def finish_schedule(side, name, listed):
+    """Ends the open workflows and the buffered ones, and returns what their worker has seen."""
+    seen, remaining = [], {it.execution.workflow_id for it in listed if it.task_queue == side.id(name)}
+    remaining = {it for it in remaining if await is_open(side, it.removeprefix(side.id("")))}
+    for workflow_id in remaining:
+        await side.code(side.call("UnpauseWorkflowExecution", workflow_id=workflow_id))
+    while remaining or (await side.until(lambda: schedule_state(side, name), lambda it: it[1] or not it[0].buffer_size))[1]:
         task = await side.poll(name)
+        remaining.discard(task.workflow_execution.workflow_id)
         start = attributes(task.history.events[0])
         is_canceled = "WORKFLOW_EXECUTION_CANCEL_REQUESTED" in map(event_type, task.history.events)
         inputs = [it.data for it in start.last_completion_result.payloads], start.continued_failure.message
@@ -213,7 +212,11 @@ async def schedules(t, k, rng):
     await t.run_import()
 
     async def finish(side):
-        return dict(zip(plans, await asyncio.gather(*[finish_schedule(side, name) for name in plans])))
+        for name in plans:
+            await wait_for_last_time(side, name)
+        await asyncio.sleep(QUIET_S)
+        page = await side.call("ListWorkflowExecutions", query="ExecutionStatus IN ('Running', 'Paused')")
+        return dict(zip(plans, await asyncio.gather(*[finish_schedule(side, name, page.executions) for name in plans])))
 
     assert_equal(t, *await asyncio.gather(finish(t), finish(k)))
 
