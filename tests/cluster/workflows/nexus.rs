@@ -124,13 +124,16 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
     let poll = rpc::PollNexusOperationExecutionRequest { namespace, operation_id, ..Default::default() };
     let polled: rpc::PollNexusOperationExecutionResponse =
         temporal.call("PollNexusOperationExecution", poll).await.expect("polled");
-    assert!(format!("{:?}", polled.outcome).contains("UNAUTHORIZED"), "{polled:?}");
+    assert!(format!("{:?}", polled.outcome).contains("list kvorum.nexus_callers\""), "{polled:?}");
 
     allow_callers(&temporal, "kvorum.nexus_callers.shop", "other").await;
     let endpoint = "shop".to_owned();
     temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
-    let history = temporal.run_task(finish()).await.history;
-    assert!(format!("{history:?}").contains("UNAUTHORIZED"), "{history:?}");
+    let history = format!("{:?}", temporal.run_task(finish()).await.history);
+    assert!(
+        history.contains("UNAUTHORIZED") && history.contains("list kvorum.nexus_callers.shop"),
+        "{history}"
+    );
 
     allow_callers(&temporal, "kvorum.nexus_callers.shop", "other,default").await;
     temporal.start("allowed").await;

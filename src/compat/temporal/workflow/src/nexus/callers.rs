@@ -10,18 +10,22 @@ use std::collections::BTreeMap;
 use super::endpoint::is_valid_name;
 use crate::error::ApiResult;
 
-pub const CALLERS_KEY: &str = "kvorum.nexus_callers";
+const CALLERS_KEY: &str = "kvorum.nexus_callers";
 
 fn names(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
-/// Whether the namespace `caller` may call an endpoint whose target namespace has this data. Temporal's API can't
-/// remove a key, so an empty list counts as missing.
-pub fn may_call(data: &BTreeMap<String, String>, endpoint: &str, caller: &str) -> bool {
-    let lists = [data.get(&format!("{CALLERS_KEY}.{endpoint}")), data.get(CALLERS_KEY)];
-    let list = lists.into_iter().flatten().find(|list| !list.is_empty());
-    list.is_none_or(|list| names(list).any(|name| name == "*" || name == caller))
+/// Returns the key of the list that keeps the namespace `caller` from calling an endpoint, or `None` if it may call it.
+/// `data` belongs to the target namespace. Temporal's API can't remove a key, so an empty list counts as missing.
+pub fn refusing_list<'d>(
+    data: &'d BTreeMap<String, String>,
+    endpoint: &str,
+    caller: &str,
+) -> Option<&'d str> {
+    let lists = [data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")), data.get_key_value(CALLERS_KEY)];
+    let (key, list) = lists.into_iter().flatten().find(|(_, list)| !list.is_empty())?;
+    names(list).all(|name| name != "*" && name != caller).then_some(key.as_str())
 }
 
 /// Checks the lists in a namespace's data. A misspelled key is an error, because it would leave its endpoints open.
@@ -54,7 +58,8 @@ mod tests {
                 lists.map(|(suffix, list)| (format!("{CALLERS_KEY}{suffix}"), list.to_owned())),
             );
             assert_eq!(check_caller_lists(&data), Ok(()));
-            let callers = ["a", "b", "ab"].into_iter().filter(|caller| may_call(&data, "shop", caller));
+            let callers =
+                ["a", "b", "ab"].into_iter().filter(|caller| refusing_list(&data, "shop", caller).is_none());
             assert_eq!(Vec::from_iter(callers).join(" "), allowed);
         }
     }

@@ -13,7 +13,7 @@ use kvorum_workflow::api::service::{
 use kvorum_workflow::deployment::versioned_queue;
 use kvorum_workflow::machine::MessageKey;
 use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
-use kvorum_workflow::nexus::callers::{CALLERS_KEY, may_call};
+use kvorum_workflow::nexus::callers::refusing_list;
 use kvorum_workflow::nexus::endpoint::{name_of, target_of};
 use kvorum_workflow::nexus::failures::handler_failure;
 use kvorum_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
@@ -78,10 +78,10 @@ impl WorkflowEngine {
             }
             found => found?,
         };
-        if !may_call(&namespace.data, name, &caller.namespace) {
+        if let Some(key) = refusing_list(&namespace.data, name, &caller.namespace) {
             let message = format!(
                 "the namespace {:?} may not call the endpoint {name:?}, so this attempt was not sent. An administrator \
-                 of the endpoint's target namespace can add it to {CALLERS_KEY}.{name}",
+                 of the endpoint's target namespace can add it to the list {key}",
                 caller.namespace
             );
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
