@@ -214,8 +214,17 @@ def test_six_nodes_survive_a_lost_zone_and_scaling_down_and_up(cluster):
     cluster.kubelet.powered_off = set()
     cluster.wait_for_pods(6)
 
+    # The last pod restarts during its decommissioning, as after a scale-down that took too long.
+    cluster.kvorum("cluster", "settings", "--max-moves=0")
+    cluster.kvorum("cluster", "decommission", "--no-wait", str(first[5]))
+    restarted = cluster.pods()[5]
+    cluster.kubectl("delete", "pod/kvorum-5")
+    cluster.wait_for_pods(6, replacing=[restarted])
+
     with cluster.writing():
         cluster.helm(replicas=3)
+        cluster.until("the hooks run", lambda: all(node["state"] != "active" for node in cluster.nodes()[3:]))
+        cluster.kvorum("cluster", "settings", "--max-moves=2")
         assert cluster.wait_for_members(3) == first[:3]
         assert len(cluster.kubectl("get", "pvc", "--output=name").split()) == 6
         cluster.helm(replicas=6)

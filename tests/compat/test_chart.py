@@ -72,6 +72,12 @@ def test_cert_manager_provides_the_secrets_for_nodes_and_prometheus(sandbox):
     assert specs(objects, "PrometheusRule") == [yaml.safe_load((CHART / "../monitoring/alerts.yml").read_text())]
 
 
+def test_the_backup_schedule_takes_further_options(sandbox):
+    values = {"backup": EVERYTHING["backup"] | {"extraArgs": ["--allow-unfinished"]}}
+    (backup,) = specs(render(sandbox, values), "Deployment")
+    assert backup["template"]["spec"]["containers"][0]["args"][-1] == "--allow-unfinished"
+
+
 def test_scaling_restarts_no_pod(sandbox):
     one, six = (specs(render(sandbox, {"replicas": count}), "StatefulSet")[0]["template"] for count in (1, 6))
     assert one == six

@@ -96,6 +96,8 @@ backup:
   every: 15m
   fullEvery: 1d
   keep: 7d
+  # Further options of `kvorum backup schedule`, such as --allow-unfinished.
+  extraArgs: []
   # A secret with variables for the object storage, such as AWS_ACCESS_KEY_ID.
   envSecretName: ""
   # A secret with the file backup.key from `kvorum backup create-key`. Without it, backups are not encrypted.

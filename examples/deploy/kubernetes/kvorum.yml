@@ -252,6 +252,8 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             - {name: KVORUM_ADVERTISE, value: "$(POD_NAME).kvorum.kvorum.svc:7400"}
             - {name: KVORUM_LOG_FORMAT, value: json}
+            # The preStop hook creates this file, so that the node doesn't undo its removal.
+            - {name: KVORUM_REJOIN_UNLESS, value: /config/leaving}
             - {name: KVORUM_ENDPOINTS, value: "kvorum-0.kvorum.kvorum.svc:7400,kvorum-1.kvorum.kvorum.svc:7400,kvorum-2.kvorum.kvorum.svc:7400"}
             - {name: KVORUM_TLS_CA, value: /certs/ca.crt}
             - {name: KVORUM_TLS_CERT, value: /certs/tls.crt}
@@ -282,7 +284,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvorum}
             - {name: certs, mountPath: /certs, readOnly: true}
-            - {name: config, mountPath: /config, readOnly: true}
+            - {name: config, mountPath: /config}
       volumes:
         - name: certs
           secret: {secretName: kvorum-node, defaultMode: 0440}

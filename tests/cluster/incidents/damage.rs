@@ -97,9 +97,8 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     super::metric(&cluster.nodes[victim], rebuilt).await.expect("the alert still fires");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
+/// Returns a cluster that has lost the keys in `lost/`, and the index of the stopped node that still has them.
+async fn with_fork() -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
     // Node 3 never sees the other nodes after their copies were made, so it can't notice a rollback.
@@ -127,6 +126,50 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
         cluster.wait_serving().await;
         write_keys(&cluster.client().await, "kept").await;
     }
+    (cluster, forked)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of_the_fork() {
+    for kind in [ProblemKind::NotMember, ProblemKind::Forked] {
+        let (mut cluster, forked) = with_fork().await;
+        if kind == ProblemKind::Forked {
+            cluster.restart(forked);
+            wait_for_problem(&cluster.nodes[forked], kind).await;
+            assert!(cluster.terminate(forked).await.success());
+        }
+        cluster.add_node_with(&[]).await;
+        eventually("the node is marked as lost", async || {
+            let id = (forked + 1).to_string();
+            let (code, text) = command(&cluster.nodes[2], &["cluster", "mark-lost", &id]).await;
+            require(code == 0, text)
+        })
+        .await;
+        let (code, text) = command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8"]).await;
+        assert_eq!(code, 0, "{text}");
+        cluster.wait_placement("the node is removed", |nodes| nodes.len() == 3).await;
+
+        cluster.nodes[forked].start_with(&[("KVORUM_REJOIN", "true")]);
+        let node = &cluster.nodes[forked];
+        eventually("the node refuses to join", async || {
+            require(node.log().contains("not joining again"), node.log())
+        })
+        .await;
+        let (_, advice) = super::http_get(node, "/readyz").await.expect("a reply");
+        assert!(advice.contains(kind.name()) && advice.contains("save its rows"), "{advice}");
+        assert!(!advice.contains("delete") && !node.log().contains("delete "), "{advice} {}", node.log());
+        assert!(cluster.terminate(forked).await.success());
+        let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
+        runbook::run(&cluster, "forked#Save the lost writes", &[("DATA", &*data)]).await;
+        assert_lost_writes_are_saved(&cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
+    let (mut cluster, forked) = with_fork().await;
     let client = cluster.client().await;
 
     cluster.restart(forked);
@@ -145,11 +188,14 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
     cluster.restart(forked);
     runbook::run(&cluster, "forked#Replace the node", &variables).await;
     assert_rebuilt(&cluster, forked, 20).await;
+    assert_lost_writes_are_saved(&cluster).await;
+}
 
+async fn assert_lost_writes_are_saved(cluster: &Cluster) {
     let mut salvage = Process::new(cluster.dir.path(), "salvage");
     salvage.start();
     salvage.wait_state("serving").await;
-    let rows = runbook::run(&cluster, "forked#Find the lost writes", &[("SCRATCH", &salvage.grpc)]).await;
+    let rows = runbook::run(cluster, "forked#Find the lost writes", &[("SCRATCH", &salvage.grpc)]).await;
     assert!(rows.contains("lost/19"), "{rows}");
 }
 

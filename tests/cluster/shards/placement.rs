@@ -325,6 +325,19 @@ async fn a_removed_node_joins_again_only_if_it_is_started_with_rejoin() {
     cluster.nodes[1].wait_state("removed").await;
 
     cluster.kill(1);
+    let marker = cluster.dir.path().join("leaving");
+    for file in [marker.clone(), cluster.nodes[1].data.join("forked.json")] {
+        std::fs::write(&file, "").expect("written");
+        cluster.nodes[1].start_with(&[REJOIN[0], ("KVORUM_REJOIN_UNLESS", marker.to_str().expect("UTF-8"))]);
+        eventually("the file prevents the join", async || {
+            let log = cluster.nodes[1].log();
+            if log.contains(&format!("{} exists", file.display())) { Ok(()) } else { Err(log) }
+        })
+        .await;
+        cluster.kill(1);
+        std::fs::remove_file(file).expect("removed");
+    }
+
     cluster.nodes[1].start_with(REJOIN);
     cluster.wait_placement("the node has a new ID", |nodes| nodes.iter().map(id).eq([1, 3])).await;
     cluster.wait_serving().await;

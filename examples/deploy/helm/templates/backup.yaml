@@ -30,6 +30,9 @@ spec:
             {{- with $backup.keep }}
             - --keep={{ . }}
             {{- end }}
+            {{- range $backup.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
           env:
             {{- include "kvorum.env" . | nindent 12 }}
             - {name: KVORUM_BACKUP_LOCATION, value: {{ quote $backup.location }}}

@@ -78,6 +78,8 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             - {name: KVORUM_ADVERTISE, value: "$(POD_NAME).{{ include "kvorum.domain" . }}:7400"}
             - {name: KVORUM_LOG_FORMAT, value: json}
+            # The preStop hook creates this file, so that the node doesn't undo its removal.
+            - {name: KVORUM_REJOIN_UNLESS, value: /config/leaving}
             {{- include "kvorum.env" . | nindent 12 }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
@@ -102,7 +104,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvorum}
             - {name: certs, mountPath: /certs, readOnly: true}
-            - {name: config, mountPath: /config, readOnly: true}
+            - {name: config, mountPath: /config}
       volumes:
         - name: certs
           secret: {secretName: {{ include "kvorum.nodeSecret" . }}, defaultMode: 0440}

@@ -1,7 +1,7 @@
 //! The status of a node's replicas, as shown by `kvorum status`.
 
 use crate::maintenance::gc;
-use crate::membership::{addresses, foreign_cluster};
+use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::placement::redundancy;
 use crate::replica_problems;
 use kvorum_health::{Problem, ProblemKind, Severity};
@@ -36,7 +36,8 @@ pub fn problems(member: &Member) -> Vec<Problem> {
 fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     if member.is_removed() {
         let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
-        return vec![Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix)];
+        let removed = Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix);
+        return vec![rebuild::reason_to_keep_data(member).unwrap_or(removed)];
     }
     let health = member.multiraft().health();
     let rebuild = member.rebuild.lock();

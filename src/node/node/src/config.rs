@@ -57,8 +57,10 @@ pub struct NodeConfig {
     /// single-node cluster.
     pub join: Vec<String>,
     /// If the node starts after or during its removal from the cluster, it deletes its data once it is removed, and joins
-    /// as a new node.
+    /// as a new node. It does so only if it has handed over all its replicas.
     pub rejoin: bool,
+    /// The node doesn't [rejoin](Self::rejoin) while this file exists.
+    pub rejoin_unless: Option<PathBuf>,
     /// The zone (failure domain) of the node, such as a data centre. Empty if the cluster has no zones.
     pub zone: String,
     /// The node's certificate and key, and the cluster's CA. With TLS, the node also authenticates all callers, checks
@@ -122,6 +124,7 @@ impl NodeConfig {
             etcd_progress_interval: Duration::from_secs(600),
             join: Vec::new(),
             rejoin: false,
+            rejoin_unless: None,
             zone: String::new(),
             tls: None,
             insecure: false,

@@ -219,7 +219,9 @@ impl Member {
     /// Records that this node was removed from the cluster.
     pub fn set_removed(&self) {
         if !self.is_removed.swap(true, Ordering::Relaxed) {
-            tracing::warn!("this node was removed from the cluster: stop it, and delete its data directory");
+            tracing::warn!(
+                "this node was removed from the cluster: its /readyz shows whether its data can be deleted"
+            );
         }
     }
 

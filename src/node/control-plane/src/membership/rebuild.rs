@@ -10,7 +10,8 @@
 //!
 //! A node with acknowledged writes that the cluster has lost is never rebuilt, because it has their only copy.
 //!
-//! With [`NodeConfig::rejoin`], a node that starts after or during its removal takes steps 2 to 4 once it is removed.
+//! With [`NodeConfig::rejoin`], a node that starts after or during its removal takes steps 2 to 4 once it is removed,
+//! unless it may have such writes.
 
 use std::io;
 use std::path::Path;
@@ -213,11 +214,14 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
     if !config.rejoin || !starts_after_removal_began(member).await {
         return std::future::pending().await;
     }
-    if member.multiraft().damage().is_some_and(|damage| damage.kind == DamageKind::Forked) {
-        tracing::error!(
-            "not joining again, because this node has acknowledged writes that the cluster has lost"
-        );
-        return std::future::pending().await;
+    let mut reported = None;
+    // The removal of the last replica may still be in progress.
+    while let Some(obstacle) = rejoin_obstacle(config, member) {
+        if reported.as_ref() != Some(&obstacle) {
+            tracing::warn!("not joining again, because {obstacle}");
+            reported = Some(obstacle);
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
     let old_id = member.record.id;
     let record = RebuildRecord { old_id, damage: None, join: peer_addresses(member), has_moved_data: false };
@@ -227,6 +231,34 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
         )),
         Err(error) => error,
     }
+}
+
+fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
+    if let Some(problem) = reason_to_keep_data(member) {
+        return Some(format!("{}: {}", problem.message, problem.fix));
+    }
+    let mut files = config.rejoin_unless.iter().cloned().chain([config.data_dir.join(FORK_FILE_NAME)]);
+    files.find(|file| file_system().contains(file)).map(|file| format!("{} exists", file.display()))
+}
+
+/// Returns a problem if a removed node may have the only copy of acknowledged writes.
+///
+/// A node notices a fork only in the entries that a leader sends. A replica that still counts itself as a voter has not
+/// received the entry that removed it, so its log may differ from the leader's.
+pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
+    let (id, multiraft) = (member.record.id, member.multiraft());
+    if let Some(fork) = multiraft.damage().filter(|damage| damage.kind == DamageKind::Forked) {
+        return Some(replica_problems::of_damage(id, &fork));
+    }
+    multiraft.groups().iter().any(|group| group.members().voters.contains(&id)).then(|| {
+        Problem::new(
+            ProblemKind::NotMember,
+            "the node was removed before it had handed over its replicas, so it can't check that the cluster has all \
+             of its writes",
+            "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, and start it \
+             with an empty directory",
+        )
+    })
 }
 
 /// Returns `true` once the node is removed, or `false` once the cluster confirms that the node isn't leaving.

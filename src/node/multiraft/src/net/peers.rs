@@ -199,8 +199,8 @@ impl AddressBook {
         let mut book = self.records.read().clone();
         if self.is_removed(record.id) {
             return Err(Error::denied(format!(
-                "node {} was removed from the cluster: stop it. To use the machine again, delete the node's \
-                 data directory, and let it join as a new node",
+                "node {} was removed from the cluster: stop it. To use the machine again, move the node's \
+                 data directory away, and let it join as a new node",
                 record.id
             )));
         }

@@ -164,7 +164,9 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
         return Ok(Exit::Success);
     }
     wait(context, node, NodeState::Decommissioning, |node| node.replicas.max(1)).await?;
-    let done = format!("node {node} was removed from the cluster: stop it, and delete its data directory");
+    let done = format!(
+        "node {node} was removed from the cluster: its /readyz shows whether its data can be deleted"
+    );
     context.finish(done, json!({ "node": node, "state": "decommissioned" }))
 }
 

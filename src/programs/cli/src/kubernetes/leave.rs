@@ -3,6 +3,7 @@
 //! A StatefulSet that is scaled down deletes all surplus pods at once, although they may hold the majority of a shard.
 //! Kubernetes keeps a node running until this hook returns, or until the pod's grace period ends.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -22,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a surplus pod waits for a cluster that doesn't reply.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a surplus pod waits for a node without an ID, which the cluster may be about to accept.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = super::EXAMPLES)]
@@ -32,6 +35,9 @@ pub struct Args {
     /// The gRPC address of the pod's node.
     #[arg(long, env = "KVORUM_ADVERTISE", value_name = "HOST:PORT")]
     address: String,
+    /// A file to create if the pod is surplus, for `kvorum serve --rejoin-unless`.
+    #[arg(long, env = "KVORUM_REJOIN_UNLESS", value_name = "FILE")]
+    marker: Option<PathBuf>,
 }
 
 pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Result<Exit, CliError> {
@@ -40,7 +46,7 @@ pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Resul
     let (set, ordinal) = parts.ok_or_else(|| {
         Error::invalid(format!("--pod is {:?}, but must end with an ordinal, as in kvorum-3", args.pod))
     })?;
-    let is_removed = leave(context, api, set, ordinal, &args.address).await?;
+    let is_removed = leave(context, api, set, ordinal, &args).await?;
     let text =
         if is_removed { "the node is not a member of the cluster" } else { "the node remains a member" };
     context.finish(text, json!({ "removed": is_removed }))
@@ -52,7 +58,7 @@ async fn leave(
     api: &KubernetesApi,
     set: &str,
     ordinal: u64,
-    address: &str,
+    args: &Args,
 ) -> Result<bool> {
     let began = Instant::now();
     let may_retry = |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
@@ -60,10 +66,16 @@ async fn leave(
     if ordinal < pods {
         return Ok(false);
     }
+    if let Some(marker) = &args.marker
+        && let Err(error) = std::fs::write(marker, "")
+    {
+        tracing::warn!(%error, file = %marker.display(), "can't create the marker, so the node may join again");
+    }
+    let join_deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_reply = Instant::now();
     // With no pods, the whole cluster is being stopped.
     while pods > 0 {
-        match step(context, address, ordinal, pods).await {
+        match step(context, &args.address, ordinal, pods, join_deadline).await {
             Ok(Some(is_removed)) => return Ok(is_removed),
             Ok(None) => last_reply = Instant::now(),
             Err(error) if last_reply.elapsed() >= OUTAGE_TIMEOUT => return Err(error),
@@ -89,10 +101,16 @@ async fn wanted_pods(api: &KubernetesApi, set: &str) -> Result<u64> {
 }
 
 /// Begins or cancels the decommissioning. Returns whether the node has left, or `None` if the pod must keep running.
-async fn step(context: &CliContext, address: &str, ordinal: u64, pods: u64) -> Result<Option<bool>> {
+async fn step(
+    context: &CliContext,
+    address: &str,
+    ordinal: u64,
+    pods: u64,
+    join_deadline: Instant,
+) -> Result<Option<bool>> {
     let id = probe(context, address).await?.node_id;
     if id == 0 {
-        return Ok(Some(true));
+        return Ok((Instant::now() >= join_deadline).then_some(true));
     }
     let cluster = placement::get(context).await?;
     let Some(node) = placement::find_node(&cluster, id) else { return Ok(Some(true)) };

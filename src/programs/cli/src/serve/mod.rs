@@ -42,7 +42,7 @@ loopback addresses, unless you add --insecure.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, rejoin, \
-zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
+rejoin_unless, zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
 min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, etcd_progress_interval, temporal, node_names.
 
@@ -93,10 +93,13 @@ pub struct Args {
     /// cluster.
     #[arg(long, env = "KVORUM_JOIN", value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Option<Vec<String>>,
-    /// If the node starts after or during its removal from the cluster, delete its data once it is removed, and join as
-    /// a new node.
+    /// If the node starts after or during its removal from the cluster, and has handed over all its replicas, delete its
+    /// data, and join as a new node.
     #[arg(long, env = "KVORUM_REJOIN", value_parser = clap::builder::BoolishValueParser::new())]
     rejoin: bool,
+    /// Don't rejoin while this file exists.
+    #[arg(long, env = "KVORUM_REJOIN_UNLESS", value_name = "FILE")]
+    rejoin_unless: Option<PathBuf>,
     /// The failure domain of the node, such as a datacenter or a rack.
     #[arg(long, env = "KVORUM_ZONE", value_name = "NAME")]
     zone: Option<String>,
@@ -214,6 +217,7 @@ impl ServeSettings {
                 .unwrap_or(default.etcd_progress_interval),
             join: args.join.or(file.join).unwrap_or_default(),
             rejoin: args.rejoin || file.rejoin,
+            rejoin_unless: args.rejoin_unless.or(file.rejoin_unless),
             zone: args.zone.or(file.zone).unwrap_or_default(),
             compare_interval: args
                 .compare_interval
