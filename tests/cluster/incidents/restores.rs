@@ -10,6 +10,7 @@ use kvorum::client::{ChangeEvent, IndexKind, IndexSpec, ScanOptions, Since, Subs
 use kvorum_health::ProblemKind;
 use kvorum_protocol::v1;
 
+use super::backups::wait_for_backup_age;
 use super::{require, wait_for_problem, wait_until_healthy};
 use crate::backups::{Backups, fill, on, replace, rows, stall_restore, test_each_storage};
 use crate::etcd::{self, assert_compacted, connect, contents, next_response};
@@ -285,13 +286,19 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("has the prefix"));
     assert!(later.fail(on(&cluster), "create", unavailable).contains("--allow-unfinished"));
     later.run(on(&cluster), "create --allow-unfinished");
+    // This older timestamp would be ignored if that backup had counted.
+    let old = Timestamp::from_ms(client.timestamp().await.expect("a timestamp").ms() - 60 * 3_600_000);
+    client.connection().record_backup(old).await.expect("recorded");
+    wait_for_backup_age(&cluster, Some(2)).await;
     later.fail(on(&cluster), "create --incremental", unavailable);
     backups.run(on(&cluster), "abandon-restore --prefix 0 --yes");
     later.run(on(&cluster), "create --incremental");
     assert!(rows(&client, ScanOptions::all()).await == [("other".into(), "".into())]);
 
+    wait_for_backup_age(&cluster, Some(0)).await;
     client.delete("other").await.expect("deleted");
     assert_eq!(backups.run(on(&cluster), "restore")["writes"], 160);
+    wait_for_backup_age(&cluster, None).await;
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("no restore is unfinished"));
     wait_until_healthy(&cluster.nodes).await;
 }

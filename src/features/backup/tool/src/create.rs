@@ -59,15 +59,21 @@ pub async fn create(
 ) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
-    let copy = async |manifest| {
-        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }.run().await
+    let copy = async |manifest, has_all_keys| {
+        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }
+            .run(has_all_keys)
+            .await
     };
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
     let newest = entries.iter().rfind(|entry| {
         entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
     });
     if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
-        match copy(manifest.clone()).await {
+        let has_all_keys = match check_no_restore(source, manifest.ts, true).await {
+            Err(error) if error.kind == ErrorKind::TooOld => false,
+            checked => checked?,
+        };
+        match copy(manifest.clone(), has_all_keys).await {
             Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
             copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
         }
@@ -76,7 +82,7 @@ pub async fn create(
         Some(ts) => ts,
         None => source.timestamp().await?,
     };
-    check_no_restore(source, ts, options.allow_unfinished).await?;
+    let has_all_keys = check_no_restore(source, ts, options.allow_unfinished).await?;
     let (previous, mark, resume) = match options.kind {
         BackupKind::Full => (None, None, ResumePoint::SnapshotFrom(Vec::new())),
         BackupKind::Incremental => {
@@ -94,11 +100,12 @@ pub async fn create(
         resume: Some(resume),
         mark,
     };
-    copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+    copy(manifest, has_all_keys).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
 }
 
 /// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
-async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<()> {
+/// Returns `false` if the check passes only because of `allow_unfinished`.
+async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<bool> {
     let (mut range, mut first) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), None);
     while first.is_none() && !range.is_empty() {
         let page = source.read(&range, ts).await?;
@@ -114,7 +121,7 @@ async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinis
             "some keys are missing, because an import or the restore of a prefix is unfinished. Nothing was written: \
              finish or abandon it first, or add --allow-unfinished",
         )),
-        _ => Ok(()),
+        unfinished => Ok(unfinished.is_none()),
     }
 }
 
@@ -149,7 +156,7 @@ struct BackupWriter<'a> {
 }
 
 impl BackupWriter<'_> {
-    async fn run(mut self) -> Result<Manifest> {
+    async fn run(mut self, has_all_keys: bool) -> Result<Manifest> {
         let id = self.manifest.id();
         let failure = match self.copy_all().await {
             Ok(()) => None,
@@ -160,7 +167,9 @@ impl BackupWriter<'_> {
         };
         let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
         let manifest = decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))?;
-        self.source.record(&manifest).await?;
+        if has_all_keys {
+            self.source.record(&manifest).await?;
+        }
         Ok(manifest)
     }
 

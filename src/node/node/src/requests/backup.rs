@@ -132,6 +132,8 @@ pub async fn transaction(
         if row.key == keyspace::RESTORE_PROGRESS && row.value.is_none() {
             // The lessor then starts a new term, in which all leases have their full time to live again.
             part.writes.push(TxnWrite::Delete { key: keyspace::LESSOR_EPOCH.into() });
+            // Earlier backups of this cluster lack the restored data.
+            part.writes.push(TxnWrite::Delete { key: keyspace::LAST_BACKUP.into() });
         }
         part.writes.push(write(row, id.seen_ts)?);
     }
