@@ -407,7 +407,8 @@ fn merged_settings(
 
 fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
     let (description, owner_email) = (settings.description.clone(), settings.owner.clone());
-    let data = settings.data.clone().into_iter().collect();
+    // An operator may have changed kvorum's own settings since they were read.
+    let data = settings.data.clone().into_iter().filter(|(key, _)| !key.starts_with("kvorum.")).collect();
     let config = NamespaceConfig {
         workflow_execution_retention_ttl: duration(settings.retention_ms),
         ..Default::default()

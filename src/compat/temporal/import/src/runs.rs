@@ -233,7 +233,7 @@ impl RunCopier {
         if is_open {
             check_description(run)?;
         } else if unix_ms(&run.info.close_time) + CLOSE_MARGIN_MS >= self.began_ms {
-            known.orphans.extend(self.orphans(run).await?);
+            self.add_orphans(run, known).await?;
         }
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
@@ -255,6 +255,9 @@ impl RunCopier {
             }
         }
         known.warnings = if is_open { inspection.finish(run)? } else { Vec::new() };
+        if is_open {
+            known.warnings.extend(self.lost_results(run).await?);
+        }
         if !is_open && has_pending_callback(run) {
             let warning = "Temporal is still delivering a completion callback, and kvorum won't";
             known.closed_warnings.insert(warning.to_owned());
@@ -267,11 +270,11 @@ impl RunCopier {
         Ok(progress)
     }
 
-    /// Returns the children to which a closed run's close policy applies. Fails until Temporal has applied it.
-    async fn orphans(&self, closed: &SourceRun) -> CopyResult<Vec<String>> {
+    /// Adds the children to which a closed run's close policy applies. Fails until Temporal has applied it.
+    async fn add_orphans(&self, closed: &SourceRun, known: &mut KnownWorkflow) -> CopyResult<()> {
         let extended = closed.description.workflow_extended_info.as_ref();
         let was_reset = extended.is_some_and(|it| !it.reset_run_id.is_empty());
-        let mut ids = Vec::new();
+        let mut outcome = Ok(());
         for pending in
             closed.description.pending_children.iter().filter(|it| it.parent_close_policy() != Abandon)
         {
@@ -287,13 +290,36 @@ impl RunCopier {
             let is_canceled = pending.parent_close_policy() == RequestCancel
                 && description.workflow_extended_info.is_none_or(|it| it.cancel_requested);
             if is_affected && is_open(info.status()) && !is_canceled {
-                return Err(CopyError::Unsettled(format!(
+                // If the parent stays in Temporal, so does this child.
+                known.children.push(id.clone());
+                outcome = Err(CopyError::Unsettled(format!(
                     "Temporal hasn't applied its close policy to the child {id:?} yet: repeat the command"
                 )));
             }
-            ids.push(id.clone());
+            known.orphans.push(id.clone());
         }
-        Ok(ids)
+        outcome
+    }
+
+    /// Returns a warning for each pending child that had closed before its parent was reset.
+    async fn lost_results(&self, parent: &SourceRun) -> CopyResult<Vec<String>> {
+        let (started_ms, mut warnings) = (unix_ms(&parent.info.start_time), Vec::new());
+        let extended = parent.description.workflow_extended_info.as_ref();
+        let was_reset = extended.is_some_and(|it| unix_ms(&it.original_start_time) < started_ms);
+        for pending in
+            parent.description.pending_children.iter().filter(|it| was_reset && !it.run_id.is_empty())
+        {
+            let latest = self.source.describe(&pending.workflow_id, "").await?;
+            let child = latest.filter(|it| it.info.first_run_id == pending.run_id);
+            if child.is_none_or(|it| (1..started_ms).contains(&unix_ms(&it.info.close_time))) {
+                warnings.push(format!(
+                    "as in Temporal, it never receives the result of the child {:?}, which closed before its reset: \
+                     terminate it in kvorum, and reset it there",
+                    pending.workflow_id
+                ));
+            }
+        }
+        Ok(warnings)
     }
 
     fn empty_part(&self, run: &SourceRun, before: &ImportProgress) -> RunImport {

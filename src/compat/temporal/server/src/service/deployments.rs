@@ -16,9 +16,9 @@ use kvorum_workflow::deployment::{
     DeploymentChange, DeploymentRequest, Deployments, RoutingChange, UNVERSIONED, WorkerVersion,
     check_deployment_name, versioned_queue,
 };
-use kvorum_workflow::machine::check_options;
+use kvorum_workflow::machine::{check_options, pinned_runs_query};
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
+use kvorum_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks, require};
 
 /// How long a change of the routing waits for unavailable shards. They receive it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,6 +60,19 @@ async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &Worke
     Ok(false)
 }
 
+/// Whether an inactive version has open pinned runs. A reset or an import can pin a run before its version exists.
+async fn has_unrecorded_runs(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    version: &WorkerVersion,
+) -> ApiResult<bool> {
+    if namespace.deployments.version(version).is_none_or(|it| it.is_in_use() || it.is_drained()) {
+        return Ok(false);
+    }
+    let query = pinned_runs_query(version);
+    Ok(Box::pin(call.router.count(ExecutionKind::Workflow, namespace, &query)).await?.total() > 0)
+}
+
 /// Applies a request that may create its version. If the deployment is full, the new version replaces an unused one.
 async fn add_version(
     call: &TemporalCall,
@@ -67,7 +80,7 @@ async fn add_version(
     request: DeploymentRequest,
 ) -> ApiResult<Deployments> {
     for old in namespace.deployments.replaceable_versions(&request.version()) {
-        if !has_pollers(call, namespace, &old).await? {
+        if !has_pollers(call, namespace, &old).await? && !has_unrecorded_runs(call, namespace, &old).await? {
             check_request(&request)?;
             let replacement = NamespaceChange::ReplaceVersion(old, request);
             return Ok(call.router.change_namespace(&namespace.name, replacement).await?.deployments);
@@ -297,6 +310,12 @@ pub async fn delete_version(
 ) -> ApiResult<()> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
+    let is_unused = request.skip_drainage || !has_unrecorded_runs(call, &namespace, &version).await?;
+    require!(
+        is_unused,
+        precondition,
+        "version '{version}' cannot be deleted since open runs are pinned to it"
+    )?;
     let has_pollers = has_pollers(call, &namespace, &version).await?;
     let deletion = DeploymentChange::DeleteVersion {
         skips_drainage: request.skip_drainage,
