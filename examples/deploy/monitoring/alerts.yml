@@ -187,7 +187,7 @@ groups:
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/restore-unfinished.md
       # This limit suits daily backups. Lower it if you back up more often.
       - alert: KvorumBackupTooOld
-        expr: min by (job) (kvorum_backup_age_seconds) > 26 * 3600
+        expr: min by (job, namespace) (kvorum_backup_age_seconds) > 26 * 3600
         for: 5m
         labels:
           severity: warning
@@ -197,7 +197,7 @@ groups:
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md
       # Remove this rule if the cluster needs no backups.
       - alert: KvorumNoBackup
-        expr: count by (job) (kvorum_ready) unless count by (job) (kvorum_backup_age_seconds)
+        expr: count by (job, namespace) (kvorum_ready) unless count by (job, namespace) (kvorum_backup_age_seconds)
         for: 6h
         labels:
           severity: warning
