@@ -173,6 +173,7 @@ async fn an_import_ends_with_the_leases_of_etcd_whenever_they_have_changed() {
     let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
     // The leases of another import and of a client must stay.
     grant(&mut source, 100, 600).await;
+    grant(&mut source, 101, 600).await;
     success(import(&cluster, &etcd, &["--no-follow", "--prefix", "other/"]).output());
     source.lease_revoke(100).await.expect("revoked");
     grant(&mut target, 102, 600).await;
@@ -199,14 +200,19 @@ async fn an_import_ends_with_the_leases_of_etcd_whenever_they_have_changed() {
             source.lease_revoke(id).await.expect("revoked");
         }
         for id in [first, first + 1, first + 6, first + 7] {
-            grant(&mut source, id, 900).await;
+            // As the guide says, a command that follows may miss that an id has a new time to live.
+            grant(&mut source, id, if signal.is_some() { 900 } else { 600 }).await;
         }
         match signal {
             Some(_) => _ = success(command.arg("--no-follow").output()),
-            None => stop(Signal::INT),
+            None => {
+                // This command renews the lease too, but must not delete its key under `other/`.
+                source.lease_revoke(101).await.expect("revoked");
+                stop(Signal::INT);
+            }
         }
         let mut expected = granted_ttls_s(&mut source).await;
-        expected.extend([(100, 600), (102, 600)]);
+        expected.extend([(100, 600), (101, 600), (102, 600)]);
         assert_eq!(granted_ttls_s(&mut target).await, expected, "{signal:?}");
         assert_eq!(contents(&mut target).await, contents(&mut source).await, "{signal:?}");
     }

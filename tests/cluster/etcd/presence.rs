@@ -91,6 +91,8 @@ async fn etcd_behaves_as_the_table_says_and_sends_the_same_fields_as_kvorum() {
     etcd.add_root().await;
     of_etcd.extend(run_case(plain_channel(&etcd.address), LOGIN, false).await.expect("logged in"));
 
+    // In this step, the table expects a put from etcd, and a deletion from kvorum.
+    of_etcd.retain(|step, _| !(step.starts_with("the barrier") && step.ends_with("Event {}")));
     assert_documented("etcd", &of_etcd, &of_kvorum);
     assert_documented("kvorum", &of_kvorum, &of_etcd);
     assert_complete(addresses, &of_etcd, &of_kvorum).await;

@@ -29,7 +29,7 @@ pub struct CopiedLeases {
     owner: String,
     /// The time of each lease's next renewal.
     held: Mutex<BTreeMap<u64, Instant>>,
-    /// Whether a copy has ended before its lease, and its keys with it.
+    /// Whether a copy has expired, and its keys with it.
     has_lost_keys: AtomicBool,
 }
 
@@ -59,49 +59,39 @@ impl CopiedLeases {
         Ok(())
     }
 
-    /// Copies the leases that are missing, and revokes those that have ended. Fails with `TooOld` if the keys must be
-    /// copied again.
+    /// Copies the leases that are missing, and revokes those that have ended, including the copies of earlier commands.
+    /// Fails with `TooOld` if the keys must be copied again.
     pub async fn copy_all(&self, source: &mut EtcdSource) -> Result<()> {
         let existing = source.leases().await?;
-        let ended: Vec<u64> = self.held.lock().keys().copied().filter(|id| !existing.contains(id)).collect();
-        for id in ended {
+        let stored = self.client.connection().lease_request_as(&self.owner, 0, What::List(true)).await?;
+        let mut copies: BTreeSet<u64> = stored.leases.iter().map(|copy| copy.id).collect();
+        copies.extend(self.held.lock().keys().copied());
+        for &id in copies.difference(&existing) {
             // The list may come from a member that lags behind.
             if source.lease_ttl_s(id).await?.is_none() {
                 self.held.lock().remove(&id);
-                self.client.connection().revoke_lease(id).await?;
+                self.revoke(id).await?;
             }
         }
         self.copy(source, existing).await?;
         if self.has_lost_keys.swap(false, Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has expired, or was replaced"));
+            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has ended before it was renewed"));
         }
         Ok(())
     }
 
-    /// Revokes the copies, including those of earlier commands, whose leases have ended or were granted again with
-    /// another time to live. [`copy_all`](Self::copy_all) must follow.
-    pub async fn revoke_outdated(&self, source: &mut EtcdSource) -> Result<()> {
-        let connection = self.client.connection();
-        for copy in connection.lease_request_as(&self.owner, 0, What::List(true)).await?.leases {
-            let (id, ttl_s) = (copy.id, source.lease_ttl_s(copy.id).await?);
-            if ttl_s == Some(copy.ttl_ms / 1000) {
-                continue;
+    /// Revokes a copy, unless it has keys outside the prefix. Returns whether the copy is gone.
+    async fn revoke(&self, id: u64) -> Result<bool> {
+        let (what, revoke_prefix) = (Some(What::Revoke(true)), self.prefix.clone());
+        let request = LeaseRequest { id, what, revoke_prefix, ..Default::default() };
+        match self.client.connection().send_lease_request(request).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind == ErrorKind::Denied => {
+                tracing::warn!(%error, id, "keeping the copy of a lease that has ended in etcd");
+                Ok(false)
             }
-            self.held.lock().remove(&id);
-            let (what, revoke_prefix) = (Some(What::Revoke(true)), self.prefix.clone());
-            match connection
-                .send_lease_request(LeaseRequest { id, what, revoke_prefix, ..Default::default() })
-                .await
-            {
-                Ok(_) => _ = self.has_lost_keys.fetch_or(ttl_s.is_some(), Ordering::Relaxed),
-                // The lease has keys outside the prefix, which the import must not delete.
-                Err(error) if error.kind == ErrorKind::Denied => {
-                    tracing::warn!(%error, id, "keeping the copy of a lease that has ended in etcd");
-                }
-                Err(error) => return Err(error),
-            }
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     async fn copy(&self, source: &mut EtcdSource, mut ids: BTreeSet<u64>) -> Result<()> {
@@ -116,11 +106,19 @@ impl CopiedLeases {
 
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
         let connection = self.client.connection();
-        // After an interruption, the copy may still exist. If it has expired, it must be deleted first.
+        // After an interruption, the copy may still exist.
         while connection.lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms)).await?.leases.is_empty()
-            && connection.keep_lease_alive(id).await?.is_none()
         {
-            connection.revoke_lease(id).await?;
+            let Some(copy) = connection.keep_lease_alive(id).await? else {
+                // It has expired, and must be deleted first.
+                connection.revoke_lease(id).await?;
+                continue;
+            };
+            // etcd may have granted the id again. The keys of the new lease are copied after this call.
+            let is_outdated = copy.owner == self.owner && copy.ttl_ms != ttl_ms;
+            if !is_outdated || !self.revoke(id).await? {
+                break;
+            }
         }
         self.held.lock().insert(id, Instant::now());
         Ok(())

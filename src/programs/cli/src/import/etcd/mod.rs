@@ -191,8 +191,6 @@ impl EtcdImport<'_> {
             }
             status.set_message(format!("{} changes, up to revision {}", self.stats.changes, self.revision));
         }
-        self.target.claim().await?;
-        self.leases.revoke_outdated(&mut self.source).await?;
         self.leases.renew_due(None).await?;
         self.copy_leases().await
     }
