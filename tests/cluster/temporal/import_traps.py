@@ -330,6 +330,68 @@ async def schedules_whose_workflows_are_not_described(t, k):
         await side.until(lambda: side.call("DescribeSchedule", schedule_id="failed"), lambda it: it.schedule.state.paused)
 
 
+async def parent_that_terminates_its_child(t):
+    await t.respond(await t.first_task(), child(t))
+    await t.respond(task := await t.poll(), complete())
+    await t.has_event("WORKFLOW_EXECUTION_TERMINATED", "child")
+    await t.listed(2)
+    return task
+
+
+@scenario
+async def close_policy_that_is_not_applied_yet(t, k):
+    await t.respond(await t.first_task(), child(t, parent_close_policy="PARENT_CLOSE_POLICY_ABANDON"))
+    await t.respond(await t.poll(), complete())
+    await t.listed(2)
+
+    def change_policy(response):
+        description = api.DescribeWorkflowExecutionResponse.FromString(response)
+        for pending in description.pending_children:
+            pending.parent_close_policy = "PARENT_CLOSE_POLICY_TERMINATE"
+            description.workflow_execution_info.close_time.GetCurrentTime()
+        return description.SerializeToString()
+
+    t.responses["DescribeWorkflowExecution"] = change_policy
+    report = await t.run_import("--skip-unmovable", "--retry-timeout", "5s", exit_code=1)
+    assert set(reasons(report["obstacles"])) == {"main", "child"} and not await t.is_copied("child"), report
+
+
+@scenario
+async def child_that_is_reset_after_the_close_policy(t, k):
+    await parent_that_terminates_its_child(t)
+    await t.on_workflow("Reset", "child", workflow_task_finish_event_id=3)
+    await t.run_import()
+    await asyncio.sleep(3)
+    assert await k.events("child") == await t.events("child")
+
+
+@scenario
+async def parent_that_is_reset_after_its_child_has_closed(t, k):
+    point = {"workflow_task_finish_event_id": (await parent_that_terminates_its_child(t)).started_event_id + 1}
+    await asyncio.sleep(3)  # Temporal gives the result to the new run if it is still in transit.
+    await t.on_workflow("Reset", **point)
+    warning = reasons((await t.run_import())["warnings"]).get("main", "")
+    assert ("never receives" in warning) == bool((await t.describe()).pending_children), warning
+    assert await k.events() == await t.events()
+    await k.on_workflow("Terminate")
+    await k.on_workflow("Reset", **point)
+    await k.has_event("CHILD_WORKFLOW_EXECUTION_TERMINATED")
+
+
+@scenario
+async def setting_that_changes_during_the_check(t, k):
+    await k.call("RegisterNamespace", workflow_execution_retention_period=LONG * 6, data={"kvorum.history.maxTotalUpdates": "2000"})
+
+    async def change(method, request):
+        if method == "ListSchedules":
+            t.before_call = None
+            await k.call("UpdateNamespace", update_info={"data": {"kvorum.history.maxTotalUpdates": "1000"}})
+
+    t.before_call = change
+    await t.run_import()
+    assert (await k.call("DescribeNamespace")).namespace_info.data["kvorum.history.maxTotalUpdates"] == "1000"
+
+
 @scenario
 async def source_in_use(t, k):
     await t.start()

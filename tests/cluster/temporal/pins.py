@@ -40,6 +40,16 @@ async def each_way_to_pin_a_run(t):
 
 
 @scenario
+async def run_that_is_older_than_its_version(t):
+    await t.finish(("late", await t.first_task()), PINNED)
+    await t.call("CreateWorkerDeployment", deployment_name=t.name)
+    await t.call("CreateWorkerDeploymentVersion", deployment_version=t.version("late"))
+    assert await is_refused(t.call("DeleteWorkerDeploymentVersion", deployment_version=t.version("late")))
+    await t.on_workflow("Terminate")
+    await t.call("DeleteWorkerDeploymentVersion", deployment_version=t.version("late"))
+
+
+@scenario
 async def refused_requests_in_a_full_deployment(t):
     await t.call("CreateWorkerDeployment", deployment_name=t.name)
     for number in range(100):
