@@ -22,6 +22,8 @@ pub(super) struct Schema {
     kind: Option<String>,
     parts: Vec<Schema>,
     depth: usize,
+    /// The types of the lists that contain this part.
+    lists: Vec<&'static str>,
 }
 
 impl Schema {
@@ -39,10 +41,13 @@ impl Schema {
     }
 
     fn record(&mut self, kind: &str, names: &[&'static str]) -> &mut [Self] {
-        assert!(self.depth < MAX_DEPTH, "a stored type must not contain itself");
+        assert!(self.depth < MAX_DEPTH, "a type may contain itself only in a list");
         if self.kind.replace(kind.to_owned()).is_none() {
             let depth = self.depth + 1;
-            self.parts = names.iter().map(|name| Self { name, depth, ..Self::default() }).collect();
+            self.parts = names
+                .iter()
+                .map(|name| Self { name, depth, lists: self.lists.clone(), ..Self::default() })
+                .collect();
         }
         &mut self.parts
     }
@@ -111,7 +116,14 @@ impl<'de> Deserializer<'de> for &mut Schema {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(SeqDeserializer::new(self.record("list", &[""]).iter_mut()))
+        let list = std::any::type_name::<V::Value>();
+        // A list that is nested in itself stays empty, so that the sample is finite.
+        let names: &[&str] = if self.lists.contains(&list) { &[] } else { &[""] };
+        let elements = self.record("list", names);
+        for element in elements.iter_mut().filter(|element| element.kind.is_none()) {
+            element.lists.push(list);
+        }
+        visitor.visit_seq(SeqDeserializer::new(elements.iter_mut()))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
