@@ -139,7 +139,6 @@ async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of
             wait_for_problem(&cluster.nodes[forked], kind).await;
             assert!(cluster.terminate(forked).await.success());
         }
-        cluster.add_node_with(&[]).await;
         eventually("the node is marked as lost", async || {
             let id = (forked + 1).to_string();
             let (code, text) = command(&cluster.nodes[2], &["cluster", "mark-lost", &id]).await;
@@ -148,6 +147,7 @@ async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of
         .await;
         let (code, text) = command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8"]).await;
         assert_eq!(code, 0, "{text}");
+        cluster.add_node_with(&[]).await;
         cluster.wait_placement("the node is removed", |nodes| nodes.len() == 3).await;
 
         cluster.nodes[forked].start_with(&[("KVORUM_REJOIN", "true")]);
