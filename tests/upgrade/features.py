@@ -93,7 +93,7 @@ def use_keys(node, notes):
     for key, old in notes["records"].items():
         new = node.objects(f"get {key}")[0]
         expect({field: new[field] for field in old}, old)
-    node.run("get expired", exit_code=1)
+    wait_until("the expired key is deleted", lambda: node.run("scan --prefix expired --keys-only") == "")
     expect(node.run("add z/counter 1"), "8")
     with connect(node) as client:
         assert client.get(("tuple", -7, 1.5)).value == b"\x00\xff" * 50_000
