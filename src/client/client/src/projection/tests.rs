@@ -15,6 +15,7 @@ use kvorum_changelog::{Cursor, CursorState};
 use kvorum_types::{BeforeImage, Change, Changes, Expiry, KeyRange, NodeId, Timestamp};
 
 const SHORT: Duration = Duration::from_millis(400);
+const LONG: Duration = Duration::from_secs(60);
 
 /// A projection that adds up the values of all keys that begin with `order/`. If an event is applied twice,
 /// the sum is wrong.
@@ -108,8 +109,9 @@ fn wrote(ts: u64, value: i64) -> Delivery {
 }
 
 async fn open_writer(client: &Client, sum: Sum) -> Driver {
-    // A timeout also makes batches smaller, so it must not happen by chance in the test of conflicts.
-    let deadline = if sum.client.is_some() { Duration::from_secs(60) } else { SHORT };
+    // A timeout changes the outcome of a batch, so only the tests that wait for one have a short deadline.
+    let deadline =
+        if sum.state.is_some() || sum.fails.is_some() || !sum.slow.is_zero() { SHORT } else { LONG };
     open(client.projection("sum", sum).batch_events(8), deadline).await
 }
 
@@ -379,7 +381,7 @@ async fn a_restart_deletes_the_read_model_and_starts_over() {
     let client = cluster.client().await;
     let mut writer = open_writer(&client, Sum { extra_keys: 1500, ..Sum::default() }).await;
     writer.apply(&[wrote(10, 1)]).await.expect("written");
-    open(client.projection("sum", Sum::default()).restart(), SHORT).await;
+    open(client.projection("sum", Sum::default()).restart(), LONG).await;
     // After a crash at this point, the next start continues with the deletion, even without `restart`.
     let mut writer = open_writer(&client, Sum::default()).await;
     assert!(matches!(checkpoint(&client).await.position, Position::Clearing(_)));
@@ -412,7 +414,6 @@ async fn the_number_of_events_in_a_batch_can_be_unlimited() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let sum = Sum { client: Some(client.clone()), ..Sum::default() };
-    let mut task =
-        open(client.projection("sum", sum).batch_events(usize::MAX), Duration::from_secs(60)).await;
+    let mut task = open(client.projection("sum", sum).batch_events(usize::MAX), LONG).await;
     assert_eq!(task.process_queue(&[wrote(10, 1), wrote(11, 2)]).await, Ok(BatchStatus::Committed(2)));
 }
