@@ -89,8 +89,8 @@ pub async fn visit_schedule(
     Ok(Some(info.buffer_size))
 }
 
-/// A description omits the workflow for which a schedule waits if this workflow is paused, or has closed without the
-/// schedule's notice. A description also makes the schedule notice it, so the check has covered earlier endings.
+/// Adds the workflow for which the schedule waits, if the description omits it because it is paused or has just closed.
+/// Describing a schedule makes it notice closed workflows, so only those that closed since the import began count.
 async fn add_hidden_workflow(
     copier: &RunCopier,
     original: &mut rpc::DescribeScheduleResponse,
@@ -110,7 +110,7 @@ async fn add_hidden_workflow(
     Ok(())
 }
 
-/// Returns when the latest workflow has closed whose end the schedule has noticed.
+/// Returns the close time of the latest workflow that the schedule knows to be closed.
 async fn previous_closed_ms(source: &TemporalSource, info: &ScheduleInfo) -> ApiResult<Option<u64>> {
     let action = info.recent_actions.iter().rfind(|it| it.start_workflow_status() != Status::Running);
     let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else { return Ok(None) };

@@ -133,7 +133,8 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     Ok(parts)
 }
 
-/// Marks the replicas that have diverged in `range`. Returns whether there are any.
+/// Marks the replicas that differ from the majority in `range`, and returns whether there are any. Without a majority,
+/// it only logs an error.
 async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
     let shard = replica.group().id();
     let Some(mut nodes) = diverged(&checksums(member, replica, range).await?) else {
