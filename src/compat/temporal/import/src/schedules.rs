@@ -17,7 +17,7 @@ use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, WorkflowExecutionStatus
 use kvorum_workflow::api::schedule::ScheduleInfo;
 use kvorum_workflow::api::{is_open, service as rpc};
 use kvorum_workflow::attributes::{SCHEDULED_BY_ID, format_second};
-use kvorum_workflow::time::unix_ms;
+use kvorum_workflow::time::{optional_unix_ms, unix_ms};
 use kvorum_workflow::{ApiResult, ignore_not_found};
 
 /// Covers the difference between the clocks, and the delay of lists.
@@ -115,7 +115,7 @@ async fn previous_closed_ms(source: &TemporalSource, info: &ScheduleInfo) -> Api
     let action = info.recent_actions.iter().rfind(|it| it.start_workflow_status() != Status::Running);
     let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else { return Ok(None) };
     let run = source.describe(&started.workflow_id, "").await?;
-    Ok(run.map(|it| unix_ms(&it.info.close_time)).filter(|ms| *ms > 0))
+    Ok(run.and_then(|it| optional_unix_ms(&it.info.close_time)))
 }
 
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.

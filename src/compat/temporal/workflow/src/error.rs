@@ -74,6 +74,10 @@ impl ApiError {
         Self::not_found("workflow execution already completed")
     }
 
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(ApiCode::Unavailable, message)
+    }
+
     pub fn precondition(message: impl Into<String>) -> Self {
         Self::new(ApiCode::FailedPrecondition, message)
     }

@@ -9,6 +9,11 @@ pub fn timestamp(unix_ms: u64) -> Option<Timestamp> {
     Some(Timestamp { seconds: (unix_ms / 1000).cast_signed(), nanos: (unix_ms % 1000) as i32 * 1_000_000 })
 }
 
+/// Like [`unix_ms`], but returns `None` instead of 0.
+pub fn optional_unix_ms(time: &Option<Timestamp>) -> Option<u64> {
+    Some(unix_ms(time)).filter(|ms| *ms > 0)
+}
+
 /// Returns 0 for a missing time, and for times before 1970.
 pub fn unix_ms(time: &Option<Timestamp>) -> u64 {
     let ms = time.map_or(0, |time| {

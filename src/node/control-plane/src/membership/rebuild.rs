@@ -92,7 +92,7 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
         .and_then(|identity| identity.membership);
     if member.map_or_else(|| file_system().contains(&old), |member| member.node_id == record.old_id) {
         move_data(config, &old).map_err(|error| {
-            Error::unavailable(format!("can't move the damaged data to {}: {error}", old.display()))
+            Error::unavailable(format!("can't move the old data to {}: {error}", old.display()))
         })?;
     }
     identity::write_atomically(&config.data_dir, FILE_NAME, &RebuildRecord { has_moved_data: true, ..record })

@@ -59,7 +59,7 @@ async fn report_health(node: Arc<dyn GatewayNode>, mut reporter: HealthReporter,
     }
     for service in &services {
         reporter.set_service_status(service, ServingStatus::NotServing).await;
-        // This ends the streams of `Watch`, which would delay the shutdown.
+        // Open `Watch` streams would delay the shutdown. Clearing the status ends them. `Check` needs the status again.
         reporter.clear_service_status(service).await;
         reporter.set_service_status(service, ServingStatus::NotServing).await;
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::context::variable;
 use crate::exit::file_error;
 use kvorum_tls::TlsFiles;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, error_chain};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -56,8 +56,7 @@ impl KubernetesApi {
 
     async fn send(&self, request: RequestBuilder, path: &str) -> Result<Value> {
         let failed = |error: reqwest::Error| {
-            let error: &dyn std::error::Error = &error;
-            let cause = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
+            let cause = error_chain::causes(&error).last().unwrap_or(&error);
             Error::unavailable(format!("can't reach Kubernetes' API server at {}: {cause}", self.origin))
         };
         // The kubelet replaces the token before it expires.

@@ -26,7 +26,7 @@ pub fn render(recorded: &PrometheusHandle, status: Option<&GetStatusReply>) -> S
     text.split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
 }
 
-/// Returns the metrics that Prometheus's own client libraries report. The recorder has no counters with fractions.
+/// Renders the standard `process_*` metrics. They bypass the recorder, whose counters can't hold fractions of a second.
 fn process_metrics() -> String {
     let series = |name: &str, kind: &str, help: &str, value: Option<f64>| {
         let text = |value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");

@@ -10,7 +10,7 @@ use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::WorkKind;
 use kvorum_types::codec;
 use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName};
 
 /// The maximum number of messages of one workflow that are in transit.
 const BATCH_MESSAGES: usize = 32;
@@ -63,7 +63,7 @@ impl WorkflowEngine {
                 // An operation or a callback must not get lost, so every error causes a retry.
                 Some(nexus) => match Box::pin(self.deliver_nexus(sender, *key, nexus)).await {
                     Ok(()) => Ok(String::new()),
-                    Err(error) => Err(ApiError::new(ApiCode::Unavailable, error.message)),
+                    Err(error) => Err(ApiError::unavailable(error.message)),
                 },
                 None => {
                     let receiver = ObjectName::new(&sender.namespace, &message.to);

@@ -139,10 +139,7 @@ impl WorkflowEngine {
                 None => break,
             }
             if self.ready_query(&self.find_run(&run.name, &run.run.id).await?).await?.queue != queue {
-                return Err(ApiError::new(
-                    ApiCode::Unavailable,
-                    "the workflow has moved to another version: retry",
-                ));
+                return Err(ApiError::unavailable("the workflow has moved to another version: retry"));
             }
         }
         if self.workers.list(queue, self.clock.now_ms()).is_empty() {

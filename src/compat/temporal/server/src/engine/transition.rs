@@ -18,10 +18,12 @@ use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::deployment::WorkerVersion;
 use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
 use kvorum_workflow::token::{TokenTask, WorkerToken};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, require};
 
 /// The maximum size of the recent events of a workflow in memory.
 const MAX_RECENT_BYTES: usize = 16 * 1024;
+/// An operation records another pin only if the routing has changed since its last attempt.
+const MAX_RECORDED_PINS: u32 = 8;
 
 /// An operation may be called several times, and must have no other effects.
 type WorkflowOperation<'o> = dyn FnMut(&mut WorkflowTransition<'_>) -> ApiResult<()> + Send + 'o;
@@ -118,7 +120,7 @@ impl WorkflowEngine {
         operation: &'a mut WorkflowOperation<'a>,
     ) -> BoxFuture<'a, ApiResult<RunSnapshot>> {
         Box::pin(async move {
-            let (key, mut recorded) = (workflow_key(name), None::<WorkerVersion>);
+            let (key, mut recorded, mut pins) = (workflow_key(name), None::<WorkerVersion>, 0);
             let (effects, mut process) = loop {
                 let mut compute =
                     |cached: &mut CachedWorkflow| self.compute(cached, operation, recorded.as_ref());
@@ -126,6 +128,12 @@ impl WorkflowEngine {
                     self.driver.change(&key, Freshness::Cached, &mut compute).await?;
                 let Some(version) = effects.unrecorded_pin.take() else { break (effects, process) };
                 drop(process);
+                require!(
+                    pins < MAX_RECORDED_PINS,
+                    unavailable,
+                    "the version of the workflow has changed {pins} times during this request. The workflow is unchanged: retry"
+                )?;
+                pins += 1;
                 Box::pin(self.record_pin(&name.namespace, &version)).await?;
                 recorded = Some(version);
             };

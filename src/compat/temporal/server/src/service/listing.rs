@@ -13,7 +13,7 @@ use kvorum_workflow::api::service::{
     list_open_workflow_executions_request::Filters as OpenFilter,
 };
 use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::unix_ms;
+use kvorum_workflow::time::{optional_unix_ms, unix_ms};
 use kvorum_workflow::{ApiResult, ExecutionKind, require};
 
 /// The responses of all calls that list workflows have the same encoding.
@@ -115,7 +115,7 @@ fn and_equals(attribute: &str, value: &str) -> String {
 fn and_between(attribute: &str, filter: Option<StartTimeFilter>) -> ApiResult<String> {
     let StartTimeFilter { earliest_time, latest_time } = filter.unwrap_or_default();
     let (earliest_ms, latest_ms) =
-        (unix_ms(&earliest_time), Some(unix_ms(&latest_time)).filter(|ms| *ms > 0).unwrap_or(u64::MAX));
+        (unix_ms(&earliest_time), optional_unix_ms(&latest_time).unwrap_or(u64::MAX));
     require!(
         earliest_ms <= latest_ms,
         "EarliestTime in StartTimeFilter should not be larger than LatestTime.",

@@ -6,17 +6,12 @@ use prost::Message;
 
 use super::state::{Deployment, Drainage, VersionState};
 use super::version::{UNVERSIONED, WorkerVersion, check_deployment_name};
-use crate::api::Timestamp;
 use crate::api::deployment::worker_deployment_info::WorkerDeploymentVersionSummary;
 use crate::api::deployment::{WorkerDeploymentInfo, WorkerDeploymentVersion};
 use crate::api::enums::VersionDrainageStatus;
 use crate::api::service::DescribeWorkerDeploymentVersionResponse;
 use crate::error::ApiResult;
-use crate::time::unix_ms;
-
-fn time_ms(time: &Option<Timestamp>) -> Option<u64> {
-    Some(unix_ms(time)).filter(|ms| *ms > 0)
-}
+use crate::time::{optional_unix_ms, unix_ms};
 
 /// The result is empty for workers without versioning.
 fn build_id(message: &Option<WorkerDeploymentVersion>, text: &str) -> ApiResult<String> {
@@ -39,9 +34,9 @@ impl Deployment {
             current: build_id(&routing.current_deployment_version, &routing.current_version)?,
             ramping: Some(ramping).filter(|it| !it.is_empty() || routing.ramping_version_percentage > 0.0),
             ramp_percent: routing.ramping_version_percentage,
-            current_changed_ms: time_ms(&routing.current_version_changed_time),
-            ramping_changed_ms: time_ms(&routing.ramping_version_changed_time),
-            percent_changed_ms: time_ms(&routing.ramping_version_percentage_changed_time),
+            current_changed_ms: optional_unix_ms(&routing.current_version_changed_time),
+            ramping_changed_ms: optional_unix_ms(&routing.ramping_version_changed_time),
+            percent_changed_ms: optional_unix_ms(&routing.ramping_version_percentage_changed_time),
             routing_changes: routing.revision_number,
             modifier: original.last_modifier_identity.clone(),
             manager: original.manager_identity.clone(),
@@ -62,10 +57,11 @@ impl Deployment {
             created_ms,
             metadata: metadata.map(|(name, value)| (name, value.encode_to_vec().into())).collect(),
             modifier: info.last_modifier_identity,
-            routed_ms: time_ms(&info.routing_changed_time),
-            activated_ms: time_ms(&summary.first_activation_time).or(is_routed.then_some(created_ms)),
-            last_current_ms: time_ms(&summary.last_current_time),
-            deactivated_ms: time_ms(&summary.last_deactivation_time),
+            routed_ms: optional_unix_ms(&info.routing_changed_time),
+            activated_ms: optional_unix_ms(&summary.first_activation_time)
+                .or(is_routed.then_some(created_ms)),
+            last_current_ms: optional_unix_ms(&summary.last_current_time),
+            deactivated_ms: optional_unix_ms(&summary.last_deactivation_time),
             ..VersionState::default()
         };
         let drainage = info.drainage_info.unwrap_or_default();

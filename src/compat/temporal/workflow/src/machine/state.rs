@@ -102,7 +102,7 @@ pub struct WorkflowRun {
     /// The start time plus the start delay.
     pub execution_ms: u64,
     pub closed_ms: u64,
-    /// For both timeouts, 0 also means that there is none. SDKs show whether the request has set it.
+    /// `None` and 0 both mean no timeout. They are kept apart because SDKs expose the difference.
     pub(super) execution_timeout_ms: Option<u64>,
     pub(super) run_timeout_ms: Option<u64>,
     pub(super) task_timeout_ms: u64,

@@ -21,7 +21,7 @@ use kvorum_workflow::keys::namespace_key;
 use kvorum_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
+use kvorum_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.
 const DELETION_DELAY_MS: u64 = 3_000;
@@ -37,7 +37,7 @@ fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> Ap
         NamespaceChange::Delete => namespace.deleted_ms = deleted_ms.or(Some(now_ms)),
         NamespaceChange::Register(_) if deleted_ms.is_some() => {
             let message = format!("the previous namespace {name:?} is still being deleted: retry later");
-            return Err(ApiError::new(ApiCode::Unavailable, message));
+            return Err(ApiError::unavailable(message));
         }
         _ if deleted_ms.is_some() => return Err(namespace_not_found(name)),
         NamespaceChange::Register(new) if new.registration_id == namespace.registration_id => {}

@@ -203,7 +203,7 @@ impl WorkflowEngine {
     async fn call_briefly<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
         let reply = timeout(WORKFLOW_CALL_TIMEOUT, self.router.workflow(name, call)).await;
         reply.map_err(|_| {
-            ApiError::new(ApiCode::Unavailable, format!("the shard of workflow {:?} doesn't reply", name.id))
+            ApiError::unavailable(format!("the shard of workflow {:?} doesn't reply", name.id))
         })?
     }
 }

@@ -21,7 +21,7 @@ use crate::limits::MAX_PENDING_TIMERS;
 use crate::machine::state::{ActivityPhase, PendingActivity, Workflow, WorkflowTaskKind};
 use crate::machine::transition::WorkflowTransition;
 use crate::proto::Proto;
-use crate::time::unix_ms;
+use crate::time::{optional_unix_ms, unix_ms};
 
 /// A part of a run. Repeating it has no effect.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -142,7 +142,7 @@ impl WorkflowTransition<'_> {
         }
         self.workflow.update_pause_attribute();
         let extended = original.workflow_extended_info.as_ref();
-        let expires_ms = extended.map(|it| unix_ms(&it.execution_expiration_time)).filter(|ms| *ms > 0);
+        let expires_ms = extended.and_then(|it| optional_unix_ms(&it.execution_expiration_time));
         let run = self.run_mut();
         run.expires_ms = expires_ms.or(run.expires_ms);
         run.failed_tasks = 0;
