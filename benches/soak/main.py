@@ -21,7 +21,7 @@ import report
 from cluster import Cluster
 from load import SINK_PREFIX, SPLIT_KEYS, Load
 from sandbox import Sandbox
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode
 
 SAMPLES = 180
 MIN_SAMPLE_S = 5
@@ -80,14 +80,12 @@ class Soak:
         try:
             await asyncio.wait_for(operation(), TIMEOUT_S)
             self.done[kind] += 1
-        except (
-            kvorum.UnavailableError,
-            kvorum.UndeterminedError,
-            kvorum.ConflictError,
-            RPCError,
-            asyncio.TimeoutError,
-        ) as error:
+        except (kvorum.UnavailableError, kvorum.UndeterminedError, kvorum.ConflictError, asyncio.TimeoutError) as error:
             self.fail(kind, type(error).__name__)
+        except RPCError as error:
+            if error.status not in (RPCStatusCode.UNAVAILABLE, RPCStatusCode.DEADLINE_EXCEEDED):
+                raise
+            self.fail(kind, error.status.name)
         self.running[kind] -= 1
         self.latencies_s[kind].append(self.elapsed_s() - due_s)
 

@@ -12,6 +12,8 @@ MIN_DURATION_S = 3600
 # The share of its planned operations that each kind of work must complete in each period.
 MIN_PROGRESS = 0.8
 PROGRESS_PERIOD_S = 300
+# Clients retry, so a kill causes few failures.
+MAX_FAILED_SHARE = 0.01
 # These counts are small, and vary with the timing of their sweeps. An object that is never deleted adds two thirds.
 OBJECT_TOLERANCE = 0.25
 JUDGED = {"memory_mib": "Memory, MiB", "disk_mib": "Disk, MiB", "descriptors": "File descriptors", "tasks": "Tasks"}
@@ -56,6 +58,8 @@ def failures(run):
         done, number = min((total(part, "done", kind), number) for number, part in enumerate(parts))
         if done < MIN_PROGRESS * rate * period_s:
             yield f"{kind}: only {done} of {rate * period_s:.0f} operations succeeded in the period from {number * period_s:.0f} s"
+        if (failed := total(run["samples"], "failed", kind)) > max(len(run["kills"]), MAX_FAILED_SHARE * rate * run["duration_s"]):
+            yield f"{kind}: {failed} operations have failed"
     for name, before, last, tolerance in trends(run) if run["duration_s"] >= MIN_DURATION_S else []:
         if abs(last - before) > tolerance * before:
             yield f"{name}: changed from {before:.1f} to {last:.1f}"

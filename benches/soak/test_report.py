@@ -51,6 +51,12 @@ class Verdict(unittest.TestCase):
                 del sample["done"]["sink"]
             self.assertEqual(failed(run), ["sink"])
 
+    def test_frequent_errors_fail(self):
+        run = healthy_run()
+        for sample in run["samples"]:
+            sample["done"]["keys"], sample["failed"]["keys"] = 197, 3
+        self.assertEqual(failed(run), ["keys"])
+
     def test_a_run_that_ends_early_fails(self):
         self.assertEqual(failed({**healthy_run(), "samples": []}), ["keys", "sink"])
         self.assertEqual(failed({**healthy_run(), "aborted": "a node has exited"}), ["a node has exited"])
