@@ -82,8 +82,10 @@ async def work(side, name, *commands, queue=None):
         await side.signal(name, signal_name="work")
         await side.respond(await poll_briefly(side, queue or name), *commands)
 
-    while await is_open(side, name) and await side.code(attempt()) != "OK":
-        pass
+    codes = []
+    while await is_open(side, name) and (code := await side.code(attempt())) != "OK":
+        codes.append(code)
+        assert len(codes) < 20, f"{name} is open, but accepts no commands: {codes}"
 
 
 async def reset(t, name, rng):
@@ -239,7 +241,8 @@ async def versioned_workers(side):
 
     async def keep_serving(build):
         while not is_stopping:
-            await side.code(serve(build))
+            code = await side.code(serve(build))
+            assert code not in ("INTERNAL", "UNKNOWN", "UNIMPLEMENTED", "DATA_LOSS"), code
 
     workers = asyncio.gather(*map(keep_serving, BUILDS))
     try:

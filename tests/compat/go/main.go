@@ -22,6 +22,7 @@ import (
 const (
 	workersPerWorkload = 3
 	operationTimeout   = 20 * time.Second
+	retryTimeout       = 5 * time.Minute
 	pause              = 50 * time.Millisecond
 )
 
@@ -73,7 +74,8 @@ func attempt(what string, operation func(context.Context) error) bool {
 }
 
 func retry(what string, operation func(context.Context) error) {
-	for !attempt(what, operation) {
+	for began := time.Now(); !attempt(what, operation); {
+		require(time.Since(began) < retryTimeout, "%s has failed for %v", what, retryTimeout)
 	}
 }
 
