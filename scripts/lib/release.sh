@@ -67,12 +67,14 @@ set_source_date() {
   export SOURCE_DATE_EPOCH
 }
 
-# check_source FILE: exits if this kvorum program was built from other code than the checkout has, unless this is a trial.
+# check_source FILE [PATH...]: exits if this kvorum program was built from other code than the checkout has, or if one of
+# the paths has changed since then, unless this is a trial.
 check_source() {
   local commit
   [ "$trial" = no ] || return 0
   commit=$(version_field "$1" commit:)
-  git -C "$root" diff --quiet "${commit%-modified}" -- Cargo.toml Cargo.lock src proto ':!*.md' ||
+  [[ $commit =~ ^[0-9a-f]+$ ]] || fail "$1 was not built from a commit: commit your changes and build it again, or add --trial"
+  git -C "$root" diff --quiet "$commit" -- Cargo.toml Cargo.lock src proto "${@:2}" ':!*.md' ||
     fail "the code has changed since $1 was built from commit $commit: build it again, or add --trial"
 }
 
