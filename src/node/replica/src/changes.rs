@@ -180,12 +180,14 @@ impl Replica {
                 && plan.rest.is_none()
                 && content != WaitContent::Timestamp
                 && max_bytes <= MAX_WAKING_PAGE_BYTES;
-            match is_wanted.then(|| call.reserve(Purpose::Results, max_bytes)) {
-                Some(Ok(_memory)) => Ok((blocked_by, plan.read_values(view, &request)?, true)),
-                None | Some(Err(_)) => Ok((blocked_by, empty_page(plan.through), has_changes)),
+            // Encoding copies the page.
+            match is_wanted.then(|| call.reserve(Purpose::Results, 2 * max_bytes)) {
+                // The page stays reserved while it waits for its caller's task, which then reserves the reply.
+                Some(Ok(memory)) => Ok((blocked_by, plan.read_values(view, &request)?, true, Some(memory))),
+                None | Some(Err(_)) => Ok((blocked_by, empty_page(plan.through), has_changes, None)),
             }
         };
-        let (blocked_by, page, has_changes) = match self.read_few_changes(&range, after, &read) {
+        let (blocked_by, page, has_changes, _memory) = match self.read_few_changes(&range, after, &read) {
             Ok(Some(found)) => Ok(found),
             Err(error) if !is_not_cached(&error) => Err(error),
             Ok(None) | Err(_) => {

@@ -20,7 +20,7 @@ pub struct ReadLimits {
     /// For reads of up to a page, whose callers have reserved the memory for it.
     pub(crate) pages: BlockingReads,
     cold_gets: BlockingReads,
-    /// For requests that wait for changes. This also limits the memory for their pages.
+    /// For requests that wait for changes. They reserve the memory for a page when they know its size.
     pub(crate) awaited_changes: BlockingReads,
     /// For the periodic comparison of replicas.
     pub checksums: BlockingReads,
