@@ -110,7 +110,8 @@ async fn shards_of(node: &Process) -> Vec<Shard> {
 async fn replace_node(cluster: &mut Cluster) {
     cluster.kill(2);
     std::fs::remove_dir_all(&cluster.nodes.remove(2).data).expect("deleted");
-    cluster.add_node_with(&ENVIRONMENT).await;
+    // The new node becomes ready only when it has replaced the missing replicas.
+    cluster.start_new_node(&ENVIRONMENT);
     eventually("the node is declared lost", async || {
         let lost = SetNodeState { node: 3, state: NodeState::Lost.into() };
         cluster.change(What::NodeState(lost), false).await.map_err(|error| error.message)
@@ -126,6 +127,7 @@ async fn replace_node(cluster: &mut Cluster) {
         .await;
     }
     cluster.wait_placement("the lost node is removed", |nodes| nodes.len() == 3).await;
+    cluster.wait_serving().await;
 }
 
 /// Returns the number and the checksum of the rows of a replica.

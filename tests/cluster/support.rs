@@ -58,11 +58,12 @@ pub async fn lock_machine() -> SemaphorePermit<'static> {
 /// Repeats `check` until it succeeds. After [`TIMEOUT`], fails the test with the last reason.
 pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
     let give_up_at = Instant::now() + TIMEOUT;
+    let mut why = "there was none".to_owned();
     loop {
-        let why = match tokio::time::timeout_at(give_up_at, check()).await {
+        why = match tokio::time::timeout_at(give_up_at, check()).await {
             Ok(Ok(found)) => return found,
             Ok(Err(why)) => why,
-            Err(_) => "the last check did not return".to_owned(),
+            Err(_) => format!("the last check did not return. The previous one: {why}"),
         };
         assert!(Instant::now() < give_up_at, "timed out after {TIMEOUT:?}, waiting until {what}: {why}");
         tokio::time::sleep(POLL).await;

@@ -25,12 +25,9 @@ impl Cluster {
 
     /// Like [`add_node`](Self::add_node), with additional environment variables for the process.
     pub async fn add_node_with(&mut self, environment: &[(&str, &str)]) {
-        let mut node = Process::new(self.dir.path(), &format!("node-{}", rand::random::<u32>()));
-        node.join = self.endpoints();
-        node.start_with(environment);
+        let node = self.start_new_node(environment);
         node.wait_state("serving").await;
         let address = node.grpc.clone();
-        self.nodes.push(node);
         // Wait until the other nodes are connected to the new node. Before that, commands that concern the
         // new node are rejected.
         eventually("the new node replies to the placement driver", async || {
@@ -41,6 +38,15 @@ impl Cluster {
             if placement.nodes.iter().any(replies) { Ok(()) } else { Err(format!("{:?}", placement.nodes)) }
         })
         .await;
+    }
+
+    /// Starts a node that joins the cluster, without waiting for it.
+    pub fn start_new_node(&mut self, environment: &[(&str, &str)]) -> &Process {
+        let mut node = Process::new(self.dir.path(), &format!("node-{}", rand::random::<u32>()));
+        node.join = self.endpoints();
+        node.start_with(environment);
+        self.nodes.push(node);
+        &self.nodes[self.nodes.len() - 1]
     }
 
     pub async fn placement(&self) -> Result<GetPlacementReply, String> {
