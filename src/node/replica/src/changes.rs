@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::blocking_reads::BlockingReads;
+use crate::blocking_reads::{BlockingReads, consume_page_budget};
 use crate::reads::ReadSource;
 use crate::replica::Replica;
 use kvorum_memory::{CallMemory, Purpose};
@@ -171,6 +171,7 @@ impl Replica {
         request: ChangesRequest,
         content: WaitContent,
     ) -> Result<(ChangesPage, bool)> {
+        consume_page_budget().await;
         let (range, after, call) = (request.range.clone(), request.after, CallMemory::current());
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;

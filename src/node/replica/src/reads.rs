@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::barrier::BarrierWait;
+use crate::blocking_reads::consume_page_budget;
 use crate::blocking_reads::key_reads::ReadKeys;
 use crate::blocking_reads::views::{ReadViews, ReplicaKey};
 use crate::closed_timestamps::ClosedTimestampUpdate;
@@ -28,9 +29,6 @@ use kvorum_types::{
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The cost of a page in tokio's budget of 128 units. Short pages are read without waiting, so only this makes a scan yield.
-const PAGE_BUDGET_UNITS: usize = 16;
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -312,9 +310,7 @@ impl Replica {
         request: PageRequest,
         resolved: ResolvedTxns,
     ) -> Result<ReadAttempt<ScanPage>> {
-        for _ in 0..PAGE_BUDGET_UNITS {
-            tokio::task::coop::consume_budget().await;
-        }
+        consume_page_budget().await;
         let replica = self.group.replica();
         let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
         // As with gets, a switch of threads would cost more than a short read from memory.

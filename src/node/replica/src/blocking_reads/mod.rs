@@ -15,6 +15,16 @@ use tokio_util::task::AbortOnDropHandle;
 use kvorum_platform::task;
 use kvorum_types::{Error, Result};
 
+/// The cost of a page in tokio's budget of 128 units.
+const PAGE_BUDGET_UNITS: usize = 16;
+
+/// Yields after every few pages. Short pages are read without waiting, so a task with many of them would block its thread.
+pub(crate) async fn consume_page_budget() {
+    for _ in 0..PAGE_BUDGET_UNITS {
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
 /// The limits of a node for each kind of blocking read.
 pub struct ReadLimits {
     /// For reads of up to a page, whose callers have reserved the memory for it.
