@@ -38,16 +38,24 @@ fn encode_proto(reply: ApiResult<impl Message>) -> ApiResult<Bytes> {
     encode(reply.map(Proto))
 }
 
-/// Serves a call that only reads, and can therefore end when its caller has gone. A caller on another node
-/// gives up at `deadline`, without cancelling the call.
+/// Runs a step that can be interrupted, until its caller has gone. A caller on another node gives up at `deadline`,
+/// without cancelling the call.
+pub(super) async fn until_abandoned<T>(
+    limit: &WaitDeadline,
+    deadline: Instant,
+    step: impl Future<Output = T>,
+) -> Result<T> {
+    let late = |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
+    timeout_at(deadline, limit.cancelled.run_until_cancelled(step)).await.map_err(late)?.ok_or_else(stopped)
+}
+
+/// Serves a call that only reads, and can therefore end when its caller has gone.
 async fn read<T: Serialize>(
     limit: &WaitDeadline,
     deadline: Instant,
     call: BoxFuture<'_, ApiResult<T>>,
 ) -> ApiResult<Bytes> {
-    let late = |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
-    let reply = timeout_at(deadline, limit.cancelled.run_until_cancelled(call)).await.map_err(late)?;
-    encode(reply.ok_or_else(stopped)?)
+    encode(until_abandoned(limit, deadline, call).await?)
 }
 
 impl WorkflowEngine {
@@ -136,7 +144,9 @@ impl WorkflowEngine {
             ShardCall::Endpoints(EndpointCall::Change(id, change)) => {
                 encode(Ok(Box::pin(self.change_endpoint(&id, *change)).await?.map(Proto)))
             }
-            ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
+            ShardCall::Schedule(name, call) => {
+                Box::pin(self.serve_schedule(&name, *call, &limit, deadline)).await
+            }
             ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
         }
     }

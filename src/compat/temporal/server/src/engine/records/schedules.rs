@@ -7,8 +7,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
 use crate::calls::{ScheduleCall, WorkflowCall};
+use crate::engine::serve::until_abandoned;
 use crate::engine::state::{WorkflowEngine, encode};
-use kvorum_process_driver::LoadedRecord;
+use kvorum_process_driver::{LoadedRecord, WaitDeadline};
 use kvorum_scheduler::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
@@ -72,8 +73,12 @@ impl WorkflowEngine {
         &self,
         name: &ObjectName,
         call: ScheduleCall,
+        limit: &WaitDeadline,
+        deadline: Instant,
     ) -> ApiResult<Bytes> {
-        let _lock = self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)).await;
+        // If abandoned calls stayed in the queues, the retries behind them would time out, too.
+        let _lock =
+            until_abandoned(limit, deadline, self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE))).await?;
         let mut loaded: LoadedSchedule = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         // Do the pending work first, because clients expect to see the effect of a trigger immediately.
         if matches!(call, ScheduleCall::Describe)
@@ -85,7 +90,8 @@ impl WorkflowEngine {
         let now_ms = self.clock.now_ms();
         let is_read =
             matches!(call, ScheduleCall::Describe | ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld);
-        let reply = self.limits.request_searches.run(|| apply_call(name, call, &mut loaded, now_ms)).await?;
+        let apply = self.limits.request_searches.run(|| apply_call(name, call, &mut loaded, now_ms));
+        let reply = until_abandoned(limit, deadline, apply).await??;
         if !is_read {
             self.driver.save_record(&mut loaded).await?;
         }
