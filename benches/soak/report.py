@@ -58,8 +58,9 @@ def failures(run):
         done, number = min((total(part, "done", kind), number) for number, part in enumerate(parts))
         if done < MIN_PROGRESS * rate * period_s:
             yield f"{kind}: only {done} of {rate * period_s:.0f} operations succeeded in the period from {number * period_s:.0f} s"
-        if (failed := total(run["samples"], "failed", kind)) > max(len(run["kills"]), MAX_FAILED_SHARE * rate * run["duration_s"]):
-            yield f"{kind}: {failed} operations have failed"
+        max_failed = max(len(run["kills"]), int(MAX_FAILED_SHARE * rate * run["duration_s"]))
+        if (failed := total(run["samples"], "failed", kind)) > max_failed:
+            yield f"{kind}: {failed} operations have failed, over the limit of {max_failed}"
     for name, before, last, tolerance in trends(run) if run["duration_s"] >= MIN_DURATION_S else []:
         if abs(last - before) > tolerance * before:
             yield f"{name}: changed from {before:.1f} to {last:.1f}"

@@ -52,6 +52,11 @@ check_program() {
   check_release "$1"
   [ "$(version_field "$1" features:)" = "etcd, temporal, console, jemalloc" ] ||
     fail "$1 lacks some of the default features: build it with scripts/release build, or add --trial"
+  check_committed "$1"
+}
+
+# check_committed FILE: exits if this kvorum program was built with uncommitted changes, or doesn't name its commit.
+check_committed() {
   [[ $(version_field "$1" commit:) =~ ^[0-9a-f]+$ ]] ||
     fail "$1 was not built from a commit: commit your changes and build it again, or add --trial"
 }
@@ -73,7 +78,7 @@ check_source() {
   local commit
   [ "$trial" = no ] || return 0
   commit=$(version_field "$1" commit:)
-  [[ $commit =~ ^[0-9a-f]+$ ]] || fail "$1 was not built from a commit: commit your changes and build it again, or add --trial"
+  check_committed "$1"
   git -C "$root" diff --quiet "$commit" -- Cargo.toml Cargo.lock src proto "${@:2}" ':!*.md' ||
     fail "the code has changed since $1 was built from commit $commit: build it again, or add --trial"
 }
