@@ -170,7 +170,13 @@ impl Attacker {
         let (began, what) = (Instant::now(), case.description());
         let summary = if case.is_attack { self.attack(case).await } else { self.prepare(case).await };
         let used_mib = self.target.check(&what);
-        println!("{:>6} ms {used_mib:>4} MiB {what}: {summary}", began.elapsed().as_millis());
+        self.print_costs(began, used_mib, &format!("{what}: {summary}"));
+    }
+
+    fn print_costs(&self, began: Instant, used_mib: u64, what: &str) {
+        let (elapsed_ms, put_ms) =
+            (began.elapsed().as_millis(), self.target.take_max_put_latency().as_millis());
+        println!("{elapsed_ms:>6} ms {used_mib:>4} MiB, slowest put {put_ms:>5} ms: {what}");
     }
 
     /// Returns `count` requests, whose numbers begin at `first`.
@@ -257,8 +263,7 @@ impl Attacker {
             used_mib = used_mib.max(self.target.check(&what));
         }
         if !shapes.is_empty() {
-            let (elapsed_ms, name) = (began.elapsed().as_millis(), &case.call.name);
-            println!("{elapsed_ms:>6} ms {used_mib:>4} MiB {name}: {} shapes", shapes.len());
+            self.print_costs(began, used_mib, &format!("{}: {} shapes", case.call.name, shapes.len()));
         }
     }
 }

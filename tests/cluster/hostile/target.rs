@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::v1::{Header, PutRequest};
@@ -47,13 +47,20 @@ fn memory_mib(pid: u32, field: &str) -> Option<u64> {
     Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()?.div_ceil(1024))
 }
 
+/// What the bystander has seen during a case.
+#[derive(Default)]
+struct PutResults {
+    errors: Vec<String>,
+    max_latency: Duration,
+}
+
 pub struct Target {
     /// The bystander, and the task that kills nodes above [`FATAL_MIB`].
     background: JoinSet<()>,
     pub cluster: SecureCluster,
     /// The number of puts that the bystander has finished.
     puts: watch::Sender<u64>,
-    failed_puts: Arc<Mutex<Vec<String>>>,
+    put_results: Arc<Mutex<PutResults>>,
     problems: Vec<String>,
     peak_mib: u64,
     /// A token of [`ATTACKER`].
@@ -72,7 +79,7 @@ impl Target {
             token: cluster.token(ATTACKER, "1h"),
             cluster,
             puts: watch::Sender::new(0),
-            failed_puts: Arc::default(),
+            put_results: Arc::default(),
             problems: Vec::new(),
             peak_mib: 0,
         };
@@ -99,7 +106,7 @@ impl Target {
             });
             clients.push(client.await);
         }
-        self.background.spawn(put_forever(clients, self.puts.clone(), self.failed_puts.clone()));
+        self.background.spawn(put_forever(clients, self.puts.clone(), self.put_results.clone()));
     }
 
     /// Kills all nodes, and starts them again.
@@ -254,6 +261,11 @@ impl Target {
         panic!("{problem}\nEarlier problems:\n{}", self.problems.join("\n"))
     }
 
+    /// Returns the latency of the bystander's slowest put since the last call.
+    pub fn take_max_put_latency(&self) -> Duration {
+        std::mem::take(&mut self.put_results.lock().max_latency)
+    }
+
     /// Checks the memory of the nodes, and the puts of the bystander. Returns the largest current memory in MiB.
     pub fn check(&mut self, what: &str) -> u64 {
         let measure = |field| {
@@ -268,7 +280,7 @@ impl Target {
             self.report(&format!("the memory after {what}"), &format!("a node has used {peak_mib} MiB"));
         }
         self.peak_mib = self.peak_mib.max(peak_mib);
-        let failed_puts = std::mem::take(&mut *self.failed_puts.lock());
+        let failed_puts = std::mem::take(&mut self.put_results.lock().errors);
         if let Some(error) = failed_puts.first() {
             let problem = format!("{} puts have failed, the first with: {error}", failed_puts.len());
             self.report(&format!("the bystander during {what}"), &problem);
@@ -305,12 +317,16 @@ fn bystander_put(number: usize) -> PutRequest {
 async fn put_forever(
     mut clients: Vec<KvClient<Channel>>,
     puts: watch::Sender<u64>,
-    failed_puts: Arc<Mutex<Vec<String>>>,
+    put_results: Arc<Mutex<PutResults>>,
 ) {
     let nodes = clients.len();
     for number in 0.. {
-        if let Err(status) = clients[number % nodes].put(bystander_put(number)).await {
-            failed_puts.lock().push(status.message().to_owned());
+        let began = Instant::now();
+        let result = clients[number % nodes].put(bystander_put(number)).await;
+        {
+            let mut results = put_results.lock();
+            results.errors.extend(result.err().map(|status| status.message().to_owned()));
+            results.max_latency = results.max_latency.max(began.elapsed());
         }
         puts.send_modify(|puts| *puts += 1);
         sleep(PAUSE).await;
