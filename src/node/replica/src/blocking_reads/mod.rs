@@ -31,6 +31,9 @@ pub struct ReadLimits {
     pub(crate) pages: BlockingReads,
     cold_gets: BlockingReads,
     /// For requests that wait for changes. They reserve the memory for a page when they know its size.
+    ///
+    /// Thousands can be ready at once, and new changes are in memory, so these reads rarely wait for the disk. The kernel
+    /// shares the cores equally between threads. With more threads, the runtime's workers would get too little time.
     pub(crate) awaited_changes: BlockingReads,
     /// For the periodic comparison of replicas.
     pub checksums: BlockingReads,
@@ -38,10 +41,11 @@ pub struct ReadLimits {
 
 impl Default for ReadLimits {
     fn default() -> Self {
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
         Self {
             pages: BlockingReads::new(32),
             cold_gets: BlockingReads::new(16),
-            awaited_changes: BlockingReads::new(16),
+            awaited_changes: BlockingReads::new(workers.clamp(2, 16)),
             checksums: BlockingReads::new(4),
         }
     }
