@@ -171,12 +171,13 @@ pub const BUG_CASES: [BugCase; 18] = [
         shown_by: &["out-of-bounds"],
         ..DEFAULT
     },
+    // These faults drop locks while commits continue. Kills and pauses rarely show the bug.
     BugCase {
         bug: "LockingReadTrusted",
         about: "a commit does not check a locking read, although its lock may have been lost",
         workload: WorkloadKind::Locking,
-        nemeses: "kill,pause",
-        seconds: 30,
+        nemeses: "split,merge,rolling-restart",
+        seconds: 60,
         rate: 400,
         clients: 30,
         shown_by: TORN_LISTS,
@@ -267,6 +268,7 @@ pub const BUG_CASES: [BugCase; 18] = [
         about: "a shard still serves its keys while another shard absorbs it",
         workload: WorkloadKind::Changelog,
         nemeses: "merge",
+        seconds: 60,
         rate: 400,
         shown_by: TORN_CHANGES,
         ..DEFAULT
