@@ -175,6 +175,11 @@ impl Machine {
         self.with(|state| state.wall_offset_ms = offset_ms);
     }
 
+    /// Stops the drift when the clocks are this far ahead or behind.
+    pub fn limit_drift_ms(self, max_ms: u32) {
+        self.with(|state| state.max_skew_ns = Some(i64::from(max_ms) * 1_000_000));
+    }
+
     /// Returns how far the clocks are ahead because of their speed.
     pub fn drift_ms(self) -> i64 {
         self.with(|state| state.skew_ns / 1_000_000)

@@ -145,6 +145,9 @@ fn advance_clocks(state: &mut MachineState, now: Duration, tick: Duration) -> Du
         state.suspended_for += tick;
     } else {
         state.skew_ns += state.drift_ppm * tick.as_millis() as i64;
+        if let Some(max_ns) = state.max_skew_ns {
+            state.skew_ns = state.skew_ns.clamp(-max_ns, max_ns);
+        }
     }
     let true_ms = (UPTIME + now - state.suspended_for).as_millis() as u64;
     Duration::from_millis(true_ms.saturating_add_signed(state.skew_ns / 1_000_000))

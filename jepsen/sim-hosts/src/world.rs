@@ -61,6 +61,7 @@ pub struct MachineState {
     pub past_crashes: Vec<String>,
     /// The nanoseconds that the clocks gain in each millisecond.
     pub drift_ppm: i64,
+    pub max_skew_ns: Option<i64>,
     /// How far the monotonic clock is ahead of the true time.
     pub skew_ns: i64,
     pub suspended_for: Duration,

@@ -258,6 +258,12 @@ fn random_faults(seed: u64, rng: &mut SmallRng) -> Vec<Nemesis> {
     kinds.retain(|kind| !newer.contains(&kind.name()));
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
+    // No node can detect a suspension during which its wall clock is set back. See "Clocks" in docs/guides/reads.md.
+    if kinds.contains(&Nemesis::Suspend) {
+        kinds.retain(|kind| {
+            !matches!(kind, Nemesis::ClockJump | Nemesis::ClockStrobe | Nemesis::ClockAtStart)
+        });
+    }
     // This fault has dozens of targets, so it is chosen more often.
     kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 0, 3])));
     kinds

@@ -20,6 +20,8 @@ use crate::machines::client_machines;
 const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
 /// Two clocks then differ by less than the margin of a leader's lease, which is 20 %.
 const MAX_DRIFT: f64 = 0.07;
+/// Two clocks then differ by less than the 5 s at which a node reports a problem. Later faults wait for a healthy cluster.
+const MAX_DRIFT_MS: u32 = 2_200;
 /// Longer than old versions are kept.
 const LEAP_MS: i64 = 11 * 60_000;
 /// The run would be invalid if the cluster's time were an hour ahead.
@@ -188,6 +190,7 @@ impl RareFault<'_> {
     /// The clocks keep their rates, because a drift matters only together with later faults.
     async fn clock_drift(mut self) -> String {
         for node in &self.nodes {
+            self.hosts.machines[*node].limit_drift_ms(MAX_DRIFT_MS);
             self.hosts.machines[*node].set_clock_rate(1.0 + pick(&mut self.rng, &[-MAX_DRIFT, MAX_DRIFT]));
         }
         sleep_until(self.until).await;
