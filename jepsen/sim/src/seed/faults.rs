@@ -187,7 +187,7 @@ impl RareFault<'_> {
         format!("replies lost and connections reset: {}", NodeList(&self.nodes))
     }
 
-    /// The clocks keep their rates, because a drift matters only together with later faults.
+    /// The clocks keep drifting up to `MAX_DRIFT_MS`, because a drift matters only together with later faults.
     async fn clock_drift(mut self) -> String {
         for node in &self.nodes {
             self.hosts.machines[*node].limit_drift_ms(MAX_DRIFT_MS);
