@@ -25,7 +25,10 @@ use kvorum_types::{
 };
 
 mod commit;
+mod dialer;
 mod services;
+
+pub(super) use dialer::FakeDialer;
 
 /// Returns the timestamp at which a read is executed. For a read without a timestamp, this is `now()`.
 fn at_or(at: ReadAt, now: impl FnOnce() -> Timestamp) -> Timestamp {
@@ -520,46 +523,6 @@ pub(super) fn new_state() -> FakeState {
         maps: 0,
         page_rows: 3,
         sagas: None,
-    }
-}
-
-/// A dialer that calls the nodes directly, without sockets.
-pub(super) struct FakeDialer(pub(super) Arc<Mutex<FakeState>>);
-
-struct FakeLink(Arc<Mutex<FakeState>>, NodeId);
-
-impl kvorum_routing::Link for FakeLink {
-    fn call(
-        &self,
-        request: session_request::Request,
-        _limit: kvorum_routing::AttemptDeadline,
-    ) -> futures::future::BoxFuture<'static, Result<Reply, kvorum_routing::LinkError>> {
-        let (state, node) = (Arc::clone(&self.0), self.1);
-        Box::pin(async move {
-            match state.lock().serve(node, request) {
-                FakeReply::Reply(reply) => Ok(*reply),
-                FakeReply::None | FakeReply::Disconnect => {
-                    Err(kvorum_routing::LinkError::Unknown("no reply".into()))
-                }
-            }
-        })
-    }
-}
-
-impl kvorum_routing::Dialer for FakeDialer {
-    fn link(&self, to: &kvorum_routing::NodeAddress) -> Arc<dyn kvorum_routing::Link> {
-        let (state, addr) = (self.0.lock(), &*to.addr);
-        let node = state.addrs.iter().find(|(_, known)| *known == addr).map_or(NodeId(0), |(node, _)| *node);
-        Arc::new(FakeLink(Arc::clone(&self.0), node))
-    }
-
-    fn map(&self, _addr: &str) -> futures::future::BoxFuture<'static, Result<v1::GetMapReply>> {
-        let map = self.0.lock().map();
-        Box::pin(async move { Ok(map) })
-    }
-
-    fn status(&self, _addr: &str) -> futures::future::BoxFuture<'static, Result<v1::GetStatusReply>> {
-        Box::pin(async { Ok(v1::GetStatusReply { cluster_id: CLUSTER.into(), ..Default::default() }) })
     }
 }
 
