@@ -21,7 +21,8 @@
 //! **Failures.** If a node receives no more heartbeats from another node, it wakes all groups that the other
 //! node leads. The groups then elect new leaders. If there are many groups, the elections are spread over
 //! several seconds, but a request starts the election of its group immediately. While the heartbeats arrive,
-//! a hibernating follower doesn't vote for other candidates, so that a woken group keeps its leader.
+//! a hibernating follower doesn't vote for other candidates, so that a woken group keeps its leader. The leader itself
+//! doesn't vote until it has had time to renew its lease.
 //!
 //! **Differences.** Each heartbeat contains a summary of the groups that hibernate on the receiver, according
 //! to the sender. If the receiver's own summary differs, for example because it was restarted, the sender
@@ -50,7 +51,7 @@ pub use scan::GroupScan;
 pub(super) use state::Hibernation;
 
 use super::core::Env;
-use super::{Group, Timing};
+use super::{Group, Leadership, Timing};
 use crate::registry::GroupRegistry;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task;
@@ -152,8 +153,16 @@ impl Group {
         });
     }
 
-    /// Returns an error if this replica must not vote for `candidate`, because the group hibernates and its
-    /// leader is running.
+    /// Whether this replica is a leader that was just woken. Until a majority has replied, it has no lease, so Raft would
+    /// grant its vote. This state ends after `election_max`, because a group may need the vote of a leader without a majority.
+    fn is_renewing_lease(&self) -> bool {
+        self.activity.needs_lease()
+            && self.activity.quorum_check_start.elapsed() < self.env.timing.election_max
+            && matches!(self.leadership(), Leadership::Leading(_))
+    }
+
+    /// Returns an error if this replica must not vote for `candidate`, because the group hibernates or is waking up, and
+    /// its leader is running.
     pub(super) fn check_vote(&self, candidate: NodeId) -> Result<()> {
         let leader = match self.env.hibernation.role(self.id()) {
             Some(HibernatingRole::Leader) => {
@@ -163,10 +172,11 @@ impl Group {
                 self.node()
             }
             Some(HibernatingRole::Follower { leader }) if leader != candidate => leader,
+            None if self.is_renewing_lease() => self.node(),
             Some(HibernatingRole::Follower { .. }) | None => return Ok(()),
         };
         Err(Error::unavailable(format!(
-            "shard {} hibernates, and its leader, node {leader}, is running: node {} does not vote for another \
+            "shard {} was idle, and its leader, node {leader}, is running: node {} does not vote for another \
              leader",
             self.id(),
             self.node()

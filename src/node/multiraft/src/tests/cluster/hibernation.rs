@@ -1,6 +1,10 @@
 //! Tests of groups that hibernate.
 
+use openraft::raft::{VoteRequest, VoteResponse};
+
 use super::*;
+use crate::TypeConfig;
+use crate::transport::{FrameKind, HandlerError};
 
 /// Groups hibernate after a very short time.
 fn sleepy() -> Timing {
@@ -112,6 +116,53 @@ async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
     wait_for_hibernation(&cluster).await;
     assert_eq!(leader.ensure_leader().await.expect("leads").token, token, "the leader has changed");
     cluster.stop().await;
+}
+
+/// Whether `voter` grants a vote or a pre-vote to a candidate that has the same log and a higher term.
+async fn grants(cluster: &Cluster, voter: &Group, kind: FrameKind, candidate: NodeId) -> bool {
+    let metrics = voter.core().metrics();
+    let vote = openraft::impls::Vote::new(metrics.current_term + 1, candidate);
+    let request = codec::encode_message(&VoteRequest::<TypeConfig>::new(vote, metrics.last_applied));
+    let registry = Arc::clone(&cluster.multiraft(voter.node()).registry);
+    match registry.handle(candidate, kind, SHARD.0, request.into()).await {
+        Ok(reply) => {
+            codec::decode_message::<VoteResponse<TypeConfig>>(&reply, "a vote").expect("decodes").vote_granted
+        }
+        Err(HandlerError::Refused(_)) => false,
+        Err(HandlerError::Malformed(error)) => panic!("{error}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
+    type Wake = fn(&Group);
+    let causes: [(&str, Wake); 3] = [
+        ("a candidate", |_| {}),
+        ("a client", Group::mark_used),
+        ("a background task", Group::mark_used_in_background),
+    ];
+    for kind in [FrameKind::PreVote, FrameKind::Vote] {
+        for (cause, wake) in causes {
+            let (mut cluster, leader, _) = hibernating_cluster().await;
+            // Let the lease expire. Without followers, the leader can't renew it.
+            tokio::time::sleep(cluster.timing.election_max).await;
+            let followers = followers(&cluster, &leader);
+            for follower in &followers {
+                cluster.stop_node(*follower).await;
+            }
+            let woken = tokio::time::Instant::now();
+            assert!(leader.is_hibernating());
+            wake(&leader);
+            eventually("a vote", async || grants(&cluster, &leader, kind, followers[0]).await).await;
+            // A slow machine only increases this time.
+            let waited = woken.elapsed();
+            assert!(
+                waited >= cluster.timing.read_lease(),
+                "{kind:?} granted {waited:?} after {cause} woke it"
+            );
+            cluster.stop().await;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
