@@ -76,7 +76,7 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
     Ok(())
 }
 
-/// Returns a JSON object with random letters, which is imported as [`key`] of `number`.
+/// Returns a JSON object with random letters. The import derives its key from `number`.
 fn row(number: u64, random: &mut SmallRng) -> Bytes {
     let mut letters = [0; VALUE_BYTES];
     random.fill_bytes(&mut letters);
