@@ -89,13 +89,22 @@ def test_an_argument_replaces_only_its_own_variable(monkeypatch, names):
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_a_denied_worker_logs_a_warning(monkeypatch, caplog, is_blocking):
+def test_a_denied_worker_logs_a_warning(monkeypatch, is_blocking):
     monkeypatch.setenv("KVORUM_PASSWORD", PASSWORD)
     client = kvorum.connect(user="ada") if is_blocking else asyncio.run(kvorum.aio.connect(user="ada"))
-    worker = client.sagas.worker("forbidden")
-    monkeypatch.setattr(logging.getLogger("kvorum"), "filters", [lambda _: worker.stop() or True])
+    queue, warnings = f"forbidden-{is_blocking}", []
+    worker = client.sagas.worker(queue)
+
+    class StopAfterWarning(logging.Handler):
+        def emit(self, record):
+            # Any thread may log the warning, so it must be stored before `run` can return.
+            if queue in record.getMessage():
+                warnings.append(record.getMessage())
+                worker.stop()
+
+    monkeypatch.setattr(logging.getLogger("kvorum"), "handlers", [StopAfterWarning(logging.WARNING)])
     timeout = threading.Timer(60, worker.stop)
     timeout.start()
     worker.run() if is_blocking else asyncio.run(worker.run())
     timeout.cancel()
-    assert "forbidden" in caplog.text and "permission" in caplog.text
+    assert warnings and "permission" in warnings[0]
