@@ -27,6 +27,12 @@ impl AtomicInstant {
         self.ms.store(self.now_ms(), Ordering::SeqCst);
     }
 
+    /// Makes [`Self::elapsed`] return zero until the next [`Self::set_now`].
+    #[cfg(test)]
+    pub fn pause(&self) {
+        self.ms.store(u64::MAX, Ordering::SeqCst);
+    }
+
     /// Returns [`Duration::MAX`] if the event has not happened since the replica was started.
     pub fn elapsed(&self) -> Duration {
         match self.ms.load(Ordering::SeqCst) {
@@ -88,5 +94,19 @@ impl GroupActivity {
         // This fails if the replica hibernates again, or is already awake. In both cases, nothing has to
         // change.
         let _ = self.state.compare_exchange(WOKEN, AWAKE, Ordering::SeqCst, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hibernation_does_not_count_as_time_without_a_quorum() {
+        let activity = GroupActivity::new();
+        activity.set_hibernating();
+        tokio::time::advance(Duration::from_secs(60)).await;
+        activity.set_woken();
+        assert_eq!(activity.quorum_check_start.elapsed(), Duration::ZERO);
     }
 }

@@ -150,16 +150,16 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
             for follower in &followers {
                 cluster.stop_node(*follower).await;
             }
-            let woken = tokio::time::Instant::now();
             assert!(leader.is_hibernating());
             wake(&leader);
-            eventually("a vote", async || grants(&cluster, &leader, kind, followers[0]).await).await;
-            // A slow machine only increases this time.
-            let waited = woken.elapsed();
-            assert!(
-                waited >= cluster.timing.read_lease(),
-                "{kind:?} granted {waited:?} after {cause} woke it"
-            );
+            let votes = async || grants(&cluster, &leader, kind, followers[0]).await;
+            // The first request may wake the leader, which restarts the timer.
+            for request in 1..=2 {
+                leader.activity.quorum_check_start.pause();
+                assert!(!votes().await, "{kind:?} {request} was granted after {cause} woke the leader");
+            }
+            leader.activity.quorum_check_start.set_now();
+            eventually("a vote", votes).await;
             cluster.stop().await;
         }
     }
