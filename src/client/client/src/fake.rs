@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use kvorum_protocol::convert::{self, ScanQuery, ValidatedRequest};
@@ -24,6 +25,7 @@ use kvorum_types::{
     Timestamp, limits,
 };
 
+mod clock;
 mod commit;
 mod dialer;
 mod services;
@@ -456,7 +458,9 @@ impl Drop for FakeCluster {
 }
 
 impl FakeCluster {
+    /// Starts the nodes, and replaces the real time with the [`clock`] for tests.
     pub(super) async fn start() -> Self {
+        clock::start();
         let state = Arc::new(Mutex::new(new_state()));
         let mut servers = Vec::new();
         for id in 1..=3 {
@@ -467,7 +471,7 @@ impl FakeCluster {
             let server = tonic::transport::Server::builder()
                 .add_service(KvServer::new(node.clone()).max_decoding_message_size(32 << 20))
                 .add_service(ClusterServer::new(node))
-                .serve_with_incoming(TcpListenerStream::new(listener));
+                .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
             servers.push(tokio::spawn(async move { server.await.expect("the fake node serves") }));
         }
         Self { state, servers }

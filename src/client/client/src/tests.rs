@@ -215,10 +215,10 @@ async fn a_request_without_a_reply_ends_at_its_deadline() {
 async fn unreachable_nodes_are_unavailable() {
     let cluster = FakeCluster::start().await;
     let (client, endpoint) = (cluster.client().await, cluster.addr(1));
-    // A port that was bound and released again refuses connections.
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let dead = listener.local_addr().expect("bound").to_string();
-    drop(listener);
+    // A socket that doesn't listen refuses connections, and keeps other tests from taking its port.
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let dead = socket.local_addr().expect("bound").to_string();
     let error =
         Client::builder().endpoints([dead.clone()]).deadline(SHORT).connect().await.expect_err("dead");
     assert_eq!(error.kind, ErrorKind::Unavailable);
@@ -239,7 +239,7 @@ async fn unreachable_nodes_are_unavailable() {
 async fn a_passed_deadline_sends_nothing() {
     let cluster = FakeCluster::start().await;
     let connected = cluster.client().await;
-    let moment = std::time::Instant::now();
+    let moment = tokio::time::Instant::now().into_std();
     for client in [connected.with_deadline(Duration::ZERO), connected.with_deadline_at(moment)] {
         assert_eq!(client.put("a", "1").await.expect_err("past").kind, ErrorKind::Unavailable);
         assert_eq!(client.get("a").await.expect_err("past").kind, ErrorKind::Unavailable);
@@ -252,7 +252,6 @@ async fn a_passed_deadline_sends_nothing() {
 
 #[tokio::test]
 async fn a_thousand_calls_share_one_stream() {
-    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
     let puts = (0..1000).map(|n| {
@@ -497,18 +496,8 @@ async fn large_batches_and_values_are_accepted() {
     assert_eq!(client.batch(batch).await.expect_err("18 MiB").kind, ErrorKind::Invalid);
 }
 
-/// Stops the clock until the result is dropped, so that no ping or deadline expires on a busy machine.
-fn stop_clock() -> impl Sized {
-    let (guard, dropped) = std::sync::mpsc::channel::<()>();
-    tokio::time::pause();
-    // A paused clock doesn't advance during a blocking task. The timeout ends a test that waits for a retry.
-    tokio::task::spawn_blocking(move || dropped.recv_timeout(Duration::from_secs(120)));
-    guard
-}
-
 #[tokio::test]
 async fn many_large_values_are_sent_concurrently() {
-    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
     let value = Bytes::from(vec![7; limits::MAX_VALUE_BYTES]);
@@ -526,7 +515,6 @@ async fn many_large_values_are_sent_concurrently() {
 
 #[tokio::test]
 async fn cancelled_calls_leave_nothing_behind() {
-    let _clock = stop_clock();
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.inject(1, [NodeFault::NoReply; 20]);
