@@ -9,7 +9,7 @@ use kvorum_types::ErrorKind;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposals_are_applied_in_order_on_all_replicas() {
-    let cluster = Cluster::start(3, Timing::fast()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     // A replica rejects entries whose timestamps don't increase, so this also verifies the order of the
@@ -28,7 +28,7 @@ async fn proposals_are_applied_in_order_on_all_replicas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_under_another_leadership_is_definitely_rejected() {
-    let cluster = Cluster::start(3, Timing::fast()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let mut stale = token;
@@ -61,7 +61,7 @@ async fn a_single_replica_leads_itself_and_again_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_to_a_connected_follower() {
-    let cluster = Cluster::start(3, Timing::fast()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
@@ -83,7 +83,7 @@ async fn leadership_is_transferred_to_a_connected_follower() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn creating_a_group_again_changes_nothing() {
-    let cluster = Cluster::start(1, Timing::fast()).await;
+    let cluster = Cluster::start(1, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
@@ -101,9 +101,9 @@ async fn creating_a_group_again_changes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_purged_by_count_size_and_age() {
     let short = [
-        Timing { log_keep_entries: 40, ..Timing::fast() },
-        Timing { log_keep_bytes: 4000, ..Timing::fast() },
-        Timing { log_keep_age: Duration::from_millis(300), ..Timing::fast() },
+        Timing { log_keep_entries: 40, ..stable() },
+        Timing { log_keep_bytes: 4000, ..stable() },
+        Timing { log_keep_age: Duration::from_millis(300), ..stable() },
     ];
     for timing in short {
         let cluster = Cluster::start(1, timing.clone()).await;

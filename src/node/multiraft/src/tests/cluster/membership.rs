@@ -126,7 +126,7 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_the_group_is_not_removed() {
-    let cluster = Cluster::start(3, Timing::fast()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..100).await;
@@ -146,7 +146,7 @@ async fn a_member_of_the_group_is_not_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_is_replaced_and_the_leader_can_not_remove_itself() {
-    let mut cluster = Cluster::start(4, Timing::fast()).await;
+    let mut cluster = Cluster::start(4, stable()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..100).await;
@@ -179,7 +179,7 @@ async fn a_lost_node_is_replaced_and_the_leader_can_not_remove_itself() {
 /// The deletion of a replica continues after a crash, and a new replica can then be created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_removal_continues_at_the_next_start() {
-    let mut cluster = Cluster::start(2, Timing::fast()).await;
+    let mut cluster = Cluster::start(2, stable()).await;
     cluster.create_group_on(&[1, 2]).await;
     let (leader, token) = cluster.leader_of(&[1, 2]).await;
     propose_all(&leader, token, 1..100).await;

@@ -38,7 +38,7 @@ pub(super) async fn answer_call(from: NodeId, kind: u32, body: Bytes) -> KvResul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_reach_other_nodes_and_the_local_node() {
-    let mut cluster = Cluster::start(2, Timing::fast()).await;
+    let mut cluster = Cluster::start(2, stable()).await;
     let limit = Duration::from_secs(20);
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     for to in [node(1), node(2)] {
@@ -70,7 +70,7 @@ async fn calls_reach_other_nodes_and_the_local_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
     const WAITING: usize = 1024;
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     let limit = Duration::from_secs(20);
     let call = |kind| multiraft.call(node(2), kind, Bytes::from_static(b"hi"), limit);
@@ -85,7 +85,7 @@ async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
 /// Otherwise, an idle group would keep retrying.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
-    let cluster = Cluster::start(1, Timing::fast()).await;
+    let cluster = Cluster::start(1, stable()).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;
     let nobody = node(9);
@@ -118,7 +118,7 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_are_deleted_only_when_others_replace_them() {
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
     let id = |term, index| crate::LogId::new(crate::LeaderId { term, node_id: node(1) }, index);
@@ -145,7 +145,7 @@ async fn entries_are_deleted_only_when_others_replace_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_repeated_conflict_is_delayed() {
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
     // The only replica can't win an election, so it keeps the vote of the requests.
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
@@ -186,7 +186,7 @@ fn hello() -> Hello {
         from_process: crate::process_id(),
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
-        election_max_ms: Timing::fast().election_max.as_millis() as u64,
+        election_max_ms: stable().election_max.as_millis() as u64,
         min_cluster_version: 1,
         max_cluster_version: 1,
         ..Hello::default()
@@ -220,7 +220,7 @@ async fn talk(cluster: &Cluster, messages: Vec<Frames>) -> (Vec<Frames>, Status)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_shut_down_answers_no_handshake() {
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     let hello = Frames { hello: Some(valid_hello(&cluster)), frames: vec![] };
     cluster.multiraft(node(1)).env.transport.closing.cancel();
     let (answered, status) = talk(&cluster, vec![hello]).await;
@@ -230,7 +230,7 @@ async fn a_node_that_has_shut_down_answers_no_handshake() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_handshakes_are_rejected_with_a_clear_error() {
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     eventually("node 2 to be known", async || cluster.multiraft(node(1)).peers().get(node(2)).is_some())
         .await;
     let other_cluster = ClusterId(78).to_string();
@@ -276,7 +276,7 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_frames_end_the_connection_and_nothing_else() {
-    let cluster = Cluster::start(1, Timing::fast()).await;
+    let cluster = Cluster::start(1, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let frame = |kind, body: &'static [u8]| Frame {
@@ -314,7 +314,7 @@ async fn malformed_frames_end_the_connection_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_for_an_unknown_group_are_rejected_without_closing_the_connection() {
-    let cluster = Cluster::start(2, Timing::fast()).await;
+    let cluster = Cluster::start(2, stable()).await;
     let multiraft = cluster.multiraft(node(1));
     eventually("a connection", async || multiraft.is_connected(node(2))).await;
     let (asked, waiting) = tokio::sync::mpsc::channel(8);
@@ -336,7 +336,7 @@ async fn frames_for_an_unknown_group_are_rejected_without_closing_the_connection
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incomplete_snapshot_is_rejected() {
-    let cluster = Cluster::start(1, Timing::fast()).await;
+    let cluster = Cluster::start(1, stable()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;

@@ -90,7 +90,7 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
-    let timing = Timing { log_keep_entries: 20, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 20, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
@@ -127,7 +127,7 @@ async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
 async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     const VALUE_BYTES: usize = 200_000;
     let log_check_interval = Duration::from_millis(20);
-    let timing = Timing { log_keep_entries: 20, log_check_interval, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 20, log_check_interval, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;

@@ -54,7 +54,7 @@ fn timing() -> Timing {
         snapshot_bytes_per_s: 256 * 1024,
         log_keep_entries: 20,
         log_check_interval: Duration::from_millis(20),
-        ..Timing::fast()
+        ..stable()
     }
 }
 

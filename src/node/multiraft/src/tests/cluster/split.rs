@@ -65,7 +65,7 @@ async fn assert_same(groups: &[Arc<Group>]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
-    let cluster = Cluster::start(3, Timing::fast()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..600).await;
@@ -88,7 +88,7 @@ async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
-    let cluster = Cluster::start(1, Timing::fast()).await;
+    let cluster = Cluster::start(1, stable()).await;
     cluster.create_group().await;
     let (parent, token) = cluster.leader(None).await;
     put_users(&parent, token, 1..10).await;
@@ -125,7 +125,7 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
 /// The new shard needs the vote of the empty replica to elect a leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_replica_on_a_node_votes_before_it_has_data() {
-    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 10, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
@@ -159,7 +159,7 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
 /// purged. So it never applies the split, and needs a new replica of the new shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_down_during_a_split_receives_both_shards() {
-    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 10, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
