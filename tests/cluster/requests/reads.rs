@@ -21,7 +21,7 @@ fn key_per_shard() -> Vec<Vec<u8>> {
     ["1", "a", "j", "s"].map(|key| key.as_bytes().to_vec()).to_vec()
 }
 
-/// Reads a key with a unary call to the node at `addr`, which serves the read itself.
+/// Reads a key with a unary call to the node at `addr`, which tries its own replica first.
 async fn get_at_node(addr: &str, request: v1::GetRequest) -> (Option<String>, ReadInfo) {
     let reply = raw::kv(addr).await.get(request).await.expect("read").into_inner();
     let read_info = convert::read_info_from_proto(&reply.read_info.expect("information about the read"))
@@ -40,20 +40,23 @@ async fn every_node_answers_linearizable_reads_of_every_shard() {
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
     let mut roles: BTreeMap<ReplicaRole, u64> = BTreeMap::new();
+    let mut local_reads = [[0; 3]; 4];
     for round in 0..50 {
-        for key in key_per_shard() {
+        for (shard, key) in key_per_shard().into_iter().enumerate() {
             let value = format!("{round}");
             client.put(&key, value.clone()).await.expect("written");
             for (at, node) in cluster.nodes.iter().enumerate() {
                 let (read, read_info) = get_at_node(&node.grpc, request(&key)).await;
                 assert_eq!(read.as_ref(), Some(&value), "node {} returned an old value", at + 1);
-                assert_eq!(read_info.node.0, at as u64 + 1, "the node that was called serves the read");
+                local_reads[shard][at] += u32::from(read_info.node.0 == at as u64 + 1);
                 assert_eq!(read_info.level, ReadLevel::Linearizable);
                 assert_eq!(read_info.asked_leader, read_info.role == ReplicaRole::Follower);
                 *roles.entry(read_info.role).or_default() += 1;
             }
         }
     }
+    // A node uses another replica if its own one fails or takes more than a second.
+    assert!(local_reads.as_flattened().iter().all(|reads| *reads >= 45), "of 50 reads: {local_reads:?}");
     let (by_leader, by_follower) = (roles[&ReplicaRole::Leader], roles[&ReplicaRole::Follower]);
     assert!(by_leader >= 150 && by_follower >= 350, "one of three nodes leads each shard: {roles:?}");
 }

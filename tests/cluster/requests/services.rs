@@ -58,8 +58,6 @@ async fn any_node_serves_any_key() {
             let got = got.into_inner();
             let record = got.record.expect("the key exists");
             assert_eq!((record.value, record.commit_ts), (Bytes::from(value), written.commit_ts));
-            let read_info = got.read_info.expect("information about the read");
-            assert_eq!(read_info.node, at as u64 + 1, "the node that was called serves the read");
             let swap = v1::CompareAndSwapRequest {
                 key: key.clone(),
                 expect: Some(v1::Expect { expect: Some(v1::expect::Expect::Version(written.version)) }),
