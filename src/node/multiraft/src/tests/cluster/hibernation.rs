@@ -7,13 +7,13 @@ use crate::TypeConfig;
 use crate::transport::{FrameKind, HandlerError};
 
 /// Groups hibernate after a very short time.
-fn sleepy() -> Timing {
-    Timing { hibernate_after: Duration::from_millis(300), ..Timing::fast() }
+fn sleepy(timing: Timing) -> Timing {
+    Timing { hibernate_after: Duration::from_millis(300), ..timing }
 }
 
 /// Starts three nodes with a group that has 10 entries and hibernates. Returns the leader.
-async fn hibernating_cluster() -> (Cluster, Arc<Group>, LeaderToken) {
-    let cluster = Cluster::start(3, sleepy()).await;
+async fn hibernating_cluster(timing: Timing) -> (Cluster, Arc<Group>, LeaderToken) {
+    let cluster = Cluster::start(3, sleepy(timing)).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..11).await;
@@ -35,7 +35,7 @@ fn followers(cluster: &Cluster, leader: &Group) -> Vec<NodeId> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
-    let (cluster, leader, token) = hibernating_cluster().await;
+    let (cluster, leader, token) = hibernating_cluster(stable()).await;
     // By now, the leases and election timeouts have expired. Without hibernation, another node would campaign.
     tokio::time::sleep(cluster.timing.election_max * 4).await;
     assert!(cluster.nodes.keys().all(|id| cluster.group(*id).is_hibernating()));
@@ -57,7 +57,7 @@ async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hibernating_group_replaces_a_leader_that_crashes_or_is_unreachable() {
-    let (mut cluster, leader, _) = hibernating_cluster().await;
+    let (mut cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
     let crashed = leader.node();
     drop(leader);
     cluster.stop_node(crashed).await;
@@ -82,7 +82,7 @@ async fn a_hibernating_group_replaces_a_leader_that_crashes_or_is_unreachable() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hibernating_group_survives_the_restart_of_a_follower() {
-    let (mut cluster, leader, token) = hibernating_cluster().await;
+    let (mut cluster, leader, token) = hibernating_cluster(stable()).await;
     let restarted = followers(&cluster, &leader)[0];
     cluster.stop_node(restarted).await;
     propose_all(&leader, token, 11..21).await;
@@ -107,7 +107,7 @@ async fn a_hibernating_group_survives_the_restart_of_a_follower() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
-    let (cluster, leader, token) = hibernating_cluster().await;
+    let (cluster, leader, token) = hibernating_cluster(stable()).await;
     let candidate = cluster.group(followers(&cluster, &leader)[0]);
     // Wait until all leases have expired, so that only the hibernation prevents the election.
     tokio::time::sleep(cluster.timing.election_max * 2).await;
@@ -143,7 +143,7 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
     ];
     for kind in [FrameKind::PreVote, FrameKind::Vote] {
         for (cause, wake) in causes {
-            let (mut cluster, leader, _) = hibernating_cluster().await;
+            let (mut cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
             // Let the lease expire. Without followers, the leader can't renew it.
             tokio::time::sleep(cluster.timing.election_max).await;
             let followers = followers(&cluster, &leader);
@@ -167,7 +167,7 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_election_timer_runs_unless_a_replica_hibernates() {
-    let (cluster, leader, _) = hibernating_cluster().await;
+    let (cluster, leader, _) = hibernating_cluster(stable()).await;
     let all_timers_are = |is_running| {
         let runs = |id: &NodeId| cluster.group(*id).core().raft.runtime_config().is_elect_enabled();
         cluster.nodes.keys().all(|id| runs(id) == is_running)
@@ -183,7 +183,7 @@ async fn the_election_timer_runs_unless_a_replica_hibernates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_transfer_wakes_a_group() {
-    let (cluster, leader, _) = hibernating_cluster().await;
+    let (cluster, leader, _) = hibernating_cluster(stable()).await;
     let next = followers(&cluster, &leader)[0];
     leader.transfer_leader(next, Duration::from_secs(20)).await.expect("transferred");
     let (leader, token) = cluster.leader(None).await;
@@ -195,7 +195,7 @@ async fn a_leadership_transfer_wakes_a_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_recovers_when_the_raft_core_of_its_hibernating_leader_stops() {
-    let (cluster, leader, _) = hibernating_cluster().await;
+    let (cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
     leader.core().raft.shutdown().await.expect("stops");
     let (next, token) = cluster.leader(None).await;
     propose_all(&next, token, 11..21).await;
@@ -206,7 +206,7 @@ async fn a_group_recovers_when_the_raft_core_of_its_hibernating_leader_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_with_a_single_replica_hibernates() {
-    let cluster = Cluster::start(1, sleepy()).await;
+    let cluster = Cluster::start(1, sleepy(Timing::fast())).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..11).await;

@@ -240,7 +240,7 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
 /// leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_replica_without_data_does_not_vote_for_a_stale_one() {
-    let mut cluster = Cluster::start(5, Timing::fast()).await;
+    let mut cluster = Cluster::start(5, stable()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..100).await;
@@ -278,7 +278,7 @@ async fn a_new_replica_without_data_does_not_vote_for_a_stale_one() {
 /// must not serve reads with the help of this replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_replica_does_not_follow_a_leader_from_before_its_removal() {
-    let cluster = Cluster::start(5, Timing::fast()).await;
+    let cluster = Cluster::start(5, stable()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (old, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&old, token, 1..100).await;
@@ -309,7 +309,7 @@ async fn a_new_replica_does_not_follow_a_leader_from_before_its_removal() {
     multiraft.faults().heal();
     for _ in 0..30 {
         assert!(old.ensure_leader().await.is_err(), "it must not serve reads");
-        tokio::time::sleep(cluster.timing.heartbeat).await;
+        tokio::time::sleep(cluster.timing.election_max / 6).await;
     }
     drop((old, new));
     cluster.stop().await;

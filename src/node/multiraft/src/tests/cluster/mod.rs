@@ -99,9 +99,9 @@ struct Cluster {
 /// Timeouts for tests that need their leader to stay. With [`Timing::fast`], a stall of 600 ms ends its lease.
 fn stable() -> Timing {
     Timing {
-        election_min: Duration::from_secs(4),
-        election_max: Duration::from_secs(6),
-        quorum_loss_probe: Duration::from_secs(12),
+        election_min: Duration::from_secs(2),
+        election_max: Duration::from_secs(3),
+        quorum_loss_probe: Duration::from_secs(6),
         ..Timing::fast()
     }
 }
