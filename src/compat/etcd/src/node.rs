@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -31,24 +32,22 @@ pub struct EtcdRecord {
 kvorum_types::stored!(EtcdRecord);
 
 /// A transaction's locks on its keys. Other writers wait for them until this value is dropped, or for a few seconds.
-#[tonic::async_trait]
 pub trait EtcdTxnLocks: Send {
     /// Acquires or renews the locks.
-    async fn acquire(&mut self) -> Result<()>;
+    fn acquire(&mut self) -> BoxFuture<'_, Result<()>>;
 }
 
 /// Receives the arguments of [`EtcdNode::announce_list`].
 pub type ListListener = Box<dyn Fn(&Bytes, i64) + Send + Sync>;
 
-#[tonic::async_trait]
 pub trait EtcdNode: Send + Sync + 'static {
     /// Returns locks on stored keys, for the commits whose ids have this unique part.
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>>;
 
     /// Returns the shared state and a new timestamp.
-    async fn record(&self) -> Result<(EtcdRecord, Timestamp)>;
+    fn record(&self) -> BoxFuture<'_, Result<(EtcdRecord, Timestamp)>>;
 
-    async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()>;
+    fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> BoxFuture<'_, Result<()>>;
 
     /// Whether this node has recent evidence of a working leader of the system shard. Sends no messages.
     fn has_leader(&self) -> bool;
@@ -63,7 +62,7 @@ pub trait EtcdNode: Send + Sync + 'static {
     fn metrics(&self) -> String;
 
     /// Raises the compacted revision.
-    async fn compact(&self, revision: i64) -> Result<()>;
+    fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>>;
 
     /// Returns a number for the cluster, the id of this node, and the newest timestamp that this node has received.
     fn identity(&self) -> (u64, u64, Timestamp);

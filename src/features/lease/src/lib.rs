@@ -28,6 +28,7 @@ mod expiry;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -46,7 +47,6 @@ use kvorum_types::{KeyRange, RequestId, Result, TxnWrite};
 
 pub use lessor::LeaseFeature;
 
-#[tonic::async_trait]
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self { node, term: Default::default(), taking_over: Default::default(), limits: Default::default() }
@@ -64,32 +64,47 @@ impl Feature for LeaseFeature {
         keyspace::lease_records()
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        stopping.run_until_cancelled(self.run_tasks()).await;
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            stopping.run_until_cancelled(self.run_tasks()).await;
+        })
     }
 
-    async fn authorize(&self, check: RequestAuthorizer<'_>, request: &mut Request) -> Result<()> {
-        let Request::Lease(request) = request else { return check.unrestricted() };
-        // The lessor checks that the lease belongs to this user.
-        request.user = check.user.name.clone();
-        if matches!(request.what, Some(What::Revoke(_))) {
-            request.revoke_ranges =
-                check.user.permissions.changeable().iter().cloned().map(range_to_proto).collect();
-        }
-        let is_read =
-            matches!(request.what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
-        check.any_in(if is_read { AccessLevel::Read } else { AccessLevel::Write }, GrantScope::Keys)
+    fn authorize<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        request: &'a mut Request,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Request::Lease(request) = request else { return check.unrestricted() };
+            // The lessor checks that the lease belongs to this user.
+            request.user = check.user.name.clone();
+            if matches!(request.what, Some(What::Revoke(_))) {
+                request.revoke_ranges =
+                    check.user.permissions.changeable().iter().cloned().map(range_to_proto).collect();
+            }
+            let is_read =
+                matches!(request.what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
+            check.any_in(if is_read { AccessLevel::Read } else { AccessLevel::Write }, GrantScope::Keys)
+        })
     }
 
-    async fn handle(&self, request: Request, id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
-        let Request::Lease(request) = request else { return Err(unknown_request(self.name())) };
-        // Too many reads must not prevent renewals, because the leases would expire.
-        let _guard = self.node.in_flight.begin_wait()?;
-        self.node.rows.system()?.check_leads()?;
-        if matches!(request.what, Some(What::GrantTtlMs(_))) {
-            self.node.rows.check_space(&keyspace::lease_record(request.id)).await?;
-        }
-        self.serve(request, id, deadline).await.map(Reply::Lease)
+    fn handle(
+        &self,
+        request: Request,
+        id: Option<RequestId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            let Request::Lease(request) = request else { return Err(unknown_request(self.name())) };
+            // Too many reads must not prevent renewals, because the leases would expire.
+            let _guard = self.node.in_flight.begin_wait()?;
+            self.node.rows.system()?.check_leads()?;
+            if matches!(request.what, Some(What::GrantTtlMs(_))) {
+                self.node.rows.check_space(&keyspace::lease_record(request.id)).await?;
+            }
+            self.serve(request, id, deadline).await.map(Reply::Lease)
+        })
     }
 
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
@@ -105,25 +120,29 @@ impl Feature for LeaseFeature {
     /// # Errors
     ///
     /// `Invalid` if a lease doesn't exist at the start timestamp. All attempts of a commit get the same result.
-    async fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
-        let client = self.node.client_until(deadline).await?;
-        for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
-            let exists = What::ExistsAtTs(commit.start_ts().0);
-            if client.connection().lease_request(lease, exists).await?.leases.is_empty() {
-                return Err(not_found(lease));
+    fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move {
+            let client = self.node.client_until(deadline).await?;
+            for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
+                let exists = What::ExistsAtTs(commit.start_ts().0);
+                if client.connection().lease_request(lease, exists).await?.leases.is_empty() {
+                    return Err(not_found(lease));
+                }
+                commit.part.reads.push(keyspace::lease_record(lease));
             }
-            commit.part.reads.push(keyspace::lease_record(lease));
-        }
-        add_attachments(&mut commit.part);
-        commit.normalise_internal()
+            add_attachments(&mut commit.part);
+            commit.normalise_internal()
+        })
     }
 
     /// Adds the attachments to rows from a backup. If their leases don't exist, the lessor later deletes these keys.
-    async fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        if commit.part.writes.iter().all(|write| write.lease().is_none()) {
-            return Ok(commit);
-        }
-        add_attachments(&mut commit.part);
-        commit.normalise_internal()
+    fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move {
+            if commit.part.writes.iter().all(|write| write.lease().is_none()) {
+                return Ok(commit);
+            }
+            add_attachments(&mut commit.part);
+            commit.normalise_internal()
+        })
     }
 }

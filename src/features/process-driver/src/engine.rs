@@ -46,7 +46,6 @@ pub enum CachePolicy {
     Pin,
 }
 
-#[async_trait::async_trait]
 pub trait ProcessEngine: Send + Sync + Sized + 'static {
     /// The state of a process. It can also represent one that doesn't exist.
     type State: Send + Sync;
@@ -105,35 +104,44 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     // Effects.
 
     /// Decodes a head, and reads the other rows of the process at `at`. Adds their sizes to `memory`.
-    async fn load(
-        &self,
-        key: &Bytes,
-        head: Option<&[u8]>,
+    fn load<'a>(
+        &'a self,
+        key: &'a Bytes,
+        head: Option<&'a [u8]>,
         at: Timestamp,
-        memory: &mut WorkMemory,
-    ) -> Result<Self::State>;
+        memory: &'a mut WorkMemory,
+    ) -> BoxFuture<'a, Result<Self::State>>;
 
     /// Updates the settings on which the next transition depends. After a failure, the process is woken again later.
-    async fn refresh(&self, _state: &mut Self::State) -> Result<()> {
-        Ok(())
+    fn refresh<'a>(&'a self, _state: &'a mut Self::State) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Adds the writes that the state machine can't compute by itself.
-    async fn extend_writes(&self, _state: &Self::State, _writes: &mut Vec<TxnWrite>) -> Result<()> {
-        Ok(())
+    fn extend_writes<'a>(
+        &'a self,
+        _state: &'a Self::State,
+        _writes: &'a mut Vec<TxnWrite>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Applies everything that is due, and consumes all inputs.
-    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()>;
+    fn tick<'a>(&'a self, key: &'a Bytes, freshness: Freshness) -> BoxFuture<'a, Result<()>>;
 
     /// Starts a task, and sends it to a worker. Does nothing unless the task is ready in the worker's queue.
-    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<Self::Task>) -> Result<()>;
+    fn dispatch<'a>(
+        &'a self,
+        key: &'a Bytes,
+        number: u64,
+        offer: TaskOffer<Self::Task>,
+    ) -> BoxFuture<'a, Result<()>>;
 
     /// Makes a dispatched task ready again, because it didn't reach its worker.
-    async fn take_back(&self, task: Self::Task) -> Result<()>;
+    fn take_back(&self, task: Self::Task) -> BoxFuture<'_, Result<()>>;
 
     /// Calls [`TokenBuckets::reserve`](crate::TokenBuckets::reserve) at the shard that the limit's name selects.
-    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration>;
+    fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>>;
 
     /// Whether the preferred queue of a task should be used.
     fn has_worker(&self, _queue: &str) -> bool {
@@ -145,12 +153,12 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     fn delivery(self: Arc<Self>, state: &Self::State) -> Option<BoxFuture<'static, Result<()>>>;
 
     /// Continues the work on a locked record, because it has changed or its timer has fired.
-    async fn tick_record(&self, _key: &Bytes) -> Result<()> {
-        Ok(())
+    fn tick_record<'a>(&'a self, _key: &'a Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Deletes the closed processes whose retention time is over.
-    async fn delete_expired(&self) -> Result<()>;
+    fn delete_expired(&self) -> BoxFuture<'_, Result<()>>;
 
     /// Frees the engine's own unused memory. Called every few seconds.
     fn sweep(&self) {}

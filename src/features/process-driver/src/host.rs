@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -156,36 +157,48 @@ struct LedShardStore {
     pages: FairSemaphore,
 }
 
-#[async_trait::async_trait]
 impl ShardStore for LedShardStore {
-    async fn now(&self) -> Result<Timestamp> {
-        self.rows.now().await
+    fn now(&self) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(self.rows.now())
     }
 
-    async fn recent(&self) -> Result<Timestamp> {
-        let (recent, closed) = (self.rows.recent(MAX_RECENT_AGE).await?, self.replica.closed_ts());
-        Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent })
+    fn recent(&self) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move {
+            let (recent, closed) = (self.rows.recent(MAX_RECENT_AGE).await?, self.replica.closed_ts());
+            Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent })
+        })
     }
 
-    async fn read(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)> {
-        self.rows.read(keys, at, Instant::now() + TIMEOUT).await
+    fn read<'a>(
+        &'a self,
+        keys: &'a [Bytes],
+        at: ReadAt,
+    ) -> BoxFuture<'a, Result<(Timestamp, Vec<Option<Record>>)>> {
+        Box::pin(async move { self.rows.read(keys, at, Instant::now() + TIMEOUT).await })
     }
 
-    async fn page(
+    fn page(
         &self,
         range: KeyRange,
         at: Timestamp,
         max_rows: usize,
-    ) -> Result<(StoredRows, Option<Bytes>)> {
-        let _permit = self.pages.acquire(&CallMemory::current()).await;
-        let deadline = Instant::now() + TIMEOUT;
-        let page =
-            self.rows.page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, deadline).await?;
-        Ok((page.rows, page.next))
+    ) -> BoxFuture<'_, Result<(StoredRows, Option<Bytes>)>> {
+        Box::pin(async move {
+            let _permit = self.pages.acquire(&CallMemory::current()).await;
+            let deadline = Instant::now() + TIMEOUT;
+            let page =
+                self.rows.page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, deadline).await?;
+            Ok((page.rows, page.next))
+        })
     }
 
-    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
-        self.rows.commit(start, reads, writes, Instant::now() + TIMEOUT).await
+    fn commit(
+        &self,
+        start: Timestamp,
+        reads: Vec<Bytes>,
+        writes: Vec<TxnWrite>,
+    ) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move { self.rows.commit(start, reads, writes, Instant::now() + TIMEOUT).await })
     }
 
     fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)> {
@@ -194,7 +207,7 @@ impl ShardStore for LedShardStore {
         changes.map(|change| (change.key, change.is_deleted)).boxed()
     }
 
-    async fn is_restoring(&self) -> Result<bool> {
-        Ok(self.client.connection().restore_progress().await?.is_some())
+    fn is_restoring(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(self.client.connection().restore_progress().await?.is_some()) })
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 use crate::task_index::row_key;
@@ -17,35 +18,43 @@ pub const CONCURRENT_DELETIONS: usize = 32;
 pub type StoredRows = Vec<(Bytes, Record)>;
 
 /// Each read and commit has a time limit of some seconds.
-#[async_trait::async_trait]
 pub trait ShardStore: Send + Sync {
     /// Returns a new timestamp.
-    async fn now(&self) -> Result<Timestamp>;
+    fn now(&self) -> BoxFuture<'_, Result<Timestamp>>;
 
     /// Returns a timestamp that may be a few seconds old, but at which reads are cheap.
-    async fn recent(&self) -> Result<Timestamp>;
+    fn recent(&self) -> BoxFuture<'_, Result<Timestamp>>;
 
     /// Reads several keys at the same timestamp, and also returns this timestamp.
-    async fn read(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)>;
+    fn read<'a>(
+        &'a self,
+        keys: &'a [Bytes],
+        at: ReadAt,
+    ) -> BoxFuture<'a, Result<(Timestamp, Vec<Option<Record>>)>>;
 
     /// Reads the first rows of a range: at most `max_rows`, and about 1 MiB. Also returns the key at which the next page
     /// begins. A page without rows isn't necessarily the last one: it may have covered only deleted rows.
-    async fn page(
+    fn page(
         &self,
         range: KeyRange,
         at: Timestamp,
         max_rows: usize,
-    ) -> Result<(StoredRows, Option<Bytes>)>;
+    ) -> BoxFuture<'_, Result<(StoredRows, Option<Bytes>)>>;
 
     /// Commits a transaction. Fails with `Conflict` if one of the keys `reads` has changed after `start`.
-    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp>;
+    fn commit(
+        &self,
+        start: Timestamp,
+        reads: Vec<Bytes>,
+        writes: Vec<TxnWrite>,
+    ) -> BoxFuture<'_, Result<Timestamp>>;
 
     /// Returns the keys that change from now on and match `filter`, each with true if it was deleted. The stream ends if
     /// its reader falls too far behind.
     fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)>;
 
     /// Whether a backup is being restored.
-    async fn is_restoring(&self) -> Result<bool>;
+    fn is_restoring(&self) -> BoxFuture<'_, Result<bool>>;
 }
 
 impl dyn ShardStore {

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use hyper::header::{self, AsHeaderName};
 use hyper::http::request::Parts;
 use tokio::time::Instant;
@@ -29,7 +30,6 @@ use kvorum_types::{ClusterId, Error, ErrorKind, Result};
 const CALL_BYTES: usize = 24 * 1024;
 
 /// What the ports need from the node. Most methods fail with `Unavailable` while the node waits for its cluster.
-#[tonic::async_trait]
 pub trait GatewayNode: Send + Sync + 'static {
     /// Whether the node uses TLS, and therefore checks users.
     fn uses_tls(&self) -> bool;
@@ -49,25 +49,37 @@ pub trait GatewayNode: Send + Sync + 'static {
     fn audit(&self) -> &AuditLog;
 
     /// Verifies a token.
-    async fn authenticate(&self, token: &str, age: RulesFreshness) -> Result<Principal>;
+    fn authenticate<'a>(&'a self, token: &'a str, age: RulesFreshness) -> BoxFuture<'a, Result<Principal>>;
     /// Returns the current rights. Fails with `Denied` if the user or the token is no longer valid.
-    async fn rights(&self, principal: &Principal, age: RulesFreshness) -> Result<Arc<UserPermissions>>;
+    fn rights<'a>(
+        &'a self,
+        principal: &'a Principal,
+        age: RulesFreshness,
+    ) -> BoxFuture<'a, Result<Arc<UserPermissions>>>;
     /// Counts a connection towards the user's quota.
     fn count_connection(&self, user: &UserPermissions) -> Result<QuotaPermit>;
     /// Counts a request towards the user's quota.
     fn count_request(&self, user: &UserPermissions) -> Result<()>;
 
     /// Returns a client that may do everything.
-    async fn client(&self) -> Result<Client>;
+    fn client(&self) -> BoxFuture<'_, Result<Client>>;
     /// Returns a client with the permissions of a user.
-    async fn client_of(&self, user: &str) -> Result<Client>;
+    fn client_of<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<Client>>;
 
     /// Verifies a password, and issues a token. Failed logins on all ports count together.
-    async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply>;
+    fn log_in<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: v1::LoginRequest,
+    ) -> BoxFuture<'a, Result<v1::LoginReply>>;
     /// Returns all users and roles. Only the route checks the caller's permissions.
-    async fn list_access(&self) -> Result<v1::ListAccessReply>;
+    fn list_access(&self) -> BoxFuture<'_, Result<v1::ListAccessReply>>;
     /// Changes a user or role. Only the route checks the caller's permissions.
-    async fn change_access(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()>;
+    fn change_access<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: v1::ChangeAccessRequest,
+    ) -> BoxFuture<'a, Result<()>>;
 }
 
 /// A request without its body.

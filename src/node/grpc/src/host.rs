@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::services::access::AccessService;
@@ -39,7 +40,6 @@ impl GatewayHost {
     }
 }
 
-#[tonic::async_trait]
 impl GatewayNode for GatewayHost {
     fn uses_tls(&self) -> bool {
         self.core.security.uses_tls()
@@ -85,15 +85,21 @@ impl GatewayNode for GatewayHost {
         &self.core.security.audit
     }
 
-    async fn authenticate(&self, token: &str, age: RulesFreshness) -> Result<Principal> {
-        self.core.gate()?.rules.authenticate(token, age).await
+    fn authenticate<'a>(&'a self, token: &'a str, age: RulesFreshness) -> BoxFuture<'a, Result<Principal>> {
+        Box::pin(async move { self.core.gate()?.rules.authenticate(token, age).await })
     }
 
-    async fn rights(&self, principal: &Principal, age: RulesFreshness) -> Result<Arc<UserPermissions>> {
-        match principal {
-            Principal::User { .. } => self.core.gate()?.rules.rights(principal, age).await,
-            Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserPermissions::root()),
-        }
+    fn rights<'a>(
+        &'a self,
+        principal: &'a Principal,
+        age: RulesFreshness,
+    ) -> BoxFuture<'a, Result<Arc<UserPermissions>>> {
+        Box::pin(async move {
+            match principal {
+                Principal::User { .. } => self.core.gate()?.rules.rights(principal, age).await,
+                Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserPermissions::root()),
+            }
+        })
     }
 
     fn count_connection(&self, user: &UserPermissions) -> Result<QuotaPermit> {
@@ -104,24 +110,32 @@ impl GatewayNode for GatewayHost {
         self.core.gate()?.quotas.count_request(user)
     }
 
-    async fn client(&self) -> Result<Client> {
-        self.core.client().await
+    fn client(&self) -> BoxFuture<'_, Result<Client>> {
+        Box::pin(self.core.client())
     }
 
-    async fn client_of(&self, user: &str) -> Result<Client> {
-        self.core.client_of(user).await
+    fn client_of<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<Client>> {
+        Box::pin(self.core.client_of(user))
     }
 
-    async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
-        self.access.log_in(caller, request).await
+    fn log_in<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: v1::LoginRequest,
+    ) -> BoxFuture<'a, Result<v1::LoginReply>> {
+        Box::pin(self.access.log_in(caller, request))
     }
 
-    async fn list_access(&self) -> Result<v1::ListAccessReply> {
-        self.access.list().await
+    fn list_access(&self) -> BoxFuture<'_, Result<v1::ListAccessReply>> {
+        Box::pin(self.access.list())
     }
 
-    async fn change_access(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()> {
-        self.access.change(caller, request).await
+    fn change_access<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: v1::ChangeAccessRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.access.change(caller, request))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use kvorum_gateway::GatewayNode;
@@ -75,19 +76,18 @@ pub struct ReplicaSample {
 }
 
 /// The node that serves the console.
-#[tonic::async_trait]
 pub trait ConsoleNode: Send + Sync + 'static {
     /// Returns the state that all ports share.
     fn gateway(&self) -> &Arc<dyn GatewayNode>;
 
     /// Makes a call of Temporal's API with the caller's permissions. The messages are encoded.
     #[cfg(feature = "temporal")]
-    async fn call_temporal(
-        &self,
+    fn call_temporal<'a>(
+        &'a self,
         caller: Arc<kvorum_gateway::AdmittedCall>,
-        name: &str,
-        request: &[u8],
-    ) -> kvorum_workflow::ApiResult<bytes::Bytes>;
+        name: &'a str,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, kvorum_workflow::ApiResult<bytes::Bytes>>;
 
     /// Returns the record of this node.
     fn record(&self) -> NodeRecord;
@@ -96,8 +96,8 @@ pub trait ConsoleNode: Send + Sync + 'static {
     fn members(&self) -> Result<(ClusterId, Vec<NodeRecord>)>;
 
     /// Requests a sample from a node. Fails with `Unavailable` if the node doesn't reply promptly.
-    async fn sample(&self, node: NodeId, request: SampleRequest) -> Result<NodeSample>;
+    fn sample(&self, node: NodeId, request: SampleRequest) -> BoxFuture<'_, Result<NodeSample>>;
 
     /// Returns the placement driver's latest report and its time, or `None` if that time is `known_unix_ms`.
-    async fn placement(&self, known_unix_ms: u64) -> Result<Option<(u64, v1::GetPlacementReply)>>;
+    fn placement(&self, known_unix_ms: u64) -> BoxFuture<'_, Result<Option<(u64, v1::GetPlacementReply)>>>;
 }

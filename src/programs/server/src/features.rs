@@ -21,6 +21,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
+    use futures::future::BoxFuture;
     use tokio::time::Instant;
 
     use crate::{Embedded, NodeConfig};
@@ -32,7 +33,6 @@ mod tests {
 
     pub struct Probe(Arc<FeatureContext>);
 
-    #[tonic::async_trait]
     impl Feature for Probe {
         fn new(node: Arc<FeatureContext>) -> Self {
             Self(node)
@@ -42,10 +42,12 @@ mod tests {
             "probe"
         }
 
-        async fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> Result<Bytes> {
-            let (rows, put) = (&self.0.rows, TxnWrite::Put { key, value });
-            rows.commit(rows.now().await?, Vec::new(), vec![put], deadline).await?;
-            Ok("stored".into())
+        fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+            Box::pin(async move {
+                let (rows, put) = (&self.0.rows, TxnWrite::Put { key, value });
+                rows.commit(rows.now().await?, Vec::new(), vec![put], deadline).await?;
+                Ok("stored".into())
+            })
         }
     }
 

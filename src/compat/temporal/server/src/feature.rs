@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,6 @@ impl WorkflowFeature {
     }
 }
 
-#[tonic::async_trait]
 impl Feature for WorkflowFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         let namespaces = Arc::<NamespaceCache>::default();
@@ -63,33 +63,60 @@ impl Feature for WorkflowFeature {
         keyspace::saga_range()
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        let gauges = ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
-        tokio::join!(self.host.run(gauges, &stopping), stopping.run_until_cancelled(self.measure_backlogs()));
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let gauges =
+                ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
+            tokio::join!(
+                self.host.run(gauges, &stopping),
+                stopping.run_until_cancelled(self.measure_backlogs())
+            );
+        })
     }
 
     /// Only nodes call the engines. The API has checked the user's permissions before.
-    async fn authorize(&self, check: RequestAuthorizer<'_>, _request: &mut Request) -> Result<()> {
-        check.unrestricted()
+    fn authorize<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        _request: &'a mut Request,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check.unrestricted() })
     }
 
-    async fn call(&self, key: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes> {
-        let engine = self.host.engine_for(&key)?;
-        Ok(engine.serve(&body, deadline).await?.encode_to_vec().into())
+    fn call(&self, key: Bytes, body: Bytes, deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let engine = self.host.engine_for(&key)?;
+            Ok(engine.serve(&body, deadline).await?.encode_to_vec().into())
+        })
     }
 
-    async fn authorize_commit(&self, check: RequestAuthorizer<'_>, commit: &v1::CommitRequest) -> Result<()> {
-        let mut operations = commit.workflow_operations.iter();
-        operations.try_for_each(|it| check.named(AccessLevel::Write, GrantScope::Namespace, &it.namespace))
+    fn authorize_commit<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        commit: &'a v1::CommitRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut operations = commit.workflow_operations.iter();
+            operations
+                .try_for_each(|it| check.named(AccessLevel::Write, GrantScope::Namespace, &it.namespace))
+        })
     }
 
-    async fn add_to_commit(&self, builder: &mut CommitBuilder, deadline: Instant) -> Result<()> {
-        let client = self.host.node.client_until(deadline).await?;
-        add_to_commit(&EngineRouter::with_cache(client, self.namespaces.clone()), builder).await
+    fn add_to_commit<'a>(
+        &'a self,
+        builder: &'a mut CommitBuilder,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let client = self.host.node.client_until(deadline).await?;
+            add_to_commit(&EngineRouter::with_cache(client, self.namespaces.clone()), builder).await
+        })
     }
 
-    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        self.host.before_restore(&commit.part.writes)?;
-        Ok(commit)
+    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move {
+            self.host.before_restore(&commit.part.writes)?;
+            Ok(commit)
+        })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +38,6 @@ pub struct IndexFeature {
     unique: Arc<dyn WriteCheck>,
 }
 
-#[tonic::async_trait]
 impl Feature for IndexFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         let store = IndexStore::new(node.clone());
@@ -71,27 +71,49 @@ impl Feature for IndexFeature {
         Some(Arc::downgrade(&self.unique))
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        self.projectors.run(stopping).await;
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.projectors.run(stopping).await;
+        })
     }
 
-    async fn authorize(&self, check: RequestAuthorizer<'_>, request: &mut Request) -> Result<()> {
-        match request {
-            Request::IndexCatalogue(request) => permissions::index_catalogue(check, request.what.as_ref()),
-            Request::IndexVersion(request) => permissions::index_version(check, &self.lookup, request).await,
-            _ => check.unrestricted(),
-        }
+    fn authorize<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        request: &'a mut Request,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match request {
+                Request::IndexCatalogue(request) => {
+                    permissions::index_catalogue(check, request.what.as_ref())
+                }
+                Request::IndexVersion(request) => {
+                    permissions::index_version(check, &self.lookup, request).await
+                }
+                _ => check.unrestricted(),
+            }
+        })
     }
 
-    async fn authorize_commit(&self, check: RequestAuthorizer<'_>, commit: &v1::CommitRequest) -> Result<()> {
-        permissions::commit(check, &self.lookup, commit).await
+    fn authorize_commit<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        commit: &'a v1::CommitRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(permissions::commit(check, &self.lookup, commit))
     }
 
-    async fn add_to_commit(&self, builder: &mut CommitBuilder, _deadline: Instant) -> Result<()> {
-        let absent = std::mem::take(&mut builder.operations.absent_values);
-        builder.has_internal_limits |= !absent.is_empty();
-        builder.commit.part.reads.extend(unique::reads_for_absent_values(&absent)?);
-        Ok(())
+    fn add_to_commit<'a>(
+        &'a self,
+        builder: &'a mut CommitBuilder,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let absent = std::mem::take(&mut builder.operations.absent_values);
+            builder.has_internal_limits |= !absent.is_empty();
+            builder.commit.part.reads.extend(unique::reads_for_absent_values(&absent)?);
+            Ok(())
+        })
     }
 
     fn administrative_action(&self, request: &Request) -> Option<(&'static str, String)> {
@@ -106,27 +128,34 @@ impl Feature for IndexFeature {
         })
     }
 
-    async fn handle(&self, request: Request, _id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
-        match request {
-            Request::IndexCatalogue(v1::IndexCatalogueRequest { what: Some(what), .. }) => {
-                let system = self.node.rows.system()?;
-                let catalogue = IndexCatalogue(self.node.rows.records(&system, deadline));
-                catalogue.serve(what).await.map(Reply::IndexCatalogue)
+    fn handle(
+        &self,
+        request: Request,
+        _id: Option<RequestId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            match request {
+                Request::IndexCatalogue(v1::IndexCatalogueRequest { what: Some(what), .. }) => {
+                    let system = self.node.rows.system()?;
+                    let catalogue = IndexCatalogue(self.node.rows.records(&system, deadline));
+                    catalogue.serve(what).await.map(Reply::IndexCatalogue)
+                }
+                Request::IndexVersion(v1::IndexVersionRequest { id, version, what: Some(what), .. }) => {
+                    let what = self.handle_version((id, version), what, deadline).await?;
+                    Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(what) }))
+                }
+                Request::IndexCatalogue(_) => Err(Error::invalid(
+                    "the index catalogue request is empty: set one of create, rebuild, swap, cancel, \
+                     drop, find, list",
+                )),
+                Request::IndexVersion(_) => Err(Error::invalid(
+                    "the index version request is empty: set one of query, reach_ts, progress, resume, \
+                     dead_letters_from, replay, dump, lookup",
+                )),
+                _ => Err(unknown_request(self.name())),
             }
-            Request::IndexVersion(v1::IndexVersionRequest { id, version, what: Some(what), .. }) => {
-                let what = self.handle_version((id, version), what, deadline).await?;
-                Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(what) }))
-            }
-            Request::IndexCatalogue(_) => Err(Error::invalid(
-                "the index catalogue request is empty: set one of create, rebuild, swap, cancel, \
-                 drop, find, list",
-            )),
-            Request::IndexVersion(_) => Err(Error::invalid(
-                "the index version request is empty: set one of query, reach_ts, progress, resume, \
-                 dead_letters_from, replay, dump, lookup",
-            )),
-            _ => Err(unknown_request(self.name())),
-        }
+        })
     }
 
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {

@@ -82,61 +82,75 @@ impl TestStore {
     }
 }
 
-#[async_trait::async_trait]
 impl ShardStore for TestStore {
-    async fn now(&self) -> Result<Timestamp> {
-        Ok(Timestamp(self.0.lock().commits))
+    fn now(&self) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move { Ok(Timestamp(self.0.lock().commits)) })
     }
 
-    async fn recent(&self) -> Result<Timestamp> {
-        self.now().await
+    fn recent(&self) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(self.now())
     }
 
-    async fn read(&self, keys: &[Bytes], _: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)> {
-        let mut rows = self.0.lock();
-        rows.rows_read += keys.len();
-        Ok((Timestamp(rows.commits), keys.iter().map(|key| rows.values.get(key).cloned()).collect()))
+    fn read<'a>(
+        &'a self,
+        keys: &'a [Bytes],
+        _: ReadAt,
+    ) -> BoxFuture<'a, Result<(Timestamp, Vec<Option<Record>>)>> {
+        Box::pin(async move {
+            let mut rows = self.0.lock();
+            rows.rows_read += keys.len();
+            Ok((Timestamp(rows.commits), keys.iter().map(|key| rows.values.get(key).cloned()).collect()))
+        })
     }
 
-    async fn page(
+    fn page(
         &self,
         range: KeyRange,
         _: Timestamp,
         max_rows: usize,
-    ) -> Result<(StoredRows, Option<Bytes>)> {
-        let stalled_suffix = self.0.lock().stalled_suffix;
-        if stalled_suffix.is_some_and(|suffix| range.start.ends_with(suffix.as_bytes())) {
-            return std::future::pending().await;
-        }
-        let result = {
-            let rows = &mut *self.0.lock();
-            let mut found =
-                rows.values.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
-            let page: StoredRows =
-                found.by_ref().take(max_rows).map(|(key, row)| (key.clone(), row.clone())).collect();
-            rows.rows_read += page.len();
-            (page, found.next().map(|(key, _)| key.clone()))
-        };
-        tokio::task::yield_now().await;
-        Ok(result)
+    ) -> BoxFuture<'_, Result<(StoredRows, Option<Bytes>)>> {
+        Box::pin(async move {
+            let stalled_suffix = self.0.lock().stalled_suffix;
+            if stalled_suffix.is_some_and(|suffix| range.start.ends_with(suffix.as_bytes())) {
+                return std::future::pending().await;
+            }
+            let result = {
+                let rows = &mut *self.0.lock();
+                let mut found =
+                    rows.values.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
+                let page: StoredRows =
+                    found.by_ref().take(max_rows).map(|(key, row)| (key.clone(), row.clone())).collect();
+                rows.rows_read += page.len();
+                (page, found.next().map(|(key, _)| key.clone()))
+            };
+            tokio::task::yield_now().await;
+            Ok(result)
+        })
     }
 
-    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
-        tokio::task::yield_now().await;
-        let changed_ts = |key: &Bytes| {
-            let rows = self.0.lock();
-            rows.values.get(key).map(|row| row.commit_ts).or(rows.deleted.get(key).copied())
-        };
-        if reads.iter().any(|key| changed_ts(key) > Some(start)) {
-            return Err(Error::conflict(
-                "changed",
-                Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
-            ));
-        }
-        let failure = self.0.lock().failure.take();
-        let ts = self.write(if failure == Some(false) { Vec::new() } else { writes });
-        tokio::task::yield_now().await;
-        failure.map_or(Ok(ts), |_| Err(Error::undetermined("no reply")))
+    fn commit(
+        &self,
+        start: Timestamp,
+        reads: Vec<Bytes>,
+        writes: Vec<TxnWrite>,
+    ) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move {
+            tokio::task::yield_now().await;
+            let changed_ts = |key: &Bytes| {
+                let rows = self.0.lock();
+                rows.values.get(key).map(|row| row.commit_ts).or(rows.deleted.get(key).copied())
+            };
+            if reads.iter().any(|key| changed_ts(key) > Some(start)) {
+                return Err(Error::conflict(
+                    "changed",
+                    Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
+                ));
+            }
+            let failure = self.0.lock().failure.take();
+            let ts = self.write(if failure == Some(false) { Vec::new() } else { writes });
+            tokio::task::yield_now().await;
+            failure.map_or(Ok(ts), |_| Err(Error::undetermined("no reply")))
+        })
     }
 
     fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)> {
@@ -145,8 +159,8 @@ impl ShardStore for TestStore {
         changes.boxed()
     }
 
-    async fn is_restoring(&self) -> Result<bool> {
-        Ok(false)
+    fn is_restoring(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(false) })
     }
 }
 
@@ -231,7 +245,6 @@ impl Jobs {
     }
 }
 
-#[async_trait::async_trait]
 impl ProcessEngine for Jobs {
     type State = Job;
     type Task = Bytes;
@@ -265,40 +278,52 @@ impl ProcessEngine for Jobs {
         size_of::<Job>()
     }
 
-    async fn load(&self, _: &Bytes, head: Option<&[u8]>, _: Timestamp, _: &mut WorkMemory) -> Result<Job> {
-        let field = |nth: usize| head.map_or(0, |head| u64::from_be_bytes(head.as_chunks().0[nth]));
-        Ok(Job { due_ms: field(0), ready_ms: field(1), priority: field(2), steps: field(3) })
+    fn load<'a>(
+        &'a self,
+        _: &'a Bytes,
+        head: Option<&'a [u8]>,
+        _: Timestamp,
+        _: &'a mut WorkMemory,
+    ) -> BoxFuture<'a, Result<Job>> {
+        Box::pin(async move {
+            let field = |nth: usize| head.map_or(0, |head| u64::from_be_bytes(head.as_chunks().0[nth]));
+            Ok(Job { due_ms: field(0), ready_ms: field(1), priority: field(2), steps: field(3) })
+        })
     }
 
-    async fn tick(&self, key: &Bytes, _: Freshness) -> Result<()> {
-        let now_ms = self.driver.clock.now_ms();
-        if self.change(key, |job| job.due_ms *= u64::from(job.due_ms > now_ms)).await? {
-            self.fired.lock().push(key.clone());
-        }
-        Ok(())
+    fn tick<'a>(&'a self, key: &'a Bytes, _: Freshness) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let now_ms = self.driver.clock.now_ms();
+            if self.change(key, |job| job.due_ms *= u64::from(job.due_ms > now_ms)).await? {
+                self.fired.lock().push(key.clone());
+            }
+            Ok(())
+        })
     }
 
-    async fn dispatch(&self, key: &Bytes, _: u64, offer: TaskOffer<Bytes>) -> Result<()> {
-        if self.change(key, |job| job.ready_ms = 0).await? {
-            self.driver.send_task(key.clone(), offer);
-        }
-        Ok(())
+    fn dispatch<'a>(&'a self, key: &'a Bytes, _: u64, offer: TaskOffer<Bytes>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if self.change(key, |job| job.ready_ms = 0).await? {
+                self.driver.send_task(key.clone(), offer);
+            }
+            Ok(())
+        })
     }
 
-    async fn take_back(&self, key: Bytes) -> Result<()> {
-        self.change(&key, |job| job.ready_ms = NOW_MS).await.map(drop)
+    fn take_back(&self, key: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.change(&key, |job| job.ready_ms = NOW_MS).await.map(drop) })
     }
 
-    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
-        self.driver.buckets.reserve(&rate)
+    fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
+        Box::pin(async move { self.driver.buckets.reserve(&rate) })
     }
 
     fn delivery(self: Arc<Self>, _: &Job) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }
 
-    async fn delete_expired(&self) -> Result<()> {
-        Ok(())
+    fn delete_expired(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     fn observe_time(clock: &EngineClock, _: Timestamp) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +28,6 @@ pub struct SagaFeature {
     engines: SagaEngines,
 }
 
-#[tonic::async_trait]
 impl Feature for SagaFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self { engines: SagaEngines::new(node.clone()), node }
@@ -45,17 +45,25 @@ impl Feature for SagaFeature {
         keyspace::saga_range()
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        self.engines.run(&stopping).await;
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.engines.run(&stopping).await;
+        })
     }
 
-    async fn authorize(&self, check: RequestAuthorizer<'_>, request: &mut Request) -> Result<()> {
-        let sagas = SagaAuthorizer { check, client: &self.node.client };
-        match request {
-            Request::SagaCatalogue(request) => sagas.saga_catalogue(request.what.as_ref()),
-            Request::Saga(request) => sagas.saga(request.what.as_ref()).await,
-            _ => check.unrestricted(),
-        }
+    fn authorize<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        request: &'a mut Request,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let sagas = SagaAuthorizer { check, client: &self.node.client };
+            match request {
+                Request::SagaCatalogue(request) => sagas.saga_catalogue(request.what.as_ref()),
+                Request::Saga(request) => sagas.saga(request.what.as_ref()).await,
+                _ => check.unrestricted(),
+            }
+        })
     }
 
     fn administrative_action(&self, request: &Request) -> Option<(&'static str, String)> {
@@ -71,40 +79,50 @@ impl Feature for SagaFeature {
     }
 
     /// Reserves permits for the rate limit of a queue, on behalf of another shard.
-    async fn call(&self, key: Bytes, body: Bytes, _deadline: Instant) -> Result<Bytes> {
-        let rate = codec::decode_message(&body, "a rate limit").map_err(|_| unknown_request(self.name()))?;
-        let wait = self.engines.host.engine_for(&key)?.driver.buckets.reserve(&rate)?;
-        Ok(codec::encode_message(&wait).into())
+    fn call(&self, key: Bytes, body: Bytes, _deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let rate =
+                codec::decode_message(&body, "a rate limit").map_err(|_| unknown_request(self.name()))?;
+            let wait = self.engines.host.engine_for(&key)?.driver.buckets.reserve(&rate)?;
+            Ok(codec::encode_message(&wait).into())
+        })
     }
 
-    async fn handle(&self, request: Request, _id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
-        match request {
-            Request::SagaCatalogue(v1::SagaCatalogueRequest { what: Some(what), .. }) => {
-                let system = self.node.rows.system()?;
-                SagaCatalogue(self.node.rows.records(&system, deadline))
-                    .serve(what)
-                    .await
-                    .map(Reply::SagaCatalogue)
-            }
-            Request::SagaCatalogue(_) => Err(Error::invalid(
-                "the saga catalogue request is empty: set one of define, find, set_queue, queues",
-            )),
-            Request::Saga(request) => {
-                let v1::SagaRequest { place, what, .. } = *request;
-                if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES {
-                    return Err(Error::invalid(
-                        "invalid place in the saga request: set it to the prefix of the rows of the saga",
-                    ));
+    fn handle(
+        &self,
+        request: Request,
+        _id: Option<RequestId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            match request {
+                Request::SagaCatalogue(v1::SagaCatalogueRequest { what: Some(what), .. }) => {
+                    let system = self.node.rows.system()?;
+                    SagaCatalogue(self.node.rows.records(&system, deadline))
+                        .serve(what)
+                        .await
+                        .map(Reply::SagaCatalogue)
                 }
-                let empty =
-                    "the saga request is empty: set one of its operations, such as start, get or wait";
-                let what = what.ok_or_else(|| Error::invalid(empty))?;
-                // Not counted as reads: some of these requests wait for a long time, but use few resources meanwhile.
-                let _guard = self.node.in_flight.begin_wait()?;
-                Ok(Reply::Saga(Box::new(serve(&self.engines, place, what, deadline).await?)))
+                Request::SagaCatalogue(_) => Err(Error::invalid(
+                    "the saga catalogue request is empty: set one of define, find, set_queue, queues",
+                )),
+                Request::Saga(request) => {
+                    let v1::SagaRequest { place, what, .. } = *request;
+                    if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES {
+                        return Err(Error::invalid(
+                            "invalid place in the saga request: set it to the prefix of the rows of the saga",
+                        ));
+                    }
+                    let empty =
+                        "the saga request is empty: set one of its operations, such as start, get or wait";
+                    let what = what.ok_or_else(|| Error::invalid(empty))?;
+                    // Not counted as reads: some of these requests wait for a long time, but use few resources meanwhile.
+                    let _guard = self.node.in_flight.begin_wait()?;
+                    Ok(Reply::Saga(Box::new(serve(&self.engines, place, what, deadline).await?)))
+                }
+                _ => Err(unknown_request(self.name())),
             }
-            _ => Err(unknown_request(self.name())),
-        }
+        })
     }
 
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
@@ -125,17 +143,29 @@ impl Feature for SagaFeature {
         }
     }
 
-    async fn authorize_commit(&self, check: RequestAuthorizer<'_>, commit: &v1::CommitRequest) -> Result<()> {
-        SagaAuthorizer { check, client: &self.node.client }.commit(commit).await
+    fn authorize_commit<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        commit: &'a v1::CommitRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { SagaAuthorizer { check, client: &self.node.client }.commit(commit).await })
     }
 
-    async fn add_to_commit(&self, builder: &mut CommitBuilder, deadline: Instant) -> Result<()> {
-        add_to_commit(&self.node.client_until(deadline).await?, &self.engines, builder).await
+    fn add_to_commit<'a>(
+        &'a self,
+        builder: &'a mut CommitBuilder,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            add_to_commit(&self.node.client_until(deadline).await?, &self.engines, builder).await
+        })
     }
 
-    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        self.engines.host.before_restore(&commit.part.writes)?;
-        Ok(commit)
+    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move {
+            self.engines.host.before_restore(&commit.part.writes)?;
+            Ok(commit)
+        })
     }
 }
 

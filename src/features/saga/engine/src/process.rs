@@ -31,7 +31,6 @@ const CACHE_WINDOW_MS: u64 = 10_000;
 /// A transition has a stored row in memory this many times: as it was read, decoded, encoded again, and in the log entry.
 const STATE_COPIES: usize = 4;
 
-#[async_trait::async_trait]
 impl ProcessEngine for SagaEngine {
     type State = Option<CachedSaga>;
     type Task = v1::SagaTask;
@@ -107,59 +106,77 @@ impl ProcessEngine for SagaEngine {
         id_from_key(input_key).map_or_else(|_| input_key.clone(), |id| open_key(&id))
     }
 
-    async fn load(
-        &self,
-        key: &Bytes,
-        head: Option<&[u8]>,
+    fn load<'a>(
+        &'a self,
+        key: &'a Bytes,
+        head: Option<&'a [u8]>,
         at: Timestamp,
-        memory: &mut WorkMemory,
-    ) -> Result<Self::State> {
-        let Some(head) = head else { return Ok(None) };
-        let state = SagaState::decode(head)?;
-        memory.add(STATE_COPIES * head.len() + state.payload_bytes() as usize)?;
-        let definition = self.definition_of(&state).await?;
-        memory.add(share_bytes(&definition))?;
-        let mut saga = CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
-        if !saga.state.is_settled() {
-            saga.payloads = read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT).await?;
-            let steps = saga_row_range(&saga.id, SAGA_COMMITTED_STEP);
-            let range = KeyRange::new(committed_start_key(&saga.id), steps.end);
-            let inputs = self.rows.all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT).await?;
-            memory.add(inputs.iter().map(|(_, row)| STATE_COPIES * row.value.len()).sum())?;
-            saga.set_inputs(inputs)?;
-        }
-        Ok(Some(saga))
+        memory: &'a mut WorkMemory,
+    ) -> BoxFuture<'a, Result<Self::State>> {
+        Box::pin(async move {
+            let Some(head) = head else { return Ok(None) };
+            let state = SagaState::decode(head)?;
+            memory.add(STATE_COPIES * head.len() + state.payload_bytes() as usize)?;
+            let definition = self.definition_of(&state).await?;
+            memory.add(share_bytes(&definition))?;
+            let mut saga = CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
+            if !saga.state.is_settled() {
+                saga.payloads =
+                    read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT).await?;
+                let steps = saga_row_range(&saga.id, SAGA_COMMITTED_STEP);
+                let range = KeyRange::new(committed_start_key(&saga.id), steps.end);
+                let inputs = self.rows.all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT).await?;
+                memory.add(inputs.iter().map(|(_, row)| STATE_COPIES * row.value.len()).sum())?;
+                saga.set_inputs(inputs)?;
+            }
+            Ok(Some(saga))
+        })
     }
 
-    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()> {
-        self.transition(&id_from_key(key)?, freshness, &|_| Some(&SagaEvent::Tick), None).await.map(drop)
+    fn tick<'a>(&'a self, key: &'a Bytes, freshness: Freshness) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.transition(&id_from_key(key)?, freshness, &|_| Some(&SagaEvent::Tick), None).await.map(drop)
+        })
     }
 
-    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<v1::SagaTask>) -> Result<()> {
-        let Some(task) = task_with_number(number) else { return Ok(()) };
-        let id = id_from_key(key)?;
-        let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
-        // The id may belong to a newer saga by now.
-        let event_for = |saga: &CachedSaga| {
-            (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
-        };
-        let (error, mut process) = self.transition(&id, Freshness::Cached, &event_for, None).await?;
-        if error.is_none() {
-            self.notify(&id, &mut process, vec![(task, offer)]);
-        }
-        Ok(())
+    fn dispatch<'a>(
+        &'a self,
+        key: &'a Bytes,
+        number: u64,
+        offer: TaskOffer<v1::SagaTask>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(task) = task_with_number(number) else { return Ok(()) };
+            let id = id_from_key(key)?;
+            let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
+            // The id may belong to a newer saga by now.
+            let event_for = |saga: &CachedSaga| {
+                (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
+            };
+            let (error, mut process) = self.transition(&id, Freshness::Cached, &event_for, None).await?;
+            if error.is_none() {
+                self.notify(&id, &mut process, vec![(task, offer)]);
+            }
+            Ok(())
+        })
     }
 
-    async fn take_back(&self, task: v1::SagaTask) -> Result<()> {
-        let (id, token) = TaskToken::from_text(&task.token)?;
-        drop(task);
-        self.apply_event(&id, SagaEvent::Return { token }).await.map(drop)
+    fn take_back(&self, task: v1::SagaTask) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let (id, token) = TaskToken::from_text(&task.token)?;
+            drop(task);
+            self.apply_event(&id, SagaEvent::Return { token }).await.map(drop)
+        })
     }
 
-    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
-        let (key, body) = (saga_row(&rate.name, SAGA_ROWS.open, &[]), codec::encode_message(&rate).into());
-        let reply = self.client.connection().call_feature(kvorum_protocol::feature::SAGA, key, body).await?;
-        codec::decode_message(&reply, "a reservation of permits")
+    fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
+        Box::pin(async move {
+            let (key, body) =
+                (saga_row(&rate.name, SAGA_ROWS.open, &[]), codec::encode_message(&rate).into());
+            let reply =
+                self.client.connection().call_feature(kvorum_protocol::feature::SAGA, key, body).await?;
+            codec::decode_message(&reply, "a reservation of permits")
+        })
     }
 
     fn delivery(self: Arc<Self>, saga: &Self::State) -> Option<BoxFuture<'static, Result<()>>> {
@@ -167,31 +184,34 @@ impl ProcessEngine for SagaEngine {
         Some(Box::pin(async move { self.deliver_all(&sender).await }))
     }
 
-    async fn tick_record(&self, key: &Bytes) -> Result<()> {
-        self.run_schedule(&id_from_key(key)?).await
+    fn tick_record<'a>(&'a self, key: &'a Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.run_schedule(&id_from_key(key)?).await })
     }
 
-    async fn delete_expired(&self) -> Result<()> {
-        loop {
-            let mut group = Vec::new();
-            let deleted = async {
-                while group.len() < CONCURRENT_DELETIONS
-                    && let Some(key) = self.expiries.pop_due(self.driver.store(), &self.driver.clock).await?
-                {
-                    group.push(key);
+    fn delete_expired(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            loop {
+                let mut group = Vec::new();
+                let deleted = async {
+                    while group.len() < CONCURRENT_DELETIONS
+                        && let Some(key) =
+                            self.expiries.pop_due(self.driver.store(), &self.driver.clock).await?
+                    {
+                        group.push(key);
+                    }
+                    self.delete_sagas(&group).await
+                };
+                if let Err(error) = deleted.await {
+                    for closed_key in &group {
+                        self.expiries.set_at_most(closed_key, 0);
+                    }
+                    return Err(error);
                 }
-                self.delete_sagas(&group).await
-            };
-            if let Err(error) = deleted.await {
-                for closed_key in &group {
-                    self.expiries.set_at_most(closed_key, 0);
+                if group.len() < CONCURRENT_DELETIONS {
+                    return Ok(());
                 }
-                return Err(error);
             }
-            if group.len() < CONCURRENT_DELETIONS {
-                return Ok(());
-            }
-        }
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,6 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, RequestId, Result};
 
 /// A part of a node that is built on transactions and the changelog. Only `new` and `name` are required.
-#[tonic::async_trait]
 pub trait Feature: Send + Sync + 'static {
     /// Creates the feature, before the node's replicas are open.
     fn new(node: Arc<FeatureContext>) -> Self
@@ -66,12 +66,18 @@ pub trait Feature: Send + Sync + 'static {
 
     /// Runs the feature's background work, such as its [tasks for led shards](crate::leader_tasks). Must return when
     /// `stopping` is cancelled.
-    async fn run(&self, _stopping: CancellationToken) {}
+    fn run(&self, _stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 
     /// Checks the permissions for a request that is not validated yet, and may restrict it to the user's own objects.
     /// Not called for nodes and administrators of the cluster. By default, requires the grant `write feature NAME`.
-    async fn authorize(&self, check: RequestAuthorizer<'_>, _request: &mut Request) -> Result<()> {
-        check.named(AccessLevel::Write, GrantScope::Feature, self.name())
+    fn authorize<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        _request: &'a mut Request,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check.named(AccessLevel::Write, GrantScope::Feature, self.name()) })
     }
 
     /// Returns the action and its target if a request belongs in the audit log.
@@ -80,35 +86,44 @@ pub trait Feature: Send + Sync + 'static {
     }
 
     /// Answers `Connection::call_feature`. `key` is in the feature's keyspace, and this node leads its shard.
-    async fn call(&self, _key: Bytes, _body: Bytes, _deadline: Instant) -> Result<Bytes> {
-        Err(unknown_request(self.name()))
+    fn call(&self, _key: Bytes, _body: Bytes, _deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move { Err(unknown_request(self.name())) })
     }
 
     /// Validates and answers a request that has [its own message](kvorum_protocol::feature) in the protocol.
-    async fn handle(&self, _request: Request, _id: Option<RequestId>, _deadline: Instant) -> Result<Reply> {
-        Err(unknown_request(self.name()))
+    fn handle(
+        &self,
+        _request: Request,
+        _id: Option<RequestId>,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move { Err(unknown_request(self.name())) })
     }
 
     /// Removes the parts of a reply that the user may not read.
     fn filter_reply(&self, _permissions: &Permissions, _reply: &mut Reply) {}
 
     /// Checks the permissions for the feature's operations in a commit.
-    async fn authorize_commit(
-        &self,
-        _check: RequestAuthorizer<'_>,
-        _commit: &v1::CommitRequest,
-    ) -> Result<()> {
-        Ok(())
+    fn authorize_commit<'a>(
+        &'a self,
+        _check: RequestAuthorizer<'a>,
+        _commit: &'a v1::CommitRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Takes the feature's operations out of a commit, and adds the corresponding reads and writes.
-    async fn add_to_commit(&self, _builder: &mut CommitBuilder, _deadline: Instant) -> Result<()> {
-        Ok(())
+    fn add_to_commit<'a>(
+        &'a self,
+        _builder: &'a mut CommitBuilder,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Extends a valid commit that has [writes for this feature](kvorum_protocol::feature::of_write).
-    async fn before_commit(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        Ok(commit)
+    fn before_commit(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move { Ok(commit) })
     }
 
     /// Returns the check for the ranges that the feature constrains with [`InternalRows::set_constraint`].
@@ -117,8 +132,8 @@ pub trait Feature: Send + Sync + 'static {
     }
 
     /// Sees, and may extend, each commit with rows from a backup. This node leads the shard of its first row.
-    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        Ok(commit)
+    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+        Box::pin(async move { Ok(commit) })
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -37,11 +38,15 @@ pub(super) fn transfer_time(part: &TxnPart) -> Duration {
 }
 
 /// Checks the new values in the ranges that a feature has constrained.
-#[tonic::async_trait]
 pub trait WriteCheck: Send + Sync {
     /// Returns the reads and writes that `commit` needs to satisfy the rule at the key `rule`, or rejects it. The
     /// result must depend only on the snapshot at the start timestamp, in which the rule may not exist.
-    async fn check(&self, rule: &Bytes, commit: &TxnCommit, deadline: Instant) -> Result<TxnPart>;
+    fn check<'a>(
+        &'a self,
+        rule: &'a Bytes,
+        commit: &'a TxnCommit,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<TxnPart>>;
 }
 
 /// The keyspace and the check of each feature that has one.

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use kvorum_console::{ConsoleNode, NodeSample, SampleRequest};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement;
@@ -26,20 +28,19 @@ pub struct ConsoleHost {
     pub temporal: Arc<TemporalApi>,
 }
 
-#[tonic::async_trait]
 impl ConsoleNode for ConsoleHost {
     fn gateway(&self) -> &Arc<dyn GatewayNode> {
         &self.gateway
     }
 
     #[cfg(feature = "temporal")]
-    async fn call_temporal(
-        &self,
+    fn call_temporal<'a>(
+        &'a self,
         caller: Arc<kvorum_gateway::AdmittedCall>,
-        name: &str,
-        request: &[u8],
-    ) -> ApiResult<bytes::Bytes> {
-        self.temporal.call_encoded(caller, name, request).await
+        name: &'a str,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, ApiResult<bytes::Bytes>> {
+        Box::pin(self.temporal.call_encoded(caller, name, request))
     }
 
     fn record(&self) -> NodeRecord {
@@ -53,12 +54,17 @@ impl ConsoleNode for ConsoleHost {
         Ok((member.cluster, by_id.into_values().collect()))
     }
 
-    async fn sample(&self, node: NodeId, request: SampleRequest) -> Result<NodeSample> {
-        samples::CALL.send(self.core.member()?.multiraft(), node, &request, SAMPLE_TIMEOUT).await
+    fn sample(&self, node: NodeId, request: SampleRequest) -> BoxFuture<'_, Result<NodeSample>> {
+        Box::pin(async move {
+            samples::CALL.send(self.core.member()?.multiraft(), node, &request, SAMPLE_TIMEOUT).await
+        })
     }
 
-    async fn placement(&self, known_unix_ms: u64) -> Result<Option<(u64, v1::GetPlacementReply)>> {
-        let newer = self.core.member()?.call_system_leader(placement::LAST_REPORT, &known_unix_ms).await?;
-        Ok(newer.map(|(unix_ms, report)| (unix_ms, report.0)))
+    fn placement(&self, known_unix_ms: u64) -> BoxFuture<'_, Result<Option<(u64, v1::GetPlacementReply)>>> {
+        Box::pin(async move {
+            let newer =
+                self.core.member()?.call_system_leader(placement::LAST_REPORT, &known_unix_ms).await?;
+            Ok(newer.map(|(unix_ms, report)| (unix_ms, report.0)))
+        })
     }
 }

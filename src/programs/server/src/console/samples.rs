@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -29,7 +30,6 @@ struct NodeSampler {
     cpu_cores: watch::Sender<Option<f64>>,
 }
 
-#[tonic::async_trait]
 impl Feature for ConsoleFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self(Arc::new(NodeSampler { node, cpu_cores: watch::Sender::new(None) }))
@@ -43,15 +43,17 @@ impl Feature for ConsoleFeature {
         handlers.add(CALL, &self.0, answer);
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        let (mut timer, mut last) = (AlignedTimer::new(Duration::from_millis(INTERVAL_MS)), None);
-        while stopping.run_until_cancelled(timer.tick()).await.is_some() {
-            let Some(used) = usage::cpu_time() else { return };
-            if let Some((since, used_before)) = last.replace((Instant::now(), used)) {
-                let cores = used.saturating_sub(used_before).div_duration_f64(since.elapsed());
-                self.0.cpu_cores.send_replace(Some(cores));
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (mut timer, mut last) = (AlignedTimer::new(Duration::from_millis(INTERVAL_MS)), None);
+            while stopping.run_until_cancelled(timer.tick()).await.is_some() {
+                let Some(used) = usage::cpu_time() else { return };
+                if let Some((since, used_before)) = last.replace((Instant::now(), used)) {
+                    let cores = used.saturating_sub(used_before).div_duration_f64(since.elapsed());
+                    self.0.cpu_cores.send_replace(Some(cores));
+                }
             }
-        }
+        })
     }
 }
 

@@ -69,10 +69,9 @@ async fn advertise(core: Arc<NodeLifecycle>, addr: SocketAddr) {
 
 struct HostTxnLocks(TxnLocks);
 
-#[tonic::async_trait]
 impl EtcdTxnLocks for HostTxnLocks {
-    async fn acquire(&mut self) -> Result<()> {
-        self.0.acquire().await
+    fn acquire(&mut self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.0.acquire())
     }
 }
 
@@ -80,7 +79,6 @@ struct EtcdHost {
     core: Arc<NodeLifecycle>,
 }
 
-#[tonic::async_trait]
 impl EtcdNode for EtcdHost {
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>> {
         let router = TxnRouter::new(Arc::downgrade(&self.core.member()?), self.core.stopping.clone());
@@ -91,12 +89,14 @@ impl EtcdNode for EtcdHost {
         ))))
     }
 
-    async fn record(&self) -> Result<(EtcdRecord, Timestamp)> {
-        record::call(&*self.core.member()?, EtcdRecordCall::Read).await
+    fn record(&self) -> BoxFuture<'_, Result<(EtcdRecord, Timestamp)>> {
+        Box::pin(async move { record::call(&*self.core.member()?, EtcdRecordCall::Read).await })
     }
 
-    async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()> {
-        record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
+    fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
+        })
     }
 
     fn has_leader(&self) -> bool {
@@ -155,7 +155,9 @@ impl EtcdNode for EtcdHost {
         (member.cluster.0 as u64, member.record.id.0, member.timestamps.newest_seen())
     }
 
-    async fn compact(&self, revision: i64) -> Result<()> {
-        record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision)).await.map(drop)
+    fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision)).await.map(drop)
+        })
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -54,7 +55,6 @@ pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, 
 
 pub struct EtcdFeature(Arc<FeatureContext>);
 
-#[tonic::async_trait]
 impl Feature for EtcdFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self(node)
@@ -69,10 +69,12 @@ impl Feature for EtcdFeature {
         handlers.add(lists::CALL, &self.0, lists::answer);
     }
 
-    async fn run(&self, stopping: CancellationToken) {
-        if self.0.config.etcd.is_some() {
-            stopping.run_until_cancelled(replicas::count_ahead(&self.0)).await;
-        }
+    fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.0.config.etcd.is_some() {
+                stopping.run_until_cancelled(replicas::count_ahead(&self.0)).await;
+            }
+        })
     }
 }
 

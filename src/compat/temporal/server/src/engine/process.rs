@@ -35,7 +35,6 @@ fn for_driver(error: ApiError) -> Error {
     }
 }
 
-#[async_trait::async_trait]
 impl ProcessEngine for WorkflowEngine {
     type State = CachedWorkflow;
     type Task = DispatchedTask;
@@ -78,75 +77,97 @@ impl ProcessEngine for WorkflowEngine {
         cached.memory.size_bytes
     }
 
-    async fn load(
-        &self,
-        key: &Bytes,
-        head: Option<&[u8]>,
+    fn load<'a>(
+        &'a self,
+        key: &'a Bytes,
+        head: Option<&'a [u8]>,
         at: Timestamp,
-        loaded: &mut WorkMemory,
-    ) -> Result<CachedWorkflow> {
-        let mut workflow = Workflow::new(ObjectName::from_key(key)?);
-        let (mut memory, mut parts) = (WorkflowMemory::default(), None);
-        if let Some(head) = head {
-            loaded.add(REQUEST_COPIES * head.len())?;
-            memory.set_row(key, Some(head));
-            workflow.head = WorkflowHead::decode(head)?;
-            parts = Some(workflow.parts_range());
-        }
-        while let Some(rows) = self.store.next_page(&mut parts, at, 1_000).await? {
-            for (key, row) in rows {
-                loaded.add(REQUEST_COPIES * (key.len() + row.value.len()))?;
-                memory.set_row(&key, Some(&row.value));
-                workflow.load_part(&key, &row.value)?;
+        loaded: &'a mut WorkMemory,
+    ) -> BoxFuture<'a, Result<CachedWorkflow>> {
+        Box::pin(async move {
+            let mut workflow = Workflow::new(ObjectName::from_key(key)?);
+            let (mut memory, mut parts) = (WorkflowMemory::default(), None);
+            if let Some(head) = head {
+                loaded.add(REQUEST_COPIES * head.len())?;
+                memory.set_row(key, Some(head));
+                workflow.head = WorkflowHead::decode(head)?;
+                parts = Some(workflow.parts_range());
             }
-        }
-        Ok(CachedWorkflow { workflow, recent: Vec::new(), memory })
+            while let Some(rows) = self.store.next_page(&mut parts, at, 1_000).await? {
+                for (key, row) in rows {
+                    loaded.add(REQUEST_COPIES * (key.len() + row.value.len()))?;
+                    memory.set_row(&key, Some(&row.value));
+                    workflow.load_part(&key, &row.value)?;
+                }
+            }
+            Ok(CachedWorkflow { workflow, recent: Vec::new(), memory })
+        })
     }
 
-    async fn refresh(&self, cached: &mut CachedWorkflow) -> Result<()> {
-        let workflow = &mut cached.workflow;
-        // The remaining workflows of a deleted namespace must still be able to close.
-        let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
-        if let Some(namespace) = found.map_err(for_driver)?.filter(|it| !Arc::ptr_eq(it, &workflow.settings))
-        {
-            (workflow.limits, workflow.settings) = (namespace.limits(), namespace);
-        }
-        Ok(())
+    fn refresh<'a>(&'a self, cached: &'a mut CachedWorkflow) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let workflow = &mut cached.workflow;
+            // The remaining workflows of a deleted namespace must still be able to close.
+            let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
+            if let Some(namespace) =
+                found.map_err(for_driver)?.filter(|it| !Arc::ptr_eq(it, &workflow.settings))
+            {
+                (workflow.limits, workflow.settings) = (namespace.limits(), namespace);
+            }
+            Ok(())
+        })
     }
 
-    async fn extend_writes(&self, cached: &CachedWorkflow, writes: &mut Vec<TxnWrite>) -> Result<()> {
-        self.add_summaries(&cached.workflow.name, writes).await.map_err(for_driver)
+    fn extend_writes<'a>(
+        &'a self,
+        cached: &'a CachedWorkflow,
+        writes: &'a mut Vec<TxnWrite>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.add_summaries(&cached.workflow.name, writes).await.map_err(for_driver) })
     }
 
-    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()> {
-        let name = ObjectName::from_key(key)?;
-        let ticked = self.advance(&name, |transition| transition.tick()).await;
-        // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
-        if freshness == Freshness::Checked {
-            self.waiters.notify(key, true, &ChangeNotification::default());
-        }
-        ticked.map_err(for_driver)
+    fn tick<'a>(&'a self, key: &'a Bytes, freshness: Freshness) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let name = ObjectName::from_key(key)?;
+            let ticked = self.advance(&name, |transition| transition.tick()).await;
+            // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
+            if freshness == Freshness::Checked {
+                self.waiters.notify(key, true, &ChangeNotification::default());
+            }
+            ticked.map_err(for_driver)
+        })
     }
 
-    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<DispatchedTask>) -> Result<()> {
-        self.dispatch_queued(&ObjectName::from_key(key)?, task_with_number(number), offer)
-            .await
-            .map_err(for_driver)
+    fn dispatch<'a>(
+        &'a self,
+        key: &'a Bytes,
+        number: u64,
+        offer: TaskOffer<DispatchedTask>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.dispatch_queued(&ObjectName::from_key(key)?, task_with_number(number), offer)
+                .await
+                .map_err(for_driver)
+        })
     }
 
-    async fn take_back(&self, task: DispatchedTask) -> Result<()> {
-        let token = WorkerToken::decode(task.token(), "").map_err(for_driver)?;
-        drop(task);
-        self.return_task(&token).await.map_err(for_driver)
+    fn take_back(&self, task: DispatchedTask) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let token = WorkerToken::decode(task.token(), "").map_err(for_driver)?;
+            drop(task);
+            self.return_task(&token).await.map_err(for_driver)
+        })
     }
 
     fn has_worker(&self, queue: &str) -> bool {
         self.workers.is_active(queue)
     }
 
-    async fn reserve_permits(&self, rate: QueueRate) -> Result<Duration> {
-        let partition = saga_partition(&rate.name);
-        self.router.call(partition, &ShardCall::ReservePermits(rate)).await.map_err(for_driver)
+    fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
+        Box::pin(async move {
+            let partition = saga_partition(&rate.name);
+            self.router.call(partition, &ShardCall::ReservePermits(rate)).await.map_err(for_driver)
+        })
     }
 
     fn delivery(self: Arc<Self>, cached: &CachedWorkflow) -> Option<BoxFuture<'static, Result<()>>> {
@@ -155,23 +176,27 @@ impl ProcessEngine for WorkflowEngine {
         Some(Box::pin(async move { self.deliver_batch(&name, batch).await.map_err(for_driver) }))
     }
 
-    async fn tick_record(&self, key: &Bytes) -> Result<()> {
-        let name = ObjectName::from_key(key)?;
-        let ticked = match key[..] {
-            [_, _, WORKFLOW_SCHEDULE, ..] => self.tick_schedule(&name).await,
-            [_, _, WORKFLOW_BATCH, ..] => self.tick_batch(&name).await,
-            _ => self.tick_namespace(&name).await,
-        };
-        ticked.map_err(for_driver)
+    fn tick_record<'a>(&'a self, key: &'a Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let name = ObjectName::from_key(key)?;
+            let ticked = match key[..] {
+                [_, _, WORKFLOW_SCHEDULE, ..] => self.tick_schedule(&name).await,
+                [_, _, WORKFLOW_BATCH, ..] => self.tick_batch(&name).await,
+                _ => self.tick_namespace(&name).await,
+            };
+            ticked.map_err(for_driver)
+        })
     }
 
-    async fn delete_expired(&self) -> Result<()> {
-        let mut result = Ok(());
-        for partition in self.partitions_from(0) {
-            result = result.and(self.expire_partition(partition).await);
-        }
-        self.index_soon(self.partitions_from(0));
-        result.map_err(for_driver)
+    fn delete_expired(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut result = Ok(());
+            for partition in self.partitions_from(0) {
+                result = result.and(self.expire_partition(partition).await);
+            }
+            self.index_soon(self.partitions_from(0));
+            result.map_err(for_driver)
+        })
     }
 
     fn sweep(&self) {

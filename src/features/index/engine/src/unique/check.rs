@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::snapshot::{UniqueSnapshot, read_state};
@@ -22,24 +23,31 @@ use kvorum_types::{
 
 pub struct UniqueCheck(pub IndexStore);
 
-#[tonic::async_trait]
 impl WriteCheck for UniqueCheck {
-    async fn check(&self, rule: &Bytes, commit: &TxnCommit, deadline: Instant) -> Result<TxnPart> {
-        let (store, at) = (&self.0, commit.start_ts());
-        let corrupt = || Error::corrupt("a unique index for these keys has no definition: rebuild it");
-        let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
-        let is_complete = match read_state(store, id, at, deadline).await? {
-            None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
-            Some(state) => matches!(state, UniqueState::Complete { .. }),
-        };
-        let definition = &store.definition(id, ReadAt::Snapshot(at), deadline).await?.ok_or_else(corrupt)?;
-        let mut added =
-            check_part(&UniqueSnapshot { store, definition, at, deadline }, &commit.part, is_complete)
-                .await?;
-        if bugs::on(Bug::UniqueOwnerNotValidated) {
-            added.reads.clear();
-        }
-        Ok(added)
+    fn check<'a>(
+        &'a self,
+        rule: &'a Bytes,
+        commit: &'a TxnCommit,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<TxnPart>> {
+        Box::pin(async move {
+            let (store, at) = (&self.0, commit.start_ts());
+            let corrupt = || Error::corrupt("a unique index for these keys has no definition: rebuild it");
+            let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
+            let is_complete = match read_state(store, id, at, deadline).await? {
+                None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
+                Some(state) => matches!(state, UniqueState::Complete { .. }),
+            };
+            let definition =
+                &store.definition(id, ReadAt::Snapshot(at), deadline).await?.ok_or_else(corrupt)?;
+            let mut added =
+                check_part(&UniqueSnapshot { store, definition, at, deadline }, &commit.part, is_complete)
+                    .await?;
+            if bugs::on(Bug::UniqueOwnerNotValidated) {
+                added.reads.clear();
+            }
+            Ok(added)
+        })
     }
 }
 
