@@ -52,7 +52,7 @@ jobs:
           generate-run-shell: false
       - run: scripts/release
       - run: scripts/release verify
-      - run: scripts/release test
+      - run: scripts/release test --all
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

@@ -65,6 +65,7 @@ struct Args {
 }
 
 /// The clients of all systems share the cores with the servers, so they should need little CPU time.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

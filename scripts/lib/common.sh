@@ -7,9 +7,10 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 target_dir=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TARGET_DIR=$target_dir
 
-# The packages to build, test and lint. They share one build with a plain `cargo build`: see tests/workspace-hack.
-# shellcheck disable=SC2034 # Used by the scripts.
-workspace=(--workspace --all-features)
+# The packages to build and test. They share one build with a plain `cargo build`: see tests/workspace-hack.
+workspace=(--workspace --exclude kvorum-proto-generator --features kvorum-examples/all)
+# The long tests measure the memory of nodes, so they need the allocator of a release.
+if [ -n "${KVORUM_WITH_JEMALLOC:-}" ]; then workspace+=(--features kvorum/jemalloc); fi
 
 # The path of the kvorum command that cargo builds.
 # shellcheck disable=SC2034 # Used by the scripts.
@@ -84,9 +85,10 @@ with_rocksdb() {
   env ${ROCKSDB_LIB_DIR:+"LD_LIBRARY_PATH=$ROCKSDB_LIB_DIR${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"} "$@"
 }
 
-# install_packages PACKAGE...: installs the Debian packages that are missing. Without apt-get, only lists the packages.
+# install_packages PACKAGE...: installs the Debian packages that are missing, and disables the services that they add.
+# Without apt-get, only lists the packages.
 install_packages() {
-  local package missing=() as_root=()
+  local package services link missing=() as_root=()
   if ! command -v apt-get >/dev/null 2>&1; then
     echo "this system has no apt-get: install the equivalents of these Debian packages yourself: $*"
     return
@@ -101,15 +103,33 @@ install_packages() {
     as_root=(sudo)
   fi
   echo "installing ${missing[*]}"
+  services=$(enabled_services)
   "${as_root[@]}" apt-get update -qq
   "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+
+  # Debian enables and starts the services of new packages. The tests start their own servers.
+  for link in $(comm -13 <(echo "$services") <(enabled_services)); do
+    echo "disabling the new service ${link##*/}"
+    if [[ $link == /etc/systemd/* ]]; then
+      "${as_root[@]}" rm -f "$link"
+      if [ -d /run/systemd/system ]; then "${as_root[@]}" systemctl stop "${link##*/}"; fi
+    else
+      "${as_root[@]}" invoke-rc.d --quiet "${link##*/S??}" stop
+      "${as_root[@]}" update-rc.d "${link##*/S??}" disable
+    fi
+  done
+}
+
+# enabled_services: prints the links that start services when the machine boots.
+enabled_services() {
+  (shopt -s nullglob && printf '%s\n' /etc/systemd/system/*.wants/* /etc/rc2.d/S*) | sort
 }
 
 # provide_release_program: builds the release profile and sets KVORUM_BIN, unless this variable is already set.
 provide_release_program() {
   [ -z "${KVORUM_BIN:-}" ] || return 0
   say "Build the release profile (the first build compiles RocksDB, about half an hour on two cores)"
-  (cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --release --package kvorum)
+  (cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --release --package kvorum --features jemalloc)
   KVORUM_BIN=$target_dir/release/kvorum
 }
 

@@ -5,6 +5,8 @@ import sys
 from pathlib import Path
 
 STORED_MACRO = Path("src/base/types/src/codec/versioned.rs")
+# scripts/test finds the level of an ignored test by this command.
+COMMAND_OF_IGNORED_TEST = re.compile(r': run (scripts/test( --all| --full)?|(scripts/\w+|cargo) \w.*)"$')
 SOURCES = {path: path.read_text("utf-8") for top in ["src", "tests", "jepsen"] for path in Path(top).rglob("*.rs")}
 
 
@@ -32,6 +34,10 @@ def problems_of_crate(crate):
 def problems():
     for manifest in Path("src").rglob("Cargo.toml"):
         yield from problems_of_crate(manifest.parent)
+    for path, text in SOURCES.items():
+        for reason in re.findall(r"^ *#\[ignore(.*)\]", text, re.MULTILINE):
+            if not COMMAND_OF_IGNORED_TEST.search(reason):
+                yield f'{path} must end the reason in #[ignore{reason}] with a command, as in "slow: run scripts/test --all"'
     for path in ["scripts/test", "scripts/lib/sim-transactions", ".config/nextest.toml"]:
         for name in re.findall(r"\b[a-z]+(?:_[a-z]+){3,}\b", Path(path).read_text("utf-8")):
             if not any(f"fn {name}(" in text for text in SOURCES.values()):

@@ -51,7 +51,7 @@ check_program() {
   [ "$trial" = no ] || return 0
   check_release "$1"
   [ "$(version_field "$1" features:)" = "etcd, temporal, console, jemalloc" ] ||
-    fail "$1 lacks some of the default features: build it with scripts/release build, or add --trial"
+    fail "$1 lacks some of the features of a release: build it with scripts/release build, or add --trial"
   check_committed "$1"
 }
 

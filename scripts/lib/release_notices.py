@@ -27,6 +27,9 @@ UNUSED_FILE = re.compile(r"liblz4/(?!lib/)|snappy/|rocksdb/(COPYING$|.*GPL)")
 # The C libraries inside crates. The version of such a crate ends with that of its library.
 BUNDLED = {"lz4-sys": ("lz4", "BSD-2-Clause"), "tikv-jemalloc-sys": ("jemalloc", "BSD-2-Clause")}
 
+# Crates that are not compiled, but from whose files code is generated.
+GENERATED_FROM = {"temporalio-protos"}
+
 
 @dataclasses.dataclass
 class Component:
@@ -65,12 +68,13 @@ def crate_texts(package, licence):
 
 
 def crates():
-    selection = ["--package=kvorum", "--package=kvorum-python", "--edges=normal,no-proc-macro"]
+    selection = ["--package=kvorum", "--package=kvorum-python", "--features=kvorum/jemalloc", "--edges=normal,no-proc-macro"]
     tree = output("cargo", "tree", "--locked", "--prefix=none", *selection)
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
-    for package in json.loads(output("cargo", "metadata", "--locked", "--format-version=1"))["packages"]:
+    for package in json.loads(output("cargo", "metadata", "--locked", "--all-features", "--format-version=1"))["packages"]:
         name, version = package["name"], package["version"]
-        if not package["source"] or (name, version) not in linked:
+        is_included = (name, version) in linked or name in GENERATED_FROM
+        if not package["source"] or not is_included:
             continue
         licence = re.sub(r"\s*/\s*", " OR ", package["license"] or "LicenseRef-see-notices")
         yield Component(name, version, licence, f"pkg:cargo/{name}@{quote(version)}", crate_texts(package, licence))

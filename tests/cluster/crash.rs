@@ -15,6 +15,7 @@ use kvorum::client::{Batch, CasResult, Expect, Record, ScanOptions};
 use kvorum::{Client, ErrorKind, Result};
 use kvorum_jepsen_checker::check::{self, Validity};
 use kvorum_jepsen_checker::history::{Function, History, Op, OpType, OpValue, Recorder};
+use kvorum_test_support::seeded;
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -50,7 +51,7 @@ async fn acknowledged_writes_survive_repeated_kills() {
 
 async fn kill_in_rounds(default_rounds: u64) {
     let setting = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let seed = setting("KVORUM_TEST_SEED").unwrap_or_else(rand::random);
+    let seed = seeded::seed();
     let rounds = setting("KVORUM_TEST_ROUNDS").unwrap_or(default_rounds);
     println!("crash test: KVORUM_TEST_SEED={seed}, {rounds} rounds");
     let mut random = StdRng::seed_from_u64(seed);
@@ -259,7 +260,7 @@ impl Writer {
         let (swapped_key, mut current) = (self.key("swapped"), None);
         while self.shared.is_running() {
             self.attempt += 1;
-            match rand::random_range(0..4) {
+            match seeded::random_range(0..4) {
                 0 => {
                     if !self.write(&single).await {
                         single = self.register(&["single"]);
@@ -332,7 +333,7 @@ impl Writer {
     }
 
     async fn add(&self) {
-        let (history, key) = (&self.shared.counter_history, counter_key(rand::random_range(0..COUNTERS)));
+        let (history, key) = (&self.shared.counter_history, counter_key(seeded::random_range(0..COUNTERS)));
         // An addition returns the sum, so it is also a read.
         let read = Call::read(history, &key);
         let call = Call::invoke(history, &key, Function::Add, OpValue::Int(1));
@@ -381,7 +382,7 @@ impl Writer {
 /// Reads random registers and counters.
 async fn read(client: Client, shared: Arc<SharedState>) {
     while shared.is_running() {
-        let register = shared.registers.read().choose(&mut rand::rng()).cloned();
+        let register = shared.registers.read().choose(&mut seeded::rng()).cloned();
         if let Some(keys) = register {
             let call = Call::read(&shared.register_history, &keys[0]);
             let records = match &keys[..] {
@@ -390,7 +391,7 @@ async fn read(client: Client, shared: Arc<SharedState>) {
             };
             call.complete_read(records.map(|records| common_value(&keys, &records)));
         }
-        let key = counter_key(rand::random_range(0..COUNTERS));
+        let key = counter_key(seeded::random_range(0..COUNTERS));
         let call = Call::read(&shared.counter_history, &key);
         call.complete_read(client.get(&key).await.map(|found| found.as_ref().map(number)));
     }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kvorum_test_support::build_dir;
+use kvorum_test_support::{build_dir, seeded};
 
 use crate::support::{Cluster, share_machine};
 
@@ -20,7 +20,7 @@ pub fn rust_example(name: &str) -> Command {
     assert!(
         path.exists(),
         "{} does not exist: `scripts/test` builds the examples; before `cargo test --test cluster`, run \
-         `cargo build --workspace --all-features --examples`",
+         `cargo build --workspace --features kvorum-examples/all --examples`",
         path.display()
     );
     Command::new(path)
@@ -85,6 +85,7 @@ fn the_embedded_example_finds_earlier_rows() {
 fn trips(sagas: u32) -> Command {
     let mut trip = rust_example("trip");
     trip.args(["--sagas", &sagas.to_string(), "--fail-percent", "20"]).env_remove("TRIP_BREAK");
+    trip.args(["--seed", &seeded::random::<u32>().to_string()]);
     trip
 }
 

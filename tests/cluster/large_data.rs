@@ -13,6 +13,7 @@ use futures::StreamExt;
 use kvorum::client::Batch;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{ChecksumRequest, NodeState, SetNodeState, Shard};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace;
 
 use crate::incidents::require;
@@ -44,7 +45,7 @@ impl DataSet {
         prefixes.sort();
         prefixes.dedup();
         let mut random = vec![0_u8; (1 << 20) + batches];
-        rand::fill(random.as_mut_slice());
+        seeded::fill(random.as_mut_slice());
         Self { batches, prefixes, random: random.into() }
     }
 

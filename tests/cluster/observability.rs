@@ -154,3 +154,16 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
         assert_eq!(name.ends_with("_total"), kind == "counter", "{name} is a {kind}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_program_without_jemalloc_warns_that_it_can_exceed_a_memory_limit() {
+    let version = crate::examples::output(crate::support::kvorum().arg("--version"));
+    let mut cluster = Cluster::start_single().await;
+    let node = &mut cluster.nodes[0];
+    assert!(!node.log().contains("without jemalloc"));
+
+    node.kill();
+    node.start_with(&[("KVORUM_MEMORY_MIB", "512")]);
+    node.wait_state("serving").await;
+    assert_eq!(node.log().contains("without jemalloc"), !version.contains("jemalloc"));
+}

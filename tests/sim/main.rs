@@ -156,7 +156,7 @@ fn every_injected_bug_is_detected() {
 /// Runs the seeds that `scripts/sim transactions` requests with `SIM_START`, `SIM_SEEDS` and `SIM_BUG`. If `SEED` is set,
 /// runs only this seed and prints all of its steps.
 #[test]
-#[ignore = "run by scripts/sim transactions"]
+#[ignore = "needs options: run scripts/sim transactions"]
 fn requested_by_script() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let bug = std::env::var("SIM_BUG").ok().filter(|name| !name.is_empty()).map(|name| {

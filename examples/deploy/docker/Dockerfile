@@ -8,7 +8,7 @@ ARG KVORUM_COMMIT=unknown
 # On arm64, support kernels with pages of up to 64 KiB.
 ENV AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --release --package kvorum --bin kvorum && install -s target/release/kvorum /usr/bin/kvorum
+    cargo build --locked --release --package kvorum --features jemalloc && install -s target/release/kvorum /usr/bin/kvorum
 
 FROM debian:bookworm-slim
 # The certificates are for backups to object storage.

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs root: run scripts/test"]
+    #[ignore = "needs root: run scripts/test --all"]
     fn as_root_a_small_disk_can_be_filled_completely_and_freed() {
         crate::Capabilities::detect().disks.unwrap();
         let home = tempfile::tempdir().unwrap();

@@ -1,42 +1,28 @@
-//! Updates `src/client/protocol/generated` and `src/compat/etcd/generated` from the `.proto` files. With `--check`, only verifies
-//! that they are up to date. Run this program in the root of the repository.
+//! Updates the directories named `generated` from the `.proto` files. With `--check`, only verifies that they are up
+//! to date. Run this program in the root of the repository. It uses protox, so it doesn't need `protoc`.
 //!
-//! The build script of this package generates the code. The code is stored in the repository, so that other
-//! builds don't have to compile the generator.
+//! The generated code is stored in the repository, so that other builds don't have to compile the generator.
 
+mod etcd;
+mod native;
+mod temporal;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
+use std::path::Path;
 use std::process::ExitCode;
 
-macro_rules! generated {
-    ($package:literal, $name:literal) => {
-        (
-            concat!("src/", $package, "/generated/", $name),
-            include_bytes!(concat!(env!("OUT_DIR"), "/", $name)),
-        )
-    };
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Update,
+    Check,
 }
 
-/// The path of each generated file in the repository, and its contents.
-const FILES: [(&str, &[u8]); 9] = [
-    generated!("client/protocol", "kvorum.v1.rs"),
-    generated!("client/protocol", "kvorum.internal.v1.rs"),
-    generated!("client/protocol", "descriptors.bin"),
-    generated!("compat/etcd", "authpb.rs"),
-    generated!("compat/etcd", "etcdserverpb.rs"),
-    generated!("compat/etcd", "mvccpb.rs"),
-    generated!("compat/etcd", "v3electionpb.rs"),
-    generated!("compat/etcd", "v3lockpb.rs"),
-    generated!("compat/etcd", "etcd.bin"),
-];
-
 fn main() -> ExitCode {
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let result = match &arguments[..] {
-        [] => update(),
-        [option] if option == "--check" => check(),
-        _ => Err(format!("unknown arguments {arguments:?}: the only option is --check")),
-    };
-    match result {
+    match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error}");
@@ -45,24 +31,52 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the files that are missing from the repository, or differ from the generated output.
-fn outdated() -> impl Iterator<Item = (&'static str, &'static [u8])> {
-    FILES.into_iter().filter(|(name, contents)| !fs::read(name).is_ok_and(|stored| stored == *contents))
+fn run() -> Result<()> {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let mode = match &arguments[..] {
+        [] => Mode::Update,
+        [option] if option == "--check" => Mode::Check,
+        _ => return Err(format!("unknown arguments {arguments:?}: the only option is --check").into()),
+    };
+    synchronize(Path::new("src/client/protocol/generated"), native::generate, mode)?;
+    synchronize(Path::new("src/compat/etcd/generated"), etcd::generate, mode)?;
+    synchronize(Path::new("src/compat/temporal/messages/generated"), temporal::generate, mode)
 }
 
-/// Writes only the outdated files, because a new modification time makes cargo compile `kvorum-protocol` again.
-fn update() -> Result<(), String> {
-    for (name, contents) in outdated() {
-        fs::write(name, contents).map_err(|error| format!("can't write {name}: {error}"))?;
-        println!("updated {name}");
+/// Compares `directory` with the files that `generate` writes, and updates it if the mode allows this.
+fn synchronize(directory: &Path, generate: fn(&Path) -> Result<()>, mode: Mode) -> Result<()> {
+    let out = tempfile::tempdir()?;
+    generate(out.path())?;
+    let generated = read_files(out.path())?;
+    let stored = read_files(directory)?;
+
+    for name in BTreeSet::from_iter(generated.keys().chain(stored.keys())) {
+        // A new modification time would make cargo compile the crate again.
+        if generated.get(name) == stored.get(name) {
+            continue;
+        }
+        let path = directory.join(name);
+        if mode == Mode::Check {
+            return Err(format!("{} doesn't match the .proto files: run scripts/fix", path.display()).into());
+        }
+        let result = match generated.get(name) {
+            Some(contents) => fs::write(&path, contents),
+            None => fs::remove_file(&path),
+        };
+        result.map_err(|error| format!("can't update {}: {error}", path.display()))?;
+        println!("updated {}", path.display());
     }
     Ok(())
 }
 
-fn check() -> Result<(), String> {
-    let names: Vec<&str> = outdated().map(|(name, _)| name).collect();
-    if names.is_empty() {
-        return Ok(());
+/// Returns the contents of the files in a directory, by name.
+fn read_files(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
+    let mut files = BTreeMap::new();
+    for entry in
+        fs::read_dir(directory).map_err(|error| format!("can't read {}: {error}", directory.display()))?
+    {
+        let entry = entry?;
+        files.insert(entry.file_name(), fs::read(entry.path())?);
     }
-    Err(format!("the generated code doesn't match the .proto files ({}): run scripts/fix", names.join(", ")))
+    Ok(files)
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use kvorum::Client;
 use kvorum::client::{Credentials, IndexKind, IndexSpec, SagaStart, SagaStatus, ScanOptions, Timestamp};
+use kvorum_test_support::seeded;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
@@ -51,12 +52,7 @@ pub async fn rows(client: &Client, scan: ScanOptions) -> Vec<(Bytes, Bytes)> {
 
 /// Writes 20 MiB that can't be compressed, to the keys from `000` to `159`.
 pub async fn fill(client: &Client) {
-    let put = |number| {
-        client.put(
-            format!("{number:03}"),
-            Vec::from_iter(rand::random_iter::<u64>().take(16 * 1024).flat_map(u64::to_le_bytes)),
-        )
-    };
+    let put = |number| client.put(format!("{number:03}"), seeded::bytes(128 * 1024));
     futures::stream::iter(0..160)
         .map(put)
         .buffer_unordered(8)
@@ -86,9 +82,9 @@ fn account(number: i64) -> String {
 /// Transfers money until `stop` is cancelled. An account without money is deleted.
 async fn transfer(client: Client, transfers: Arc<AtomicU64>, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        let from = rand::random_range(0..ACCOUNTS);
-        let keys = [from, (from + rand::random_range(1..ACCOUNTS)) % ACCOUNTS].map(account);
-        let wanted = rand::random_range(1..=BALANCE);
+        let from = seeded::random_range(0..ACCOUNTS);
+        let keys = [from, (from + seeded::random_range(1..ACCOUNTS)) % ACCOUNTS].map(account);
+        let wanted = seeded::random_range(1..=BALANCE);
         let committed = client.transact(async |txn| {
             let records = txn.get_many(&keys).await?;
             let balance = |nth: usize| records[nth].as_ref().map_or(Ok(0), |record| record.counter());

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvorum::client::{
     BeforeImage, Change, ChangeEvent, Changes, Cursor, ScanOptions, Since, SubscribeOptions, Timestamp,
 };
+use kvorum_test_support::seeded;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -111,10 +112,10 @@ async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
     let mut output = ConsumerOutput::default();
     let mut node_kills = 0;
     for kill in 1..=KILLS {
-        let time = Duration::from_millis(rand::random_range(60..500));
+        let time = Duration::from_millis(seeded::random_range(60..500));
         consume(&cluster, &mut output, start_ts, Ok(time)).await;
         if kill % CONSUMER_KILLS_PER_NODE_KILL == 0 {
-            let leader = cluster.leader_of(&super::key(rand::random_range(0..60))).await;
+            let leader = cluster.leader_of(&super::key(seeded::random_range(0..60))).await;
             cluster.kill(leader);
             node_kills += 1;
             tokio::time::sleep(Duration::from_millis(300)).await;

@@ -15,6 +15,7 @@ use kvorum::client::{
     Timestamp, Txn, clear_prefix,
 };
 use kvorum::{Client, ErrorKind, Result};
+use kvorum_test_support::seeded;
 use rusqlite::Connection;
 use tokio::task::JoinSet;
 
@@ -130,12 +131,12 @@ async fn program(client: Client, since: Since, stops: Arc<AtomicUsize>) -> usize
     let mut superseded = 0;
     for _ in 0..STOPS {
         let running = start(&client, since.clone()).await;
-        let time = Duration::from_millis(rand::random_range(20..600));
+        let time = Duration::from_millis(seeded::random_range(20..600));
         if let Ok(error) = tokio::time::timeout(time, running.ended()).await {
             assert_eq!(error.kind, ErrorKind::Denied, "{error}");
             superseded += 1;
             // This pause lets the other program make progress, but is short enough to cause conflicts.
-            tokio::time::sleep(Duration::from_millis(rand::random_range(0..400))).await;
+            tokio::time::sleep(Duration::from_millis(seeded::random_range(0..400))).await;
         }
         stops.fetch_add(1, Ordering::Relaxed);
     }
@@ -148,7 +149,7 @@ async fn kill_leaders(cluster: &mut Cluster, kills: usize, condition: impl Fn() 
     let mut killed = 0;
     while killed < kills && condition() {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let leader = cluster.leader_of(&super::key(rand::random_range(0..60))).await;
+        let leader = cluster.leader_of(&super::key(seeded::random_range(0..60))).await;
         cluster.kill(leader);
         killed += 1;
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -217,7 +218,7 @@ async fn a_projection_without_a_scan_applies_each_change_once() {
     let writers = Writers::start(&client, 4);
     for _ in 0..15 {
         let running = start(&client, Since::Now).await;
-        tokio::time::sleep(Duration::from_millis(rand::random_range(10..300))).await;
+        tokio::time::sleep(Duration::from_millis(seeded::random_range(10..300))).await;
         drop(running);
     }
     let log = writers.stop().await;
@@ -251,7 +252,7 @@ async fn the_killed_sqlite_example_matches_the_store() {
     };
     for _ in 0..EXAMPLE_KILLS {
         let mut child = command(&[]).stdout(Stdio::null()).spawn().expect("starts");
-        tokio::time::sleep(Duration::from_millis(rand::random_range(100..1500))).await;
+        tokio::time::sleep(Duration::from_millis(seeded::random_range(100..1500))).await;
         assert_eq!(child.try_wait().expect("a status"), None, "the example runs until it is killed");
         child.kill().await.expect("killed");
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use kvorum::client::{Changes, Timestamp};
 use kvorum::{Client, ErrorKind};
+use kvorum_test_support::seeded;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -77,12 +78,12 @@ async fn write(client: Client, log: Arc<TxnLog>, stop: Arc<AtomicBool>) {
 /// Returns writes to one to five keys. The first key receives a value, and each of the others receives a
 /// value or is deleted.
 fn random_writes(number: u64) -> Writes {
-    let count = rand::random_range(1..=5);
+    let count = seeded::random_range(1..=5);
     let mut writes = Writes::new();
     while writes.len() < count {
-        let is_delete = !writes.is_empty() && rand::random_range(0..3) == 0;
+        let is_delete = !writes.is_empty() && seeded::random_range(0..3) == 0;
         let value = (!is_delete).then(|| Bytes::from(format!("{number} {}", writes.len())));
-        writes.entry(key(rand::random_range(0..KEYS))).or_insert(value);
+        writes.entry(key(seeded::random_range(0..KEYS))).or_insert(value);
     }
     writes
 }

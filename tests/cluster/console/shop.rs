@@ -8,6 +8,7 @@ use kvorum::client::{
     Batch, CancellationToken, IndexKind, IndexSpec, SagaFilter, SagaStart, SagaStatus, SubscribeOptions, Task,
 };
 use kvorum::saga::Failure;
+use kvorum_test_support::seeded;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -94,7 +95,7 @@ impl Shop {
             [("audit", 12), ("delivery", 25), ("invoice", 40), ("product", 6), ("visit", 17)]
         {
             for part in 0..megabytes {
-                let random = || (0..10_000).map(|_| rand::random()).collect::<Vec<u8>>();
+                let random = || seeded::bytes(10_000);
                 let put =
                     |batch: Batch, number| batch.then_put(format!("{prefix}/{part}-{number}"), random());
                 self.client.batch((0..100).fold(Batch::new(), put)).await.expect("written");
@@ -116,9 +117,9 @@ impl Shop {
             let (client, began) = (self.client.clone(), std::time::Instant::now());
             self.tasks.spawn(async move {
                 loop {
-                    let key = format!("stock/{:03}", rand::random_range(0..PRODUCTS));
-                    let value = json!({ "available": rand::random_range(0..500), "warehouse": "Utrecht" });
-                    if rand::random_bool(0.25) {
+                    let key = format!("stock/{:03}", seeded::random_range(0..PRODUCTS));
+                    let value = json!({ "available": seeded::random_range(0..500), "warehouse": "Utrecht" });
+                    if seeded::random_range(0..4) == 0 {
                         client.put(key, value.to_string()).await.expect("written");
                     } else {
                         client.get(key).await.expect("read");
@@ -132,7 +133,7 @@ impl Shop {
 }
 
 async fn work(_: Task) -> Result<Bytes, Failure> {
-    tokio::time::sleep(Duration::from_millis(rand::random_range(100..300))).await;
+    tokio::time::sleep(Duration::from_millis(seeded::random_range(100..300))).await;
     Ok(Bytes::new())
 }
 

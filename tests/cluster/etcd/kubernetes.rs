@@ -7,7 +7,7 @@ use etcd_client::{
 use futures::{StreamExt, TryStreamExt, stream};
 use kvorum_protocol::v1::PlacementSettings;
 use kvorum_protocol::v1::change_placement_request::What;
-use rand::Rng;
+use kvorum_test_support::seeded;
 
 use super::{RealEtcd, connect, next_events, next_response, revision};
 use crate::support::eventually;
@@ -169,7 +169,7 @@ async fn the_store_grows_beyond_the_limit_of_etcd() {
     let fill = async |client: EtcdClient| {
         let create = |number: usize| {
             let (mut client, mut value) = (client.clone(), vec![0; 100 * 1024]);
-            rand::rng().fill_bytes(&mut value);
+            seeded::fill(&mut value);
             async move { client.put(format!("/registry/secrets/{number:03}"), value, None).await }
         };
         stream::iter(0..OBJECTS).map(create).buffer_unordered(4).try_collect::<Vec<_>>().await

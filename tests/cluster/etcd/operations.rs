@@ -1,6 +1,7 @@
 //! What operators and their tools expect from etcd's port: connections, health checks, alarms and certificates.
 
 use kvorum::client::LeaseId;
+use kvorum_test_support::seeded;
 use std::process::Command;
 
 use etcd_client::{AlarmAction, AlarmType, PutOptions};
@@ -109,7 +110,7 @@ async fn health_checks_follow_alarms_and_the_quorum() {
 async fn a_store_over_its_quota_accepts_only_reads_and_deletions() {
     let cluster = super::start(1, &[("KVORUM_ETCD_QUOTA_MIB", "1")]).await;
     let mut client = connect(&cluster.nodes[0].etcd).await;
-    let value: Vec<u8> = std::iter::repeat_with(rand::random::<u8>).take(100_000).collect();
+    let value = seeded::bytes(100_000);
     eventually("the quota is exceeded", async || match client.put("a", value.clone(), None).await {
         Err(error) if error.to_string().contains("database space exceeded") => Ok(()),
         other => Err(format!("{other:?}")),

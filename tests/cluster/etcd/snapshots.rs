@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use etcd_client::{Client as EtcdClient, CompactionOptions, PutOptions};
+use kvorum_test_support::seeded;
 use serde_json::Value;
 
 use super::import::{assert_fails, write_round};
@@ -38,7 +39,7 @@ async fn fill(client: &mut EtcdClient) -> i64 {
     let lease = client.lease_grant(600, None).await.expect("granted").id();
     client.put("leased", "", Some(PutOptions::new().with_lease(lease))).await.expect("written");
     let mut large = vec![0_u8; 1_572_744];
-    rand::fill(&mut large[..]);
+    seeded::fill(&mut large[..]);
     client.put("large", large, None).await.expect("written");
     for round in 0..20 {
         write_round(client, round).await;

@@ -6,6 +6,7 @@ use kvorum::{Client, ErrorKind};
 use kvorum_health::ProblemKind;
 use kvorum_storage::engine::Engine;
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_test_support::seeded;
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
 use crate::support::{Cluster, Process, eventually};
@@ -13,7 +14,7 @@ use crate::support::{Cluster, Process, eventually};
 /// Writes 20 values of 1,000 random characters.
 async fn write_keys(client: &Client, prefix: &str) {
     for number in 0..20 {
-        let value: Vec<u8> = (0..1000).map(|_| rand::random_range(b'a'..=b'z')).collect();
+        let value: Vec<u8> = seeded::bytes(1000).iter().map(|byte| b'a' + byte % 26).collect();
         client.put(format!("{prefix}/{number:02}"), value).await.expect("written");
     }
 }

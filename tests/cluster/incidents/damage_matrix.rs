@@ -16,6 +16,7 @@ use std::process::Command;
 use bytes::Bytes;
 use kvorum::ErrorKind;
 use kvorum::client::ScanOptions;
+use kvorum_test_support::seeded;
 use tokio::sync::SemaphorePermit;
 
 use super::{command, require};
@@ -211,7 +212,7 @@ impl Fixture {
     async fn write(&mut self, prefix: &str) {
         let client = self.cluster.client().await;
         for key in (0..80).map(|number| Bytes::from(format!("{prefix}/{number:02}"))) {
-            let value = Bytes::from_iter((0..1500).map(|_| rand::random::<u8>()));
+            let value = Bytes::from(seeded::bytes(1500));
             client.put(&key, value.clone()).await.expect("written");
             self.rows.insert(key, value);
         }

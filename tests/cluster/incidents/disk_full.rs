@@ -10,6 +10,7 @@ use kvorum::Client;
 use kvorum::client::Batch;
 use kvorum::client::SagaStart;
 use kvorum_health::ProblemKind;
+use kvorum_test_support::seeded;
 use tempfile::TempDir;
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
@@ -360,7 +361,7 @@ async fn write_rows(client: &Client, thousands: usize, random_bytes: usize) {
     for thousand in 0..thousands {
         let batch = (0..1000).fold(Batch::new(), |batch, number| {
             let mut value = vec![0; 2000];
-            rand::fill(&mut value[..random_bytes]);
+            seeded::fill(&mut value[..random_bytes]);
             batch.then_put(format!("old/{thousand:03}/{number}"), value)
         });
         eventually("there is space", async || {

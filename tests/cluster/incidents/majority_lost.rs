@@ -8,6 +8,7 @@ use kvorum::client::ScanOptions;
 use kvorum::{Client, ErrorKind};
 use kvorum_health::ProblemKind;
 use kvorum_server::check_directory;
+use kvorum_test_support::seeded;
 use kvorum_types::{Record, Timestamp};
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
@@ -197,7 +198,10 @@ async fn the_check_of_a_directory_finds_damaged_and_missing_parts() {
     let mut cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     for at in 0..200 {
-        client.put(format!("key{at}"), format!("{:?}", rand::random::<[u64; 16]>())).await.expect("written");
+        client
+            .put(format!("key{at}"), format!("{:?}", seeded::random::<[u64; 16]>()))
+            .await
+            .expect("written");
     }
     assert_eq!(check_directory(&cluster.nodes[0].data).expect_err("it runs").kind, ErrorKind::Unavailable);
     cluster.terminate(0).await;

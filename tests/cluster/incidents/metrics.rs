@@ -1,6 +1,7 @@
 //! The metrics show what is true now, and nothing else.
 
 use kvorum::client::IndexKind;
+use kvorum_test_support::seeded;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -27,7 +28,7 @@ async fn the_reported_sizes_match_the_disk() {
     let mut cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
     let client = cluster.client().await;
     for key in 0..48 {
-        let value: Vec<u8> = rand::random_iter().take(512 * 1024).collect();
+        let value = seeded::bytes(512 * 1024);
         client.put(format!("key/{key}"), value).await.expect("written");
     }
     check_sizes(&cluster.nodes[0]).await;

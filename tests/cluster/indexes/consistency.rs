@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::{Client, ErrorKind};
+use kvorum_test_support::seeded;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -42,10 +43,10 @@ fn key(n: u64) -> String {
 /// Commits transactions that write or delete one to four rows each, until `stop` is set.
 async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
-        let changes: Vec<(String, Option<Bytes>)> = (0..rand::random_range(1..=4))
+        let changes: Vec<(String, Option<Bytes>)> = (0..seeded::random_range(1..=4))
             .map(|_| {
-                let value = (rand::random_range(0..5) > 0).then(|| row(rand::random_range(0..100_000)));
-                (key(rand::random_range(0..KEYS)), value)
+                let value = (seeded::random_range(0..5) > 0).then(|| row(seeded::random_range(0..100_000)));
+                (key(seeded::random_range(0..KEYS)), value)
             })
             .collect();
         let written = client.transact(|txn| {

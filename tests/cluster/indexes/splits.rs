@@ -8,6 +8,7 @@ use kvorum::client::{ScanOptions, SortOrder};
 use kvorum::{Client, ErrorKind};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{IndexSpec, MoveReplica, PlacedShard, PlacementSettings};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{NodeId, Result};
 use serde_json::{Value, json};
@@ -24,8 +25,8 @@ async fn write(client: &Client, rows: usize) {
     let transactions = (0..rows).step_by(ROWS_PER_TXN).map(|first| {
         client.transact(move |txn| async move {
             for key in (first..first + ROWS_PER_TXN).map(|n| format!("row/{n:05}")) {
-                let noise: String = (0..32).map(|_| rand::random::<u128>().to_string()).collect();
-                match rand::random_range(0..200) {
+                let noise: String = (0..32).map(|_| seeded::random::<u128>().to_string()).collect();
+                match seeded::random_range(0..200) {
                     ..20 => txn.delete(&key)?,
                     score => txn.put(&key, json!({ "score": score, "noise": noise }).to_string())?,
                 }

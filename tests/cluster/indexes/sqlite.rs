@@ -3,6 +3,7 @@
 
 use kvorum::Client;
 use kvorum::client::{Filter, IndexKind, IndexSpec, JsonValue, QueryItem, SortOrder, field};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -370,5 +371,5 @@ async fn results_equal_those_of_sqlite() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn results_equal_those_of_sqlite_with_a_new_seed_and_more_splits() {
-    Box::pin(run(rand::random(), 3, &INDEXES[1..5], 30)).await;
+    Box::pin(run(seeded::random(), 3, &INDEXES[1..5], 30)).await;
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use kvorum::Client;
 use kvorum::client::{Batch, Expect, HaltedRow, IndexKind, IndexSpec, ScanOptions};
 use kvorum_protocol::v1::{self, session_request::Request};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ErrorKind, RequestId, Result};
 
@@ -160,8 +161,8 @@ async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> 
     let was_rejected = &AtomicBool::new(false);
     let writers = ["0", "a", "m", "z"].map(|key| async move {
         while !is_done.load(Ordering::Relaxed) {
-            let value = ["1", "2", "3", "4", "5", "6"][rand::random_range(0..6)];
-            let result = if rand::random() {
+            let value = ["1", "2", "3", "4", "5", "6"][seeded::random_range(0..6)];
+            let result = if seeded::random() {
                 client.put(key, value).await.map(drop)
             } else {
                 put_all(client, &[(key, value)]).await

@@ -11,6 +11,7 @@ use kvorum::{Client, ErrorKind};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
+use kvorum_test_support::seeded;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -35,7 +36,7 @@ fn key(n: u32) -> String {
 async fn fill(client: &Client) {
     let written = stream::iter(0..VALUES).map(|n| async move {
         let mut value = vec![0; VALUE_BYTES];
-        rand::RngExt::fill(&mut rand::rng(), &mut value[..]);
+        seeded::fill(&mut value[..]);
         client.put(key(n), value).await.expect("written");
     });
     written.buffer_unordered(4).collect::<()>().await;
@@ -240,7 +241,7 @@ async fn large_writes_wait_at_the_client() {
 async fn the_largest_transactions_of_many_clients_stay_within_the_memory_limit() {
     let cluster = Cluster::start_with(3, 8, &[MIN_MEMORY]).await;
     let mut value = vec![0; VALUE_BYTES - 64];
-    rand::RngExt::fill(&mut rand::rng(), &mut value[..]);
+    seeded::fill(&mut value[..]);
     let (cluster, value) = (&cluster, &Bytes::from(value));
     let commits = (0..12).map(|writer: u32| async move {
         let client = cluster.client().await.with_deadline(Duration::from_secs(120));

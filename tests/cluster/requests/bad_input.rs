@@ -16,6 +16,7 @@ use kvorum_protocol::internal::v1::{Frame, Frames, Hello, SnapshotChunk, Snapsho
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::step::Step as StepKind;
+use kvorum_test_support::seeded;
 use prost::Message;
 use tonic::Code;
 
@@ -330,7 +331,7 @@ async fn malformed_frames_do_not_stop_the_node() {
     let addr = &node.grpc;
 
     // Not HTTP/2: the node closes the connection.
-    let garbage: Vec<u8> = (0..64 * 1024).map(|_| rand::random()).collect();
+    let garbage = seeded::bytes(64 * 1024);
     raw::exchange(addr, &garbage, usize::MAX).await;
     raw::exchange(addr, b"GET / HTTP/1.1\r\nHost: kvorum\r\n\r\n", usize::MAX).await;
     // HTTP/2 with an invalid frame: a length of 16 MiB, an unknown type, and an incomplete body.

@@ -164,7 +164,7 @@ async fn a_lease_ends_although_its_key_is_locked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "holds a lock for longer than its time to live"]
+#[ignore = "holds a lock for longer than its time to live: run scripts/test --full"]
 async fn a_living_client_keeps_its_lock() {
     let (_cluster, client) = start(1).await;
     let done = client.transact(async |txn| {

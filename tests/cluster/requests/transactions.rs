@@ -11,6 +11,7 @@ use kvorum::client::{CommitResult, Record, ScanOptions, Timestamp};
 use kvorum::{Client, ErrorKind};
 use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::{convert, v1};
+use kvorum_test_support::seeded;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -69,11 +70,11 @@ async fn transfer_until(client: Client, worker: u64, stop: Arc<AtomicBool>, outc
     while !stop.load(Ordering::Relaxed) {
         let id = worker * 1_000_000 + count;
         count += 1;
-        let (from, to) = (rand::random_range(0..ACCOUNTS), rand::random_range(0..ACCOUNTS));
+        let (from, to) = (seeded::random_range(0..ACCOUNTS), seeded::random_range(0..ACCOUNTS));
         if from == to {
             continue;
         }
-        match transfer(&client, id, from, to, rand::random_range(1..10)).await {
+        match transfer(&client, id, from, to, seeded::random_range(1..10)).await {
             Ok(_) => outcomes.acknowledged.lock().push(id),
             Err(error) => match error.kind {
                 ErrorKind::Undetermined => outcomes.undetermined.lock().push(id),

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{SagaFilter, SagaStart, SagaView, ScanOptions, StepResolution, TaskKind};
 use kvorum::saga::{Failure, RetryPolicy, Saga, Step, Timeouts};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace::saga_row;
-use rand::RngExt;
 
 use super::spawn;
 use crate::support::Cluster;
@@ -43,7 +43,7 @@ fn worker(client: &Client) -> super::Worker {
         .worker("move")
         .concurrency(32)
         .activity("flaky", |_| async {
-            match rand::rng().random_range(0..5) {
+            match seeded::random_range(0..5) {
                 0 => Err(Failure::new("not now")),
                 _ => Ok(Bytes::new()),
             }

@@ -1,5 +1,7 @@
 //! Tests that the copy of a replica continues after its receiver was killed.
 
+use kvorum_test_support::seeded;
+
 use crate::incidents::{command, metric, require};
 use crate::support::{Cluster, eventually};
 
@@ -12,7 +14,7 @@ async fn a_copy_that_is_interrupted_halfway_sends_at_most_a_tenth_again() {
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SNAPSHOT_MIB_PER_S", "2")]).await;
     cluster.set_max_moves(0).await;
     let client = cluster.client().await;
-    let value: Vec<u8> = (0..VALUE_BYTES).map(|_| rand::random::<u8>()).collect();
+    let value = seeded::bytes(VALUE_BYTES);
     for number in 0..VALUES {
         client.put(format!("key/{number}"), value.clone()).await.expect("written");
     }

@@ -3,6 +3,7 @@
 use kvorum::ErrorKind;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{MoveReplica, NodeState, SetNodeState, SplitShard};
+use kvorum_test_support::seeded;
 use serde_json::Value;
 
 use crate::shards::placement::{command, follower};
@@ -52,10 +53,7 @@ async fn moves_to_unknown_full_or_dead_nodes_and_contradictory_commands_are_reje
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SNAPSHOT_MIB_PER_S", "1")]).await;
     let client = cluster.client().await;
     for key in 0..20 {
-        client
-            .put(format!("key{key}"), Vec::from_iter((0..100_000).map(|_| rand::random::<u8>())))
-            .await
-            .expect("written");
+        client.put(format!("key{key}"), seeded::bytes(100_000)).await.expect("written");
     }
     run(&cluster, "compact");
     cluster.add_node_with(&[("KVORUM_MAX_DISK_MIB", "1")]).await;

@@ -10,6 +10,7 @@ use kvorum_protocol::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState, PlacedNode,
     PlacementSettings, PlacementStep, SetNodeState,
 };
+use kvorum_test_support::seeded;
 use serde_json::Value;
 
 use crate::support::{Cluster, Process, eventually, kvorum};
@@ -42,7 +43,7 @@ impl Cluster {
 
     /// Starts a node that joins the cluster, without waiting for it.
     pub fn start_new_node(&mut self, environment: &[(&str, &str)]) -> &Process {
-        let mut node = Process::new(self.dir.path(), &format!("node-{}", rand::random::<u32>()));
+        let mut node = Process::new(self.dir.path(), &format!("node-{}", seeded::random::<u32>()));
         node.join = self.endpoints();
         node.start_with(environment);
         self.nodes.push(node);

@@ -2,6 +2,7 @@
 
 use kvorum::Client;
 use kvorum::client::{Batch, ScanOptions};
+use kvorum_test_support::seeded;
 
 use crate::incidents::{command, require};
 use crate::shards::hibernation::wait_for_hibernation;
@@ -15,7 +16,7 @@ const ENVIRONMENT: [(&str, &str); 2] =
 async fn write_and_delete(client: &Client, size_mib: u64) {
     let mut deletions = Vec::new();
     for number in 0..size_mib {
-        let random: Vec<u8> = (0..1 << 17).flat_map(|_| rand::random::<u64>().to_le_bytes()).collect();
+        let random = seeded::bytes(1 << 20);
         let (mut puts, mut deletes) = (Batch::new(), Batch::new());
         for (part, value) in random.chunks(if number % 2 == 0 { 2000 } else { 100_000 }).enumerate() {
             puts = puts.then_put(format!("old/{number:02}/{part}"), value.to_vec());

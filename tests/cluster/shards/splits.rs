@@ -8,6 +8,7 @@ use kvorum::client::{ChangeEvent, ChangeStream, ScanOptions, Since, SubscribeOpt
 use kvorum::{Client, ErrorKind};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{PlacementSettings, SplitShard};
+use kvorum_test_support::seeded;
 use tokio::task::JoinHandle;
 
 use crate::support::{Cluster, Process, eventually};
@@ -103,8 +104,8 @@ impl AccountLoad {
 async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
     let mut transfers = 0;
     while !stop.load(Ordering::Relaxed) {
-        let (from, to) = (rand::random_range(0..ACCOUNTS), rand::random_range(0..ACCOUNTS));
-        let amount = rand::random_range(1..10);
+        let (from, to) = (seeded::random_range(0..ACCOUNTS), seeded::random_range(0..ACCOUNTS));
+        let amount = seeded::random_range(1..10);
         let moved = client.transact(async |txn| {
             txn.add(account(from), -amount)?;
             txn.add(account(to), amount)
@@ -236,7 +237,7 @@ async fn large_shards_are_split_automatically() {
     let small =
         PlacementSettings { max_shard_bytes: Some(1 << 20), max_moves: Some(2), ..Default::default() };
     // Random values can't be compressed.
-    let value = || (0..2_000).map(|_| rand::random::<u8>()).collect::<Vec<u8>>();
+    let value = || seeded::bytes(2_000);
     let keys: Vec<String> = (0..5_000).map(|n| format!("key{n:05}")).collect();
     for keys in keys.chunks(100) {
         let puts = keys.iter().map(|key| client.put(key, value()));

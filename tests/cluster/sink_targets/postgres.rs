@@ -3,6 +3,7 @@
 use kvorum::client::sink::{Difference, SinkBuilder};
 use kvorum_launcher::Postgres;
 use kvorum_sinks::{Options, Table};
+use kvorum_test_support::seeded;
 use kvorum_types::ErrorKind::{Denied, Invalid, TooOld};
 use kvorum_types::{KeyRange, tuple};
 
@@ -45,7 +46,8 @@ async fn a_refused_row_stops_the_sink_or_becomes_a_dead_letter() {
     source.run(sink()).await.stop().await;
     server.sql("ALTER TABLE shop ADD CHECK (n > 0)").await.unwrap();
     // PostgreSQL would compress a repetitive key until it fits into the index.
-    let long_key: String = "k/long".chars().chain((0..4000).map(|_| rand::random_range('a'..='z'))).collect();
+    let long_key: String =
+        "k/long".chars().chain((0..4000).map(|_| seeded::random_range('a'..='z'))).collect();
     let cases = [
         (long_key.as_str(), "{}", "54000"),
         ("k/zero", r#""\u0000""#, "22P05"),

@@ -422,7 +422,7 @@ mod tests {
 
     /// Tests the file system through the kernel. The tests in `volume.rs` do not need FUSE.
     #[test]
-    #[ignore = "needs root: run scripts/test"]
+    #[ignore = "needs root: run scripts/test --all"]
     fn as_root_only_synced_data_survives_a_power_cut() {
         available().expect("FUSE is available");
         let dir = tempfile::tempdir().expect("a directory");

@@ -33,10 +33,6 @@ const TIME_LIMIT: Duration = Duration::from_secs(1800);
 /// The tick is also the latency of the network. Longer ticks need less CPU time.
 const TICKS_MS: [u64; 8] = [1, 2, 5, 5, 5, 10, 10, 10];
 
-/// The allocator of real nodes. It is also faster than glibc's.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.as_slice() {

@@ -180,14 +180,14 @@ pub fn main(build: BuildInfo) -> ExitCode {
         Err(error) => return usage_error(&error),
     };
     let output = cli.context.output;
-    match start(cli) {
+    match start(cli, build) {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(error) => error.report(output),
     }
 }
 
 /// Starts the runtime and the log, and runs the command.
-fn start(cli: Cli) -> Result<Exit, CliError> {
+fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
     let context = cli.context.validate()?;
     let serves = matches!(cli.command, Command::Serve(_));
     if let Command::Serve(args) = &cli.command {
@@ -205,7 +205,7 @@ fn start(cli: Cli) -> Result<Exit, CliError> {
         } else {
             tracing::info_span!(target: TRACE_TARGET, "kvorum", otel.kind = "client")
         };
-        let done = run(cli.command, &context).instrument(span).await;
+        let done = run(cli.command, &context, build).instrument(span).await;
         if let Some(traces) = traces {
             traces.flush().await;
         }
@@ -234,9 +234,9 @@ fn build_runtime(serves: bool) -> std::io::Result<tokio::runtime::Runtime> {
     builder.enable_all().build()
 }
 
-async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
+async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result<Exit, CliError> {
     match command {
-        Command::Serve(args) => serve::run(context, *args).await,
+        Command::Serve(args) => serve::run(context, *args, build).await,
         Command::Cluster(command) => cluster::run(context, command).await,
         Command::Status(args) => cluster::status::run(context, args).await,
         Command::Doctor(args) => doctor::run(context, args).await,

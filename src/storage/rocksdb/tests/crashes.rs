@@ -12,6 +12,7 @@ use rand::{RngExt, SeedableRng};
 use crate::write_back::{Edit, FAMILIES, KEYS, assert_equal, batch_of, key, range};
 use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, WriteBatch};
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_test_support::seeded;
 
 const STEPS: [&str; 7] = [
     "batch_buffered",
@@ -123,5 +124,5 @@ fn a_crash_at_any_step_leaves_a_prefix_of_whole_batches() {
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn crashes_leave_a_prefix_with_random_seeds() {
-    (0..10).for_each(|_| crash_everywhere(rand::random::<u32>().into()));
+    (0..10).for_each(|_| crash_everywhere(seeded::random::<u32>().into()));
 }

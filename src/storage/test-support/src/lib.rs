@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Only tests use this crate.
 
 pub mod formats;
+pub mod seeded;
 
 use std::any::Any;
 use std::error::Error;

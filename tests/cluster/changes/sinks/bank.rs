@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kvorum::{Client, ErrorKind};
 use kvorum_launcher::Signal;
+use kvorum_test_support::seeded;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -21,8 +22,8 @@ const MIN_SUMS_PER_FAULT: usize = 10;
 async fn transfer(client: Client, stop: CancellationToken) -> u64 {
     let mut transfers = 0;
     while !stop.is_cancelled() {
-        let [from, to] = [(); 2].map(|()| rand::random_range(0..ACCOUNTS));
-        let wanted = rand::random_range(1..100);
+        let [from, to] = [(); 2].map(|()| seeded::random_range(0..ACCOUNTS));
+        let wanted = seeded::random_range(1..100);
         let result = client.transact(|txn| async move {
             let balance = txn.counter(key(from)).await?;
             if balance <= wanted {

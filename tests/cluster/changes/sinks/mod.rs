@@ -11,6 +11,7 @@ use kvorum::Client;
 use kvorum::client::ScanOptions;
 use kvorum::client::sink::{SinkReport, SinkState};
 use kvorum_launcher::Postgres;
+use kvorum_test_support::seeded;
 use tokio::sync::Semaphore;
 
 use crate::incidents::{command, require};
@@ -83,7 +84,7 @@ impl Replica {
         let mut command = kvorum();
         command.env("KVORUM_ENDPOINTS", source.endpoints().join(","));
         command.args(["sink", "run", NAME, "--takeover-after", takeover_after, "--to", &self.url()]);
-        let log = source.dir.path().join(format!("sink-{}.log", rand::random::<u32>()));
+        let log = source.dir.path().join(format!("sink-{}.log", seeded::random::<u32>()));
         kvorum_launcher::Process::spawn(&mut command, &log).expect("the sink starts")
     }
 

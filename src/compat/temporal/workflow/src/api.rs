@@ -1,9 +1,9 @@
 //! The messages of Temporal's API, under short names.
 
-pub use prost_wkt_types::{Any, Duration, Timestamp};
-pub use temporalio_protos::google::rpc::Status as RpcStatus;
-pub use temporalio_protos::grpc::health::v1 as health;
-pub use temporalio_protos::temporal::api::{
+pub use kvorum_temporal_messages::DESCRIPTORS;
+pub use kvorum_temporal_messages::google::rpc::Status as RpcStatus;
+pub use kvorum_temporal_messages::grpc::health::v1 as health;
+pub use kvorum_temporal_messages::temporal::api::{
     activity::v1 as activity, batch::v1 as batch, callback::v1 as callback, command::v1 as command,
     common::v1 as common, deployment::v1 as deployment, enums::v1 as enums, errordetails::v1 as details,
     failure::v1 as failure, filter::v1 as filter, history::v1 as history, namespace::v1 as namespace,
@@ -11,9 +11,7 @@ pub use temporalio_protos::temporal::api::{
     replication::v1 as replication, schedule::v1 as schedule, sdk::v1 as sdk, taskqueue::v1 as queue,
     update::v1 as update, worker::v1 as worker, workflow::v1 as workflow, workflowservice::v1 as service,
 };
-
-/// The encoded `FileDescriptorSet` of the API. Tests use it to find all calls.
-pub static DESCRIPTORS: &[u8] = include_bytes!(env!("TEMPORAL_DESCRIPTORS"));
+pub use prost_types::{Any, Duration, Timestamp};
 
 /// Wraps a message together with the name of its type.
 pub fn pack<T: prost::Name>(message: &T) -> Any {

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::context::{CliContext, TlsArgs, check_address, variable};
 use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
+use crate::version::BuildInfo;
 use kvorum_client::TlsFiles;
 use kvorum_server::{Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart};
 use kvorum_types::{ClusterVersion, Error, Result};
@@ -334,11 +335,19 @@ fn read_file(path: &Path) -> Result<Args> {
     })
 }
 
-pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<Exit, CliError> {
     let file = args.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
     let stops_on_eof = args.stop_on_stdin_eof;
+    let has_memory_limit = args.memory_mib.is_some() || file.memory_mib.is_some();
     let ServeSettings { node: mut config, http, probes } =
         ServeSettings::new(args, context.tls.clone(), file)?;
+    if has_memory_limit && !build.has_jemalloc {
+        tracing::warn!(
+            memory_mib = config.memory_mib,
+            "this program was built without jemalloc, so the node can exceed its memory limit: use a release, or \
+             build it with `--features jemalloc`"
+        );
+    }
     inject_bug()?;
     let stop = stop_on_signals()?;
     survive_hangups()?;

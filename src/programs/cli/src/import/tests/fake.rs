@@ -13,6 +13,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::{Dialer, Link, LinkError};
+use kvorum_test_support::seeded;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 
@@ -146,7 +147,7 @@ impl Link for Store {
         let store = self.clone();
         Box::pin(async move {
             // Let later requests overtake this one.
-            for _ in 0..rand::random_range(0..4) {
+            for _ in 0..seeded::random_range(0..4) {
                 tokio::task::yield_now().await;
             }
             let mut state = store.0.lock();

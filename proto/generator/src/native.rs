@@ -1,32 +1,12 @@
-//! Compiles the `.proto` files with protox, so that `protoc` does not have to be installed.
+//! Generates the code for kvorum's own API.
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use prost::Message;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    kvorum()?;
-    etcd()
-}
+use crate::Result;
 
-/// Generates only the messages and clients, because `kvorum-etcd` has its own dispatcher for gRPC and JSON.
-fn etcd() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo::rerun-if-changed=../etcd");
-    let mut compiler = protox::Compiler::new([".."])?;
-    compiler.include_imports(true).open_files([
-        "etcd/rpc.proto",
-        "etcd/lock.proto",
-        "etcd/election.proto",
-    ])?;
-    let descriptors = compiler.file_descriptor_set();
-    std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("etcd.bin"), descriptors.encode_to_vec())?;
-    let mut config = prost_build::Config::new();
-    config.bytes(["."]);
-    tonic_prost_build::configure().build_server(false).compile_fds_with_config(descriptors, config)?;
-    Ok(())
-}
-
-fn kvorum() -> Result<(), Box<dyn std::error::Error>> {
+pub fn generate(out: &Path) -> Result<()> {
     let protos = [
         "kvorum/v1/kv.proto",
         "kvorum/v1/changelog.proto",
@@ -37,9 +17,7 @@ fn kvorum() -> Result<(), Box<dyn std::error::Error>> {
         "kvorum/v1/lease.proto",
         "kvorum/internal/v1/node.proto",
     ];
-    println!("cargo::rerun-if-changed=../kvorum");
-    let descriptors = protox::compile(protos, [".."])?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    let descriptors = protox::compile(protos, ["proto"])?;
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     // Decode `bytes` fields as `Bytes`, which shares the buffer of the message instead of copying.
     let mut config = prost_build::Config::new();
@@ -55,7 +33,7 @@ fn kvorum() -> Result<(), Box<dyn std::error::Error>> {
         ["LoginRequest", "LoginReply", "CreateUser", "ChangeAccessRequest"]
             .map(|name| format!(".kvorum.v1.{name}")),
     );
-    config.service_generator(Box::new(ServiceStubs)).compile_fds(descriptors)?;
+    config.out_dir(out).service_generator(Box::new(ServiceStubs)).compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -1,0 +1,1 @@
+//! An empty library. Its manifest explains why.
