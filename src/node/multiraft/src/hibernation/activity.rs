@@ -27,12 +27,6 @@ impl AtomicInstant {
         self.ms.store(self.now_ms(), Ordering::SeqCst);
     }
 
-    /// Makes [`Self::elapsed`] return zero until the next [`Self::set_now`].
-    #[cfg(test)]
-    pub fn pause(&self) {
-        self.ms.store(u64::MAX, Ordering::SeqCst);
-    }
-
     /// Returns [`Duration::MAX`] if the event has not happened since the replica was started.
     pub fn elapsed(&self) -> Duration {
         match self.ms.load(Ordering::SeqCst) {

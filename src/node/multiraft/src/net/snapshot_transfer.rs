@@ -319,7 +319,7 @@ impl Transfer<'_> {
                 .sender
                 .throttle
                 .lock()
-                .reserve(size_bytes.div_ceil(1024) as u32, std::time::Instant::now());
+                .reserve(size_bytes.div_ceil(1024) as u32, Instant::now().into_std());
             due = Instant::now() + pause;
             self.queue_chunk(&queue, v1::SnapshotChunk { rows, ..Default::default() }).await?;
             metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(size_bytes);

@@ -7,9 +7,9 @@ use crate::{DiskSegments, ProposeError, Role};
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::ErrorKind;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn proposals_are_applied_in_order_on_all_replicas() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     // A replica rejects entries whose timestamps don't increase, so this also verifies the order of the
@@ -26,9 +26,9 @@ async fn proposals_are_applied_in_order_on_all_replicas() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_proposal_under_another_leadership_is_definitely_rejected() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let mut stale = token;
@@ -44,7 +44,7 @@ async fn a_proposal_under_another_leadership_is_definitely_rejected() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_single_replica_leads_itself_and_again_after_a_restart() {
     let mut cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
@@ -59,9 +59,9 @@ async fn a_single_replica_leads_itself_and_again_after_a_restart() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn leadership_is_transferred_to_a_connected_follower() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
@@ -81,9 +81,9 @@ async fn leadership_is_transferred_to_a_connected_follower() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn creating_a_group_again_changes_nothing() {
-    let cluster = Cluster::start(1, stable()).await;
+    let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
@@ -98,12 +98,12 @@ async fn creating_a_group_again_changes_nothing() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_is_purged_by_count_size_and_age() {
     let short = [
-        Timing { log_keep_entries: 40, ..stable() },
-        Timing { log_keep_bytes: 4000, ..stable() },
-        Timing { log_keep_age: Duration::from_millis(300), ..stable() },
+        Timing { log_keep_entries: 40, ..Timing::fast() },
+        Timing { log_keep_bytes: 4000, ..Timing::fast() },
+        Timing { log_keep_age: Duration::from_millis(300), ..Timing::fast() },
     ];
     for timing in short {
         let cluster = Cluster::start(1, timing.clone()).await;
@@ -122,7 +122,7 @@ async fn the_log_is_purged_by_count_size_and_age() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn large_entries_are_not_replicated_until_there_is_disk_space() {
     let cluster = Cluster::start(3, Timing::default()).await;
     cluster.create_group().await;
@@ -148,7 +148,7 @@ async fn large_entries_are_not_replicated_until_there_is_disk_space() {
 
 /// Prints how many small entries per second three nodes apply, with RocksDB and in memory. Verifies nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints a measurement"]
+#[ignore = "prints a measurement: run cargo test --release -- --ignored"]
 async fn measure_proposals() {
     let directory = tempfile::tempdir().expect("a directory");
     let rocks = |id: u64| {

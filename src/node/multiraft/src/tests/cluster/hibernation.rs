@@ -7,13 +7,13 @@ use crate::TypeConfig;
 use crate::transport::{FrameKind, HandlerError};
 
 /// Groups hibernate after a very short time.
-fn sleepy(timing: Timing) -> Timing {
-    Timing { hibernate_after: Duration::from_millis(300), ..timing }
+fn sleepy() -> Timing {
+    Timing { hibernate_after: Duration::from_millis(300), ..Timing::fast() }
 }
 
 /// Starts three nodes with a group that has 10 entries and hibernates. Returns the leader.
-async fn hibernating_cluster(timing: Timing) -> (Cluster, Arc<Group>, LeaderToken) {
-    let cluster = Cluster::start(3, sleepy(timing)).await;
+async fn hibernating_cluster() -> (Cluster, Arc<Group>, LeaderToken) {
+    let cluster = Cluster::start(3, sleepy()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..11).await;
@@ -33,9 +33,9 @@ fn followers(cluster: &Cluster, leader: &Group) -> Vec<NodeId> {
     cluster.nodes.keys().copied().filter(|id| *id != leader.node()).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
-    let (cluster, leader, token) = hibernating_cluster(stable()).await;
+    let (cluster, leader, token) = hibernating_cluster().await;
     // By now, the leases and election timeouts have expired. Without hibernation, another node would campaign.
     tokio::time::sleep(cluster.timing.election_max * 4).await;
     assert!(cluster.nodes.keys().all(|id| cluster.group(*id).is_hibernating()));
@@ -55,9 +55,9 @@ async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_hibernating_group_replaces_a_leader_that_crashes_or_is_unreachable() {
-    let (mut cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
+    let (mut cluster, leader, _) = hibernating_cluster().await;
     let crashed = leader.node();
     drop(leader);
     cluster.stop_node(crashed).await;
@@ -80,9 +80,9 @@ async fn a_hibernating_group_replaces_a_leader_that_crashes_or_is_unreachable() 
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_hibernating_group_survives_the_restart_of_a_follower() {
-    let (mut cluster, leader, token) = hibernating_cluster(stable()).await;
+    let (mut cluster, leader, token) = hibernating_cluster().await;
     let restarted = followers(&cluster, &leader)[0];
     cluster.stop_node(restarted).await;
     propose_all(&leader, token, 11..21).await;
@@ -105,9 +105,9 @@ async fn a_hibernating_group_survives_the_restart_of_a_follower() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
-    let (cluster, leader, token) = hibernating_cluster(stable()).await;
+    let (cluster, leader, token) = hibernating_cluster().await;
     let candidate = cluster.group(followers(&cluster, &leader)[0]);
     // Wait until all leases have expired, so that only the hibernation prevents the election.
     tokio::time::sleep(cluster.timing.election_max * 2).await;
@@ -133,7 +133,7 @@ async fn grants(cluster: &Cluster, voter: &Group, kind: FrameKind, candidate: No
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
     type Wake = fn(&Group);
     let causes: [(&str, Wake); 3] = [
@@ -143,7 +143,7 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
     ];
     for kind in [FrameKind::PreVote, FrameKind::Vote] {
         for (cause, wake) in causes {
-            let (mut cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
+            let (mut cluster, leader, _) = hibernating_cluster().await;
             // Let the lease expire. Without followers, the leader can't renew it.
             tokio::time::sleep(cluster.timing.election_max).await;
             let followers = followers(&cluster, &leader);
@@ -153,21 +153,21 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
             assert!(leader.is_hibernating());
             wake(&leader);
             let votes = async || grants(&cluster, &leader, kind, followers[0]).await;
-            // The first request may wake the leader, which restarts the timer.
-            for request in 1..=2 {
-                leader.activity.quorum_check_start.pause();
-                assert!(!votes().await, "{kind:?} {request} was granted after {cause} woke the leader");
-            }
-            leader.activity.quorum_check_start.set_now();
+            let woken = tokio::time::Instant::now();
             eventually("a vote", votes).await;
+            let refused_for = woken.elapsed();
+            assert!(
+                refused_for >= cluster.timing.election_max.mul_f64(0.99),
+                "a {kind:?} was granted {refused_for:?} after {cause} woke the leader"
+            );
             cluster.stop().await;
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_election_timer_runs_unless_a_replica_hibernates() {
-    let (cluster, leader, _) = hibernating_cluster(stable()).await;
+    let (cluster, leader, _) = hibernating_cluster().await;
     let all_timers_are = |is_running| {
         let runs = |id: &NodeId| cluster.group(*id).core().raft.runtime_config().is_elect_enabled();
         cluster.nodes.keys().all(|id| runs(id) == is_running)
@@ -181,9 +181,9 @@ async fn the_election_timer_runs_unless_a_replica_hibernates() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_leadership_transfer_wakes_a_group() {
-    let (cluster, leader, _) = hibernating_cluster(stable()).await;
+    let (cluster, leader, _) = hibernating_cluster().await;
     let next = followers(&cluster, &leader)[0];
     leader.transfer_leader(next, Duration::from_secs(20)).await.expect("transferred");
     let (leader, token) = cluster.leader(None).await;
@@ -193,9 +193,9 @@ async fn a_leadership_transfer_wakes_a_group() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_group_recovers_when_the_raft_core_of_its_hibernating_leader_stops() {
-    let (cluster, leader, _) = hibernating_cluster(Timing::fast()).await;
+    let (cluster, leader, _) = hibernating_cluster().await;
     leader.core().raft.shutdown().await.expect("stops");
     let (next, token) = cluster.leader(None).await;
     propose_all(&next, token, 11..21).await;
@@ -204,9 +204,9 @@ async fn a_group_recovers_when_the_raft_core_of_its_hibernating_leader_stops() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_group_with_a_single_replica_hibernates() {
-    let cluster = Cluster::start(1, sleepy(Timing::fast())).await;
+    let cluster = Cluster::start(1, sleepy()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..11).await;

@@ -76,7 +76,7 @@ fn is_removed(leader: &Arc<Group>, id: u64) -> BoxFuture<'static, Result<Option<
     Box::pin(async move { leader.removal_vote(node(id)).await })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_moves_to_another_node_during_writes_and_back() {
     let cluster = Cluster::start(4, Timing::default()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
@@ -124,9 +124,9 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_member_of_the_group_is_not_removed() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..100).await;
@@ -144,9 +144,9 @@ async fn a_member_of_the_group_is_not_removed() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_lost_node_is_replaced_and_the_leader_can_not_remove_itself() {
-    let mut cluster = Cluster::start(4, stable()).await;
+    let mut cluster = Cluster::start(4, Timing::fast()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..100).await;
@@ -177,9 +177,9 @@ async fn a_lost_node_is_replaced_and_the_leader_can_not_remove_itself() {
 }
 
 /// The deletion of a replica continues after a crash, and a new replica can then be created.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_interrupted_removal_continues_at_the_next_start() {
-    let mut cluster = Cluster::start(2, stable()).await;
+    let mut cluster = Cluster::start(2, Timing::fast()).await;
     cluster.create_group_on(&[1, 2]).await;
     let (leader, token) = cluster.leader_of(&[1, 2]).await;
     propose_all(&leader, token, 1..100).await;
@@ -238,9 +238,9 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
 
 /// A replica was removed and created again, so its log is empty. It must not help a stale replica to become
 /// leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_new_replica_without_data_does_not_vote_for_a_stale_one() {
-    let mut cluster = Cluster::start(5, stable()).await;
+    let mut cluster = Cluster::start(5, Timing::fast()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..100).await;
@@ -276,9 +276,9 @@ async fn a_new_replica_without_data_does_not_vote_for_a_stale_one() {
 
 /// An isolated leader doesn't know that a replica was removed from the group and created again. The leader
 /// must not serve reads with the help of this replica.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_new_replica_does_not_follow_a_leader_from_before_its_removal() {
-    let cluster = Cluster::start(5, stable()).await;
+    let cluster = Cluster::start(5, Timing::fast()).await;
     cluster.create_group_on(&[1, 2, 3]).await;
     let (old, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&old, token, 1..100).await;

@@ -91,9 +91,9 @@ async fn check_merged(cluster: &Cluster) {
     assert!(sums.iter().all(|sum| *sum == sums[0]), "{sums:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_reports_a_shard_that_stays_frozen() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
     let stalled = || cluster.multiraft(node(1)).health().stalled_merge;
     shards.freeze(1101).await;
@@ -103,9 +103,9 @@ async fn a_node_reports_a_shard_that_stays_frozen() {
     eventually("the report to end", async || stalled().is_none()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn all_replicas_merge_two_shards() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;
     let put = Operation::Put { key: SPLIT_KEY.into(), value: "late".into(), expiry: Expiry::Never };
@@ -127,9 +127,9 @@ async fn all_replicas_merge_two_shards() {
 }
 
 /// A node that fails before it has applied the merge applies it after its restart.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_that_was_down_applies_the_merge_later() {
-    let mut cluster = Cluster::start(3, stable()).await;
+    let mut cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;
     let down = (1..=3).find(|id| node(*id) != shards.left.node()).expect("a follower");
@@ -147,9 +147,9 @@ async fn a_node_that_was_down_applies_the_merge_later() {
 
 /// If a node fails after it has applied the merge, but before it has removed the absorbed replica, it
 /// continues when it starts again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_restarted_node_continues_to_remove_the_absorbed_replica() {
-    let mut cluster = Cluster::start(3, stable()).await;
+    let mut cluster = Cluster::start(3, Timing::fast()).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;
     shards.absorb(1102, state).await;
@@ -166,9 +166,9 @@ async fn a_restarted_node_continues_to_remove_the_absorbed_replica() {
 
 /// A node that was down during the merge receives a snapshot, because the log was purged. It still has a
 /// frozen replica of the absorbed shard, which the snapshot replaces.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_snapshot_of_the_merged_shard_replaces_the_frozen_replica() {
-    let timing = Timing { log_keep_entries: 10, ..stable() };
+    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;
@@ -190,9 +190,9 @@ async fn a_snapshot_of_the_merged_shard_replaces_the_frozen_replica() {
 }
 
 /// If a replica has wrong data, so do all replicas that take over its rows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn splits_and_merges_keep_the_mark_of_wrong_data() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (left, left_token) = cluster.leader(None).await;
     put_users(&left, left_token, 1..600).await;

@@ -1,4 +1,4 @@
-//! Tests of several nodes in one process, connected by real sockets.
+//! Tests of several nodes in one process. They run in simulated time, except for those that need several threads.
 
 mod groups;
 mod hibernation;
@@ -6,24 +6,24 @@ mod membership;
 mod merge;
 mod network;
 mod recovery;
+mod simulator;
 mod snapshots;
 mod split;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::net::TcpListener;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     ApplyResponse, FrameStream, Group, LeaderToken, Leadership, MAX_MESSAGE_BYTES, MemorySegments, MultiRaft,
     MultiRaftConfig, SegmentDirectory, Timing,
 };
+use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1;
 use kvorum_protocol::internal::v1::node_server::{Node, NodeServer};
@@ -36,11 +36,7 @@ use kvorum_types::{
 };
 
 const SHARD: ShardId = ShardId(5);
-
-thread_local! {
-    /// Each test has its own cluster id, because it may get a port that a stopped node of another test has used.
-    static CLUSTER: Cell<ClusterId> = Cell::new(ClusterId(rand::random()));
-}
+const CLUSTER: ClusterId = ClusterId(7);
 
 /// The gRPC service of a test node. It supports only the calls that `MultiRaft` handles.
 struct Service(Arc<MultiRaft>);
@@ -96,16 +92,6 @@ struct Cluster {
     timing: Timing,
 }
 
-/// Timeouts for tests that need their leader to stay. With [`Timing::fast`], a stall of 600 ms ends its lease.
-fn stable() -> Timing {
-    Timing {
-        election_min: Duration::from_secs(2),
-        election_max: Duration::from_secs(3),
-        quorum_loss_probe: Duration::from_secs(6),
-        ..Timing::fast()
-    }
-}
-
 fn node(id: u64) -> NodeId {
     NodeId(id)
 }
@@ -122,6 +108,9 @@ impl Cluster {
     }
 
     async fn on(disks: BTreeMap<NodeId, Disk>, timing: Timing) -> Self {
+        if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+            simulator::install();
+        }
         let ids: Vec<NodeId> = disks.keys().copied().collect();
         let mut cluster = Self { disks, nodes: BTreeMap::new(), timing };
         for id in ids {
@@ -145,7 +134,7 @@ impl Cluster {
             connector: kvorum_tls::Connector::default(),
             engine,
             log,
-            cluster: CLUSTER.get(),
+            cluster: CLUSTER,
             node: record.clone(),
             peers: self.nodes.values().map(|node| node.record.clone()).collect(),
             timing: self.timing.clone(),
@@ -227,8 +216,13 @@ async fn serve(multiraft: Arc<MultiRaft>, listener: TcpListener, ends: Cancellat
     let service = NodeServer::new(Service(multiraft))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    // Without this option, small responses would wait for TCP acknowledgements.
-    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let incoming = async_stream::stream! {
+        loop {
+            let (stream, _) = listener.accept().await.expect("accepts");
+            // Without this option, small responses would wait for TCP acknowledgements.
+            yield stream.set_nodelay(true).map(|()| simulator::Stream(stream));
+        }
+    };
     tonic::transport::Server::builder()
         .add_service(service)
         .serve_with_incoming_shutdown(incoming, ends.cancelled())

@@ -36,9 +36,9 @@ pub(super) async fn answer_call(from: NodeId, kind: u32, body: Bytes) -> KvResul
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn calls_reach_other_nodes_and_the_local_node() {
-    let mut cluster = Cluster::start(2, stable()).await;
+    let mut cluster = Cluster::start(2, Timing::fast()).await;
     let limit = Duration::from_secs(20);
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     for to in [node(1), node(2)] {
@@ -67,10 +67,10 @@ async fn calls_reach_other_nodes_and_the_local_node() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
     const WAITING: usize = 1024;
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     let limit = Duration::from_secs(20);
     let call = |kind| multiraft.call(node(2), kind, Bytes::from_static(b"hi"), limit);
@@ -83,9 +83,9 @@ async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
 }
 
 /// Otherwise, an idle group would keep retrying.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
-    let cluster = Cluster::start(1, stable()).await;
+    let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;
     let nobody = node(9);
@@ -116,9 +116,9 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
     factory.new_client(target, &EmptyNode {}).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn entries_are_deleted_only_when_others_replace_them() {
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
     let id = |term, index| crate::LogId::new(crate::LeaderId { term, node_id: node(1) }, index);
@@ -143,9 +143,9 @@ async fn entries_are_deleted_only_when_others_replace_them() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn only_a_repeated_conflict_is_delayed() {
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
     // The only replica can't win an election, so it keeps the vote of the requests.
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
@@ -174,19 +174,19 @@ async fn only_a_repeated_conflict_is_delayed() {
 }
 
 async fn client(cluster: &Cluster, to: NodeId) -> NodeClient<tonic::transport::Channel> {
-    let address = format!("http://{}", cluster.nodes[&to].record.grpc_addr);
-    NodeClient::connect(address).await.expect("connects")
+    let endpoint = kvorum_tls::Connector::endpoint(&cluster.nodes[&to].record.grpc_addr).expect("an address");
+    NodeClient::new(kvorum_tls::Connector::default().connect(&endpoint).await.expect("connects"))
 }
 
 fn hello() -> Hello {
     Hello {
-        cluster_id: CLUSTER.get().to_string(),
+        cluster_id: CLUSTER.to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
         from_process: crate::process_id(),
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
-        election_max_ms: stable().election_max.as_millis() as u64,
+        election_max_ms: Timing::fast().election_max.as_millis() as u64,
         min_cluster_version: 1,
         max_cluster_version: 1,
         ..Hello::default()
@@ -218,9 +218,9 @@ async fn talk(cluster: &Cluster, messages: Vec<Frames>) -> (Vec<Frames>, Status)
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_that_has_shut_down_answers_no_handshake() {
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     let hello = Frames { hello: Some(valid_hello(&cluster)), frames: vec![] };
     cluster.multiraft(node(1)).env.transport.closing.cancel();
     let (answered, status) = talk(&cluster, vec![hello]).await;
@@ -228,9 +228,9 @@ async fn a_node_that_has_shut_down_answers_no_handshake() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn invalid_handshakes_are_rejected_with_a_clear_error() {
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     eventually("node 2 to be known", async || cluster.multiraft(node(1)).peers().get(node(2)).is_some())
         .await;
     let other_cluster = ClusterId(78).to_string();
@@ -274,9 +274,9 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn malformed_frames_end_the_connection_and_nothing_else() {
-    let cluster = Cluster::start(1, stable()).await;
+    let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let frame = |kind, body: &'static [u8]| Frame {
@@ -312,9 +312,9 @@ async fn malformed_frames_end_the_connection_and_nothing_else() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn frames_for_an_unknown_group_are_rejected_without_closing_the_connection() {
-    let cluster = Cluster::start(2, stable()).await;
+    let cluster = Cluster::start(2, Timing::fast()).await;
     let multiraft = cluster.multiraft(node(1));
     eventually("a connection", async || multiraft.is_connected(node(2))).await;
     let (asked, waiting) = tokio::sync::mpsc::channel(8);
@@ -334,16 +334,16 @@ async fn frames_for_an_unknown_group_are_rejected_without_closing_the_connection
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_incomplete_snapshot_is_rejected() {
-    let cluster = Cluster::start(1, stable()).await;
+    let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     let vote = openraft::Vote::<openraft::type_config::alias::LeaderIdOf<crate::TypeConfig>>::new(1, node(2));
     let meta = codec::encode_message(group.replica().applied().as_ref());
     let head = SnapshotHead {
-        cluster_id: CLUSTER.get().to_string(),
+        cluster_id: CLUSTER.to_string(),
         from_node: 2,
         to_node: 1,
         group: SHARD.0,

@@ -10,7 +10,7 @@ use crate::tests::crash_engine::{CrashEngine, FAILED_SYNC};
 use crate::transport::{CallError, FrameKind};
 use kvorum_platform::task;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_stopped_leader_is_replaced_and_catches_up_at_a_new_address() {
     let mut cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
@@ -32,7 +32,7 @@ async fn a_stopped_leader_is_replaced_and_catches_up_at_a_new_address() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
     let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
@@ -60,7 +60,7 @@ async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
     let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
@@ -88,9 +88,9 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
-    let timing = Timing { log_keep_entries: 20, ..stable() };
+    let timing = Timing { log_keep_entries: 20, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
@@ -123,11 +123,11 @@ async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
 
 /// The log must not be purged beyond a snapshot while the snapshot is sent. Otherwise, the replica would need
 /// another snapshot afterwards, again and again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     const VALUE_BYTES: usize = 200_000;
     let log_check_interval = Duration::from_millis(20);
-    let timing = Timing { log_keep_entries: 20, log_check_interval, ..stable() };
+    let timing = Timing { log_keep_entries: 20, log_check_interval, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;
@@ -167,7 +167,7 @@ async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_stopped_core_is_restarted() {
     let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
@@ -189,7 +189,7 @@ async fn a_stopped_core_is_restarted() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
     let engine = CrashEngine::default();
     let disks = BTreeMap::from([(node(1), (Arc::new(engine.clone()) as SharedEngine, engine.log()))]);
@@ -213,7 +213,7 @@ async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
     // With these timeouts, neither a lease nor an election timeout expires during the test.
     let slow_timing = Timing {

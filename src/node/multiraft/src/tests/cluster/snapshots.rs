@@ -54,7 +54,7 @@ fn timing() -> Timing {
         snapshot_bytes_per_s: 256 * 1024,
         log_keep_entries: 20,
         log_check_interval: Duration::from_millis(20),
-        ..stable()
+        ..Timing::fast()
     }
 }
 
@@ -94,7 +94,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_copy_continues_after_a_broken_connection_and_a_restart_although_all_keys_are_overwritten() {
     let sent = SentBytes::default();
     let _recording = metrics::set_default_local_recorder(&sent);
@@ -110,12 +110,12 @@ async fn a_copy_continues_after_a_broken_connection_and_a_restart_although_all_k
     sent.assert_at_most_a_tenth_more_than(size_bytes);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_restarted_sender_repeats_only_the_ranges_that_have_changed() {
     restart_the_sender().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 #[should_panic(expected = "the replicas differ")]
 async fn keeping_a_changed_range_is_detected() {
     bugs::set(Some(Bug::StaleSnapshotRangeKept));
@@ -133,7 +133,7 @@ async fn restart_the_sender() {
     sent.assert_at_most_a_tenth_more_than(size_bytes);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_for_an_interrupted_copy_is_limited() {
     let timing = Timing { snapshot_log_bytes: 0, snapshot_stall: Duration::from_secs(300), ..timing() };
     let (cluster, _) = Cluster::with_half_a_copy(timing).await;
@@ -146,7 +146,7 @@ async fn the_log_for_an_interrupted_copy_is_limited() {
     cluster.finish_copy().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_ranges_of_a_removed_replica_are_discarded() {
     let (cluster, _) = Cluster::with_half_a_copy(timing()).await;
     let receiver = cluster.multiraft(node(2));
@@ -160,7 +160,7 @@ async fn the_ranges_of_a_removed_replica_are_discarded() {
     cluster.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place() {
     let (mut cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
     let leader = cluster.group(node(1));
@@ -181,7 +181,7 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
     assert!(!replica.is_crowded());
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
     let (cluster, _) =
         Cluster::with_half_a_copy(Timing { snapshot_stall: Duration::from_secs(300), ..timing() }).await;
@@ -197,7 +197,7 @@ async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
     cluster.finish_copy().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
     let (cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
     let (sender, receiver) = (cluster.multiraft(node(1)), cluster.multiraft(node(2)));

@@ -63,18 +63,16 @@ async fn assert_same(groups: &[Arc<Group>]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
-    let cluster = Cluster::start(3, stable()).await;
+    let cluster = Cluster::start(3, Timing::fast()).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..600).await;
     split(&leader, token, 600).await;
-    let began = std::time::Instant::now();
     let (a, b, c) = tokio::join!(cluster.open_child(1), cluster.open_child(2), cluster.open_child(3));
     let children = [a, b, c];
     let (child, child_token) = leader_among(&children).await;
-    println!("the new shard had a leader after {:?}", began.elapsed());
     assert_eq!(child.state().descriptor.range.start, SPLIT_KEY);
     assert_eq!(leader.state().descriptor.range.end.as_deref(), Some(SPLIT_KEY.as_bytes()));
     put_users(&child, child_token, 601..1101).await;
@@ -88,7 +86,7 @@ async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
-    let cluster = Cluster::start(1, stable()).await;
+    let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (parent, token) = cluster.leader(None).await;
     put_users(&parent, token, 1..10).await;
@@ -123,9 +121,9 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
 
 /// One node was down during a split, and another one fails before the first one has received the new shard.
 /// The new shard needs the vote of the empty replica to elect a leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn the_first_replica_on_a_node_votes_before_it_has_data() {
-    let timing = Timing { log_keep_entries: 10, ..stable() };
+    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
@@ -157,9 +155,9 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
 
 /// A node that was down during the split receives a snapshot of the shard that was split, because the log was
 /// purged. So it never applies the split, and needs a new replica of the new shard.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_that_was_down_during_a_split_receives_both_shards() {
-    let timing = Timing { log_keep_entries: 10, ..stable() };
+    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
