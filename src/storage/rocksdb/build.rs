@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         );
     }
     let include = include_dir(Path::new(&library_dir))?;
+    println!("cargo::rustc-env=KVORUM_SYSTEM_ROCKSDB_MAJOR={}", major_version(&include)?);
     let declared = fs::read_to_string(include.join(HEADER))?;
     let mut shim = cc::Build::new();
     shim.cpp(true).std("c++17").file("shim.cc").include(&include);
@@ -52,6 +53,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     shim.link_lib_modifier("+whole-archive");
     shim.try_compile("kvorum_rocksdb_shim")?;
     Ok(())
+}
+
+fn major_version(include: &Path) -> Result<u32, Box<dyn Error>> {
+    let header = include.join("rocksdb/version.h");
+    println!("cargo::rerun-if-changed={}", header.display());
+    let text = fs::read_to_string(header)?;
+    let major = text.lines().find_map(|line| line.strip_prefix("#define ROCKSDB_MAJOR"));
+    Ok(major.ok_or("rocksdb/version.h doesn't define ROCKSDB_MAJOR")?.trim().parse()?)
 }
 
 /// Finds the headers that belong to the library in `library_dir`, such as `PREFIX/lib` or `PREFIX/lib/TARGET`. The shim

@@ -56,6 +56,7 @@ impl Database {
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
+        super::writer_version::check(path)?;
         let database = Self::open_with(path, options, |mut db_options, tables| {
             db_options.create_if_missing(false);
             DB::open_cf_descriptors_read_only(&db_options, path, tables, false)

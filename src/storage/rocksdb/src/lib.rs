@@ -13,7 +13,9 @@ mod block_cache;
 mod compaction;
 mod empty_ranges;
 mod manifest;
+mod staged_contents;
 mod throttle;
+mod writer_version;
 
 mod options;
 
@@ -65,7 +67,7 @@ impl RocksEngine {
     /// # Errors
     ///
     /// `Unavailable` if another process has the database open or the disk fails. `Corrupt` if the database
-    /// has unknown column families or damaged data.
+    /// has unknown column families or damaged data. `Invalid` if a newer major version of RocksDB has written it.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self> {
         let mut engine = Self::new(Database::open(path, options)?, path, options);
         let staging_dir = &engine.staging_dir;

@@ -95,8 +95,10 @@ fn readable_files(directory: &Path) -> Result<Vec<String>> {
 ///
 /// # Errors
 ///
-/// `Corrupt` if `CURRENT` or the manifest is damaged, outdated or missing; `Unavailable` if a file can't be read.
+/// `Corrupt` if `CURRENT` or the manifest is damaged, outdated or missing; `Unavailable` if a file can't be read;
+/// `Invalid` if a newer major version of RocksDB has written the database.
 pub fn check_manifest(directory: &Path) -> Result<bool> {
+    super::writer_version::check(directory)?;
     let mark = SyncMark::read(directory).map_err(unreadable(&SyncMark::path(directory)))?;
     let (names, pointer) = (readable_files(directory)?, directory.join("CURRENT"));
     let current = current(directory).map_err(unreadable(&pointer))?;

@@ -1,7 +1,8 @@
 //! Staged rows, such as a range of a received snapshot. They wait in table files next to the database.
 //!
-//! Each set of staged rows has a directory with a label, and one file for each family. The directory has its final name
-//! only after these files were synced, and until it is discarded. The label is deleted before the first file is ingested.
+//! Each set of staged rows has a directory with a label, one file for each family, and a list of these files. The
+//! directory has its final name only after the files were synced, and until it is discarded.
+//! The label is deleted before the first file is ingested.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,9 +16,10 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamily, IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::database::{Database, engine_error, io_error};
+use super::staged_contents::{self, Contents, table_path};
 use kvorum_platform::reached;
 use kvorum_storage::engine::{Family, StagedName, Staging, out_of_order};
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// No file is ingested while its table has this many files in level 0. Compactions begin with fewer files, and writes
 /// are throttled only with more.
@@ -45,13 +47,35 @@ fn names(dir: &Path) -> Result<Vec<StagedName>> {
     Ok(names)
 }
 
-/// Removes the unfinished sets. Returns the highest number of the other sets, or 0 if there are none.
+/// Removes the unfinished sets, and the labels of damaged sets. Returns the highest number of the finished sets, or 0 if there are none.
 pub(super) fn recover(dir: &Path) -> Result<u64> {
     let names = names(dir)?;
     for path in names.iter().filter(|name| name.ends_with(UNFINISHED)).map(|name| dir.join(name)) {
         if_found("remove", &path, std::fs::remove_dir_all(&path))?;
     }
+    for (name, label) in list(dir)? {
+        if label.is_some() {
+            remove_label_if_damaged(&dir.join(name))?;
+        }
+    }
     Ok(names.iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap_or(0))
+}
+
+/// A set without a label is received again.
+fn remove_label_if_damaged(set: &Path) -> Result<()> {
+    match staged_contents::verify(set) {
+        Err(error) if error.kind == ErrorKind::Corrupt => {
+            tracing::warn!(%error, "discarding damaged staged rows");
+            remove_label(set)
+        }
+        result => result.map(drop),
+    }
+}
+
+fn remove_label(set: &Path) -> Result<()> {
+    let label = set.join(LABEL);
+    if_found("remove", &label, std::fs::remove_file(&label))?;
+    sync(set)
 }
 
 fn if_found<T>(doing: &str, path: &Path, result: io::Result<T>) -> Result<Option<T>> {
@@ -80,7 +104,7 @@ pub(super) fn remove(dir: &Path, name: &str) -> Result<()> {
     if_found("remove", &renamed, std::fs::remove_dir_all(&renamed)).map(drop)
 }
 
-/// Moves the remaining files of a set into the database.
+/// Moves the files of a set into the database, unless this has been done. Fails with `Corrupt` if one is missing or damaged.
 pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> {
     let path = dir.join(name);
     if !path.is_dir() {
@@ -89,19 +113,15 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
             dir.display()
         )));
     }
-    let label = path.join(LABEL);
-    if_found("remove", &label, std::fs::remove_file(&label))?;
-    sync(&path)?;
+    let contents = staged_contents::verify(&path)?;
+    remove_label(&path)?;
     reached("staged_label_removed");
     // RocksDB may change a file that it links. Each file is copied, so that it can be ingested again after a crash.
     let mut options = IngestExternalFileOptions::default();
     options.set_move_files(false);
     options.set_snapshot_consistency(true);
-    for name in names(&path)? {
-        let file = path.join(&name);
-        let Some(family) = name.strip_suffix(".sst").and_then(Family::from_name) else {
-            return Err(Error::corrupt(format!("unexpected file among staged rows: {}", file.display())));
-        };
+    for family in contents.into_keys() {
+        let file = table_path(&path, family);
         let table = database.table(family.name())?;
         wait_for_compactions(database, table)?;
         database
@@ -109,7 +129,13 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
             .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, vec![&file]))
             .map_err(|error| engine_error("ingest staged rows into", &error))?;
         reached("family_ingested");
-        std::fs::remove_file(&file).map_err(|error| io_error("remove", &file, &error))?;
+    }
+
+    // Until this is recorded, all files are ingested again after a crash.
+    staged_contents::write(&path, &Contents::new())?;
+    for family in Family::ALL {
+        let file = table_path(&path, family);
+        if_found("remove", &file, std::fs::remove_file(&file))?;
     }
     Ok(())
 }
@@ -161,7 +187,7 @@ impl Staging for RocksStaging {
         let file = match self.families.entry(family) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(missing) => {
-                let path = self.path.join(format!("{}.sst", family.name()));
+                let path = table_path(&self.path, family);
                 let writer = SstFileWriter::create(file_options(family));
                 writer.open(&path).map_err(|error| engine_error("stage rows for", &error))?;
                 missing.insert(OpenFile { writer, path, last_key: None })
@@ -175,14 +201,17 @@ impl Staging for RocksStaging {
     }
 
     fn finish(mut self: Box<Self>, label: &[u8]) -> Result<StagedName> {
-        for file in self.families.values_mut() {
+        let mut contents = Contents::new();
+        for (family, file) in &mut self.families {
             file.writer.finish().map_err(|error| engine_error("stage rows for", &error))?;
             sync(&file.path)?;
+            contents.insert(*family, staged_contents::digest(&file.path)?);
         }
         let label_path = self.path.join(LABEL);
         std::fs::write(&label_path, label).map_err(|error| io_error("write", &label_path, &error))?;
         sync(&label_path)?;
-        sync(&self.path)?;
+        // This also syncs the directory.
+        staged_contents::write(&self.path, &contents)?;
         let path = self.parent.join(&self.name);
         std::fs::rename(&self.path, &path).map_err(|error| io_error("rename", &self.path, &error))?;
         self.finished = true;

@@ -54,10 +54,56 @@ fn written_and_staged_rows_survive_a_restart() {
     let directory = dir.path().join("db.staging").join(&kept);
     engine.ingest(&[kept]).expect("ingests");
     assert_eq!(all(engine.view().as_ref(), Family::Current), [row("a", "1"), row("s", "3")]);
-    assert_eq!(std::fs::read_dir(directory).expect("lists").count(), 0, "no second copy remains");
+    let left = std::fs::read_dir(directory).expect("lists").map(|file| file.expect("lists").file_name());
+    assert_eq!(Vec::from_iter(left), ["contents"], "no second copy remains");
     assert!(engine.ingest(&[discarded]).is_err());
     engine.flush().expect("flushes");
     assert!(engine.stats().size_bytes > 0);
+}
+
+#[test]
+fn staged_rows_with_a_damaged_file_are_neither_offered_nor_ingested() {
+    type Damage = fn(&Path, Vec<u8>) -> std::io::Result<()>;
+    let damages: [(&str, Damage); 5] = [
+        ("lost", |path, _| std::fs::remove_file(path)),
+        ("emptied", |path, _| std::fs::write(path, [])),
+        ("shortened", |path, bytes| std::fs::write(path, &bytes[..bytes.len() - 1])),
+        ("replaced", |path, _| std::fs::copy(path.with_file_name("txn.sst"), path).map(drop)),
+        ("changed", |path, mut bytes| {
+            bytes[3] ^= 1;
+            std::fs::write(path, bytes)
+        }),
+    ];
+    let families = [Family::Current, Family::Lock, Family::Txn];
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path()).expect("opens");
+
+    let mut cases = Vec::new();
+    for file in ["current.sst", "lock.sst", "contents"] {
+        for (what, damage) in damages {
+            let mut staging = engine.stage().expect("stages");
+            for family in families {
+                staging.put(family, b"key", family.name().as_bytes()).expect("stages");
+            }
+            let name = staging.finish(b"label").expect("finishes");
+            let path = dir.path().join("db.staging").join(&name).join(file);
+            damage(&path, std::fs::read(&path).expect("reads")).expect("damaged");
+            cases.push((name, format!("{file} was {what}")));
+        }
+    }
+
+    let assert_refused = |engine: &RocksEngine| {
+        for (name, case) in &cases {
+            let error = engine.ingest(std::slice::from_ref(name)).expect_err(case);
+            assert_eq!(error.kind, ErrorKind::Corrupt, "{case}: {error}");
+        }
+        assert!(families.iter().all(|family| all(engine.view().as_ref(), *family).is_empty()));
+    };
+    assert_refused(&engine);
+    drop(engine);
+    let engine = open(dir.path()).expect("opens again");
+    assert!(engine.staged().expect("lists").iter().all(|(_, label)| label.is_none()));
+    assert_refused(&engine);
 }
 
 /// Simulates a crash: copies the files of an open database, and truncates the copied manifest to `manifest_bytes`.

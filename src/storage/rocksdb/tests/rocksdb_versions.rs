@@ -1,15 +1,16 @@
-//! Tests that the bundled RocksDB and the system's RocksDB can open each other's databases.
+//! Tests that the bundled RocksDB and the system's RocksDB use the same formats, and that a downgrade is refused anyway.
 //!
 //! `tests/data/VERSION` contains a small database written with that version of RocksDB. To add one, run this
 //! test with `KVORUM_WRITE_DATABASE=tests/data/VERSION`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
-use kvorum_types::{Direction, KeyRange};
+use kvorum_types::{Direction, ErrorKind, KeyRange};
 
 const ROWS: u32 = 500;
 /// The families that have rows in the stored databases. The other families are created when a database is opened.
@@ -102,5 +103,39 @@ fn databases_of_other_rocksdb_versions_can_be_opened_and_written() {
         verify(&engine);
         drop(engine);
         open().expect("opens again");
+    }
+}
+
+fn read_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(directory).expect("lists").map(|entry| entry.expect("lists").path());
+    paths.map(|path| (path.clone(), fs::read(path).expect("reads"))).collect()
+}
+
+#[test]
+fn a_database_of_a_newer_major_version_is_refused_and_not_changed() {
+    const SETTING: &str = "rocksdb_version=";
+    for difference in [-1, 0, 1] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("db");
+        write(&RocksEngine::open(&path, &RocksOptions::default()).expect("opens"));
+        for (file, contents) in read_files(&path) {
+            if let Some((before, after)) = String::from_utf8_lossy(&contents).split_once(SETTING) {
+                let (major, rest) = after.split_once('.').expect("a version");
+                let major = major.parse::<i32>().expect("a number") + difference;
+                fs::write(file, format!("{before}{SETTING}{major}.{rest}")).expect("writes");
+            }
+        }
+
+        let before = read_files(&path);
+        for open in [RocksEngine::open_read_only, RocksEngine::open] {
+            let error = open(&path, &RocksOptions::default()).err();
+            if difference > 0 {
+                // After `Corrupt`, a node would replace its data.
+                assert_eq!(error.map(|error| error.kind), Some(ErrorKind::Invalid));
+                assert!(read_files(&path) == before, "the files have changed");
+            } else {
+                assert_eq!(error, None);
+            }
+        }
     }
 }
