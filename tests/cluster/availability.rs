@@ -44,7 +44,7 @@ async fn calls_fail_without_a_quorum_and_succeed_after_it_returns() {
     }
     let short = client.with_deadline(SHORT);
 
-    // Until its lease expires, a leader may append writes to its log. Their outcome is unknown.
+    // Until it notices the loss of its majority, a leader may append writes to its log. Their outcome is unknown.
     let mut undetermined = Vec::new();
     eventually("writes are rejected", async || {
         let value = format!("undetermined {}", undetermined.len());

@@ -14,7 +14,7 @@ pub struct Capabilities {
     pub disks: Availability,
     /// Disks whose power can be cut. They require root and FUSE.
     pub power: Availability,
-    /// Wall clocks that can be changed. They require libfaketime.
+    /// Clocks that can be changed. They require libfaketime and a C compiler.
     pub clocks: Result<PathBuf, String>,
 }
 

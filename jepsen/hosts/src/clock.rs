@@ -1,14 +1,16 @@
-//! Wall clocks that can be changed for each node, using libfaketime. The monotonic clock is not affected.
+//! Clocks that can be changed for each node. libfaketime shifts the wall clock, and [`ClockLag`] hides pauses.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use super::clock_lag::ClockLag;
 use super::tools::{HarnessError, IoContext, Result, run};
 
 pub struct FakeClock {
     library: PathBuf,
     file: PathBuf,
+    pub lag: ClockLag,
 }
 
 impl FakeClock {
@@ -18,7 +20,8 @@ impl FakeClock {
     ///
     /// Returns an error if the file cannot be written.
     pub fn new(library: PathBuf, directory: &Path, number: usize) -> Result<Self> {
-        let clock = Self { library, file: directory.join(format!("{number}.clock")) };
+        let lag = ClockLag::new(directory, number)?;
+        let clock = Self { library, file: directory.join(format!("{number}.clock")), lag };
         clock.set(0)?;
         Ok(clock)
     }
@@ -26,7 +29,8 @@ impl FakeClock {
     /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         let pairs = [
-            ("LD_PRELOAD", self.library.to_string_lossy().into_owned()),
+            ("LD_PRELOAD", format!("{}:{}", self.lag.library.display(), self.library.display())),
+            ("CLOCK_LAG_FILE", self.lag.path.to_string_lossy().into_owned()),
             ("FAKETIME_TIMESTAMP_FILE", self.file.to_string_lossy().into_owned()),
             // Makes the library read the offset from the file each time that the program reads the clock.
             ("FAKETIME_NO_CACHE", "1".into()),
@@ -80,7 +84,9 @@ pub fn probe(library: &Path) -> Result<()> {
 /// Runs `date` with a changed clock. Returns the time that it prints.
 fn show(library: &Path, home: &Path) -> Result<String> {
     let clock = FakeClock::new(library.to_owned(), home, 0)?;
-    clock.set(PROBE_OFFSET_S * 1000)?;
+    // The result is correct only if both libraries work.
+    clock.set(2 * PROBE_OFFSET_S * 1000)?;
+    clock.lag.hide(Duration::from_secs(PROBE_OFFSET_S.unsigned_abs()))?;
     let settings = clock.environment().into_iter().map(|(name, value)| format!("{name}={value}"));
     let command: Vec<String> = settings.chain(["date".into(), "+%s".into()]).collect();
     run("env", &command.iter().map(String::as_str).collect::<Vec<_>>())

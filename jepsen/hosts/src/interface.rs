@@ -61,6 +61,12 @@ pub trait ClusterHosts: Send + Sync {
     /// Suspends a node with SIGSTOP until [`resume`](Self::resume).
     fn pause(&self, node: usize) -> Result<()>;
 
+    /// Stops all clocks of a paused node until it continues, so that it can't notice the pause.
+    fn stop_clocks(&self, node: usize) -> Result<()>;
+
+    /// Advances a node's wall clock by the time that it has missed because of [`stop_clocks`](Self::stop_clocks).
+    fn correct_wall_clock(&self, node: usize) -> Result<()>;
+
     /// Reverts one call of [`pause`](Self::pause). The node continues if no other fault suspends it.
     fn resume(&self, node: usize) -> Result<()>;
 

@@ -8,6 +8,7 @@
 mod capabilities;
 mod cleanup;
 mod clock;
+mod clock_lag;
 mod compare;
 mod data_files;
 mod disk;

@@ -164,6 +164,14 @@ impl ClusterHosts for RealHosts {
         self.nodes[node].pause()
     }
 
+    fn stop_clocks(&self, node: usize) -> Result<()> {
+        self.nodes[node].stop_clocks()
+    }
+
+    fn correct_wall_clock(&self, node: usize) -> Result<()> {
+        self.nodes[node].clock()?.lag.correct_wall_clock()
+    }
+
     fn resume(&self, node: usize) -> Result<()> {
         self.nodes[node].resume()
     }
@@ -177,7 +185,7 @@ impl ClusterHosts for RealHosts {
     }
 
     fn set_clock(&self, node: usize, offset_ms: i64) -> Result<()> {
-        self.nodes[node].set_clock(offset_ms)
+        self.nodes[node].clock()?.set(offset_ms)
     }
 
     fn fill_disk(&self, node: usize) -> Result<()> {

@@ -29,7 +29,9 @@ impl Simulator for WorldHooks {
             let machine = world.current();
             let boot = Duration::from_millis(BOOT_TIME_MS.saturating_add_signed(machine.wall_offset_ms));
             SystemTime::UNIX_EPOCH
-                + (boot + machine.suspended_for + time_slice.monotonic + time_slice.elapsed())
+                + (boot + machine.suspended_for - machine.wall_lag
+                    + time_slice.monotonic
+                    + time_slice.elapsed())
         })
     }
 

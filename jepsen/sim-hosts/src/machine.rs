@@ -161,9 +161,19 @@ impl Machine {
         self.with(|state| state.mode = MachineMode::Paused);
     }
 
-    /// Stops the process and its monotonic clock, like the suspension of a virtual machine.
+    /// Stops the process and its monotonic clock, like the suspension of a laptop.
     pub fn suspend(self) {
         self.with(|state| state.mode = MachineMode::Suspended);
+    }
+
+    /// Stops the process and all its clocks, as a hypervisor does.
+    pub fn pause_with_clocks(self) {
+        self.with(|state| state.mode = MachineMode::PausedWithClocks);
+    }
+
+    /// Advances the wall clock by the time that it has missed in [`pause_with_clocks`](Self::pause_with_clocks).
+    pub fn correct_wall_clock(self) {
+        self.with(|state| state.wall_lag = std::time::Duration::ZERO);
     }
 
     pub fn resume(self) {

@@ -143,6 +143,9 @@ fn run_machine(machine: usize, slot: &mut Option<ProcessRuntime>, now: Duration,
 fn advance_clocks(state: &mut MachineState, now: Duration, tick: Duration) -> Duration {
     if state.mode == MachineMode::Suspended {
         state.suspended_for += tick;
+    } else if state.mode == MachineMode::PausedWithClocks {
+        state.suspended_for += tick;
+        state.wall_lag += tick;
     } else {
         state.skew_ns += state.drift_ppm * tick.as_millis() as i64;
         if let Some(max_ns) = state.max_skew_ns {

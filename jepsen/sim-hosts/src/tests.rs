@@ -112,9 +112,12 @@ async fn cut_links_hold_data() {
 async fn clocks_pause_and_drift() {
     // The expected seconds in which the process ran, on its monotonic clock, and on its wall clock.
     let doubled: fn(Machine) = |machine| machine.set_clock_rate(2.0);
-    for (fault, expected) in
-        [(doubled, [9, 9, 9]), (Machine::pause, [2, 5, 5]), (Machine::suspend, [2, 2, 5])]
-    {
+    for (fault, expected) in [
+        (doubled, [9, 9, 9]),
+        (Machine::pause, [2, 5, 5]),
+        (Machine::suspend, [2, 2, 5]),
+        (Machine::pause_with_clocks, [2, 2, 2]),
+    ] {
         let (machine, readings) = (Machine::add(), Rc::new(RefCell::new(Vec::new())));
         let recorded = readings.clone();
         machine.start(|| async move {

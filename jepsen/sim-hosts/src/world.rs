@@ -32,6 +32,7 @@ pub enum MachineMode {
     Running,
     Paused,
     Suspended,
+    PausedWithClocks,
 }
 
 /// A crash at the `remaining`-th next marker with this name, or without a name at any effect.
@@ -64,7 +65,10 @@ pub struct MachineState {
     pub max_skew_ns: Option<i64>,
     /// How far the monotonic clock is ahead of the true time.
     pub skew_ns: i64,
+    /// How long the monotonic clock has stood still.
     pub suspended_for: Duration,
+    /// How long the wall clock has stood still since it was last corrected.
+    pub wall_lag: Duration,
     pub wall_offset_ms: i64,
     pub work: BTreeMap<&'static str, u64>,
 }

@@ -202,6 +202,7 @@ impl SeedPlan {
             "AcknowledgeBeforeSync" | "SagaIgnoresUnknownAttempts" | "SagaStaleFence" => {
                 (case.nemeses, 9, 15, 1)
             }
+            "LeaderTrustsClock" => (case.nemeses, 9, 50, 1),
             "RetryAppliedTwice" => ("lost-replies", 9, 20, 1),
             "LockingReadTrusted" => ("kill-all", 12, 50, 4),
             "SagaTxnWithoutLease" => ("late-requests,slow-network", 9, 25, 1),
@@ -258,12 +259,6 @@ fn random_faults(seed: u64, rng: &mut SmallRng) -> Vec<Nemesis> {
     kinds.retain(|kind| !newer.contains(&kind.name()));
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
-    // No node can detect a suspension during which its wall clock is set back. See "Clocks" in docs/guides/reads.md.
-    if kinds.contains(&Nemesis::Suspend) {
-        kinds.retain(|kind| {
-            !matches!(kind, Nemesis::ClockJump | Nemesis::ClockStrobe | Nemesis::ClockAtStart)
-        });
-    }
     // This fault has dozens of targets, so it is chosen more often.
     kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 0, 3])));
     kinds

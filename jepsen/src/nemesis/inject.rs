@@ -9,7 +9,9 @@ use tokio::time::{sleep, sleep_until};
 
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
-use super::{Nemesis, incidents, lease_gap, partitions, replicas, rolling_restart};
+use super::{
+    Nemesis, Requirement, incidents, lease_gap, partitions, pause_machine, replicas, rolling_restart,
+};
 use crate::hosts::{AnyHosts, HarnessError, Partition, Result};
 
 /// A fault that was injected or attempted.
@@ -42,7 +44,7 @@ pub async fn inject(
     let mut start = tokio::time::Instant::now();
     let end = start + length;
     let (mut running, mut injected) = (JoinSet::new(), Vec::new());
-    for (id, fault) in (1..).zip(schedule) {
+    for (id, fault) in (1..).zip(schedule.clone()) {
         let begin = start + Duration::from_millis(fault.begin_ms);
         sleep_until(begin.min(end)).await;
         if fault.nemesis.runs_alone() {
@@ -50,6 +52,10 @@ pub async fn inject(
         }
         if tokio::time::Instant::now() >= end {
             break;
+        }
+        if stops_clocks_unnoticed(&fault, &schedule) {
+            let now = tokio::time::Instant::now();
+            context.clock_stops.record(now..now + Duration::from_millis(fault.length_ms));
         }
         if fault.nemesis.runs_alone() {
             injected.push(inject_one(id, &fault, &context).await);
@@ -62,6 +68,23 @@ pub async fn inject(
     injected.extend(running.join_all().await);
     injected.sort_by_key(|one| one.begin_ns);
     injected
+}
+
+fn stops_clocks_unnoticed(fault: &PlannedFault, schedule: &[PlannedFault]) -> bool {
+    let changes_clocks_meanwhile = |other: &PlannedFault| {
+        other.nemesis.requirement() == Requirement::Clocks
+            && other.begin_ms <= fault.begin_ms + fault.length_ms
+            && fault.begin_ms <= other.begin_ms + other.length_ms
+    };
+    match &fault.action {
+        FaultAction::PauseMachine { .. } => true,
+        // These can keep a paused machine from continuing.
+        FaultAction::Pause(_) | FaultAction::TargetLeader { fault: LeaderFault::Pause, .. } => schedule
+            .iter()
+            .any(|other| other.nemesis == Nemesis::PauseMachine && changes_clocks_meanwhile(other)),
+        // A node detects a suspension by its wall clock.
+        _ => fault.nemesis == Nemesis::Suspend && schedule.iter().any(changes_clocks_meanwhile),
+    }
 }
 
 async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> InjectedFault {
@@ -150,6 +173,18 @@ async fn act(
         }
         FaultAction::Fill(nodes) => {
             apply(context, nodes, ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk), until, what).await
+        }
+        FaultAction::PauseMachine { role, has_late_links } => {
+            let node = find_leader(context, *role, until).await?;
+            *what = format!("paused with all clocks: {}", NodeList(&[node]));
+            let pause = pause_machine::inject(node, context, until);
+            if !has_late_links {
+                return pause.await;
+            }
+            what.push_str(", whose links return late");
+            let isolation = cut_off(context, id, partitions::alone(node, context.cluster.len()), until);
+            let (paused, isolated) = tokio::join!(pause, isolation);
+            paused.and(isolated)
         }
         FaultAction::LeaseGap { choice } => lease_gap::inject(id, *choice, context, until, what).await,
         FaultAction::MoveReplicas { seed } => replicas::move_randomly(*seed, context, until, what).await,

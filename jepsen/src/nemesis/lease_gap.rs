@@ -1,8 +1,7 @@
 //! The `lease-gap` fault.
 //!
-//! While a leader holds its lease, it serves reads without asking its followers, which have promised not to
-//! elect another leader. If a follower forgets this promise when it restarts, there may be a second leader.
-//! The fault tests this in three steps:
+//! Followers promise not to elect another leader for some time after each heartbeat. A leader must not rely on this
+//! promise as a lease. The fault gives a follower the chance to forget it, in three steps:
 //!
 //! 1. Isolate the leader from some followers, but leave it the smallest possible majority.
 //! 2. Wait while the isolated followers start elections. These fail because the other followers keep their
@@ -10,7 +9,7 @@
 //! 3. Kill a follower that the leader can still reach, isolate the leader completely, and restart the
 //!    follower.
 //!
-//! If the restarted follower votes immediately, there are two leaders, and the old one returns stale reads.
+//! If the restarted follower votes immediately, there are two leaders, and the old one must not serve reads.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use super::schedule::LeaderRole;
 use crate::hosts::Result;
 
 /// How long the isolated followers may try to elect a new leader before another follower is restarted. This
-/// is longer than two leases.
+/// is longer than two election timeouts.
 const ELECTION_PERIOD: Duration = Duration::from_millis(2500);
 
 #[derive(PartialEq, Eq, Debug)]

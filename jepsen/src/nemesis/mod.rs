@@ -3,11 +3,13 @@
 //! [`schedule()`] determines all faults of a run from its seed before the run starts, and [`inject()`]
 //! injects them. If a fault targets a leader, the affected node is only known when the fault is injected.
 
+mod clock_stops;
 mod context;
 mod incidents;
 mod inject;
 mod lease_gap;
 mod partitions;
+mod pause_machine;
 mod replicas;
 mod rolling_restart;
 mod schedule;
@@ -19,6 +21,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+pub use clock_stops::ClockStops;
 pub use context::{FaultContext, FaultSimulator, NodeList, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
@@ -57,8 +60,7 @@ pub enum Nemesis {
     TargetSystemLeader,
     /// Kills, pauses or isolates the leader of a shard that coordinates transactions.
     TargetCoordinator,
-    /// Isolates a leader and restarts one of its followers. The follower must not vote for a new leader
-    /// before the old leader's lease has expired.
+    /// Isolates a leader and restarts one of its followers.
     LeaseGap,
     /// Cuts the power of nodes, so that unsynced data is lost.
     Power,
@@ -88,6 +90,8 @@ pub enum Nemesis {
     Restore,
     /// Restarts a node, with or without its data, and kills another one as soon as all are ready.
     StopWhenReady,
+    /// Pauses a leader together with all its clocks, as a hypervisor does.
+    PauseMachine,
     // Only in the simulation. `about` describes these faults.
     CrashAtStep,
     CrashAnywhere,
@@ -110,7 +114,7 @@ pub enum Requirement {
     Namespaces,
     /// Separate file systems for data directories.
     Disks,
-    /// Wall clocks that can be changed for each node.
+    /// Clocks that can be changed for each node.
     Clocks,
     /// Disks whose power can be cut, so that they lose unsynced data.
     Power,
@@ -134,7 +138,7 @@ impl Nemesis {
     ];
 
     /// The faults of real and simulated clusters.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -164,6 +168,7 @@ impl Nemesis {
         Self::NewAddresses,
         Self::Restore,
         Self::StopWhenReady,
+        Self::PauseMachine,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -204,6 +209,7 @@ impl Nemesis {
             Self::ClockDrift => "clock-drift",
             Self::TimeLeap => "time-leap",
             Self::Suspend => "suspend",
+            Self::PauseMachine => "pause-machine",
             Self::DiskErrors => "disk-errors",
             Self::StopWhenReady => "stop-when-ready",
             Self::NarrowLinks => "narrow-links",
@@ -230,9 +236,8 @@ impl Nemesis {
             Self::TargetCoordinator => {
                 "kill, pause or isolate the leader of a shard that coordinates transactions"
             }
-            Self::LeaseGap => {
-                "restart a follower, which must not vote for a new leader during the old leader's lease"
-            }
+            Self::LeaseGap => "isolate a leader, and restart the follower that has just replied to it",
+            Self::PauseMachine => "pause a leader and all its clocks; its links may return a second late",
             Self::Power => "cut the power of some or all nodes; unsynced data is lost",
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
             Self::Wipe => "kill a node and delete its data; it joins the cluster as a new node",
@@ -275,7 +280,9 @@ impl Nemesis {
             Self::KillMajority | Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore => {
                 Requirement::Nothing
             }
-            Self::ClockJump | Self::ClockStrobe | Self::ClockAtStart => Requirement::Clocks,
+            Self::ClockJump | Self::ClockStrobe | Self::ClockAtStart | Self::PauseMachine => {
+                Requirement::Clocks
+            }
             Self::DiskSlow | Self::DiskFull => Requirement::Disks,
             Self::Power => Requirement::Power,
             // These faults also work without network namespaces: they then kill or pause the leader instead
@@ -416,7 +423,7 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [15, 18, 27, 29]);
+        assert_eq!([1, 2, 3, 4].map(possible), [16, 19, 28, 30]);
     }
 
     #[test]

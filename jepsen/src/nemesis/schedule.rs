@@ -61,6 +61,11 @@ pub enum FaultAction {
         role: LeaderRole,
         fault: LeaderFault,
     },
+    /// Runs the fault [`Nemesis::PauseMachine`].
+    PauseMachine {
+        role: LeaderRole,
+        has_late_links: bool,
+    },
     /// Runs the fault [`Nemesis::LeaseGap`]. `choice` determines which follower restarts.
     LeaseGap {
         choice: u64,
@@ -138,6 +143,8 @@ const PAUSE_MS: (u64, u64) = (1000, 3500);
 /// The minimum and maximum duration of most faults. [`schedule`] sets the duration of the others.
 const FAULT_MS: (u64, u64) = (2000, 6000);
 const LEASE_GAP_MS: u64 = 6000;
+/// Long enough for an election, and for writes under the new leader.
+const PAUSE_MACHINE_MS: u64 = 5000;
 /// The planned duration of the faults that wait until replicas or nodes are healthy. One of them fits into the nine
 /// seconds for which `scripts/test --full` runs each workload.
 const WAITING_FAULT_MS: u64 = 7000;
@@ -165,6 +172,7 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
         let Some(nemesis) = unused_kinds.pop() else { break };
         let length_ms = match nemesis {
             Nemesis::LeaseGap => LEASE_GAP_MS,
+            Nemesis::PauseMachine => PAUSE_MACHINE_MS,
             Nemesis::Wipe | Nemesis::Decommission | Nemesis::RollingRestart => WAITING_FAULT_MS,
             Nemesis::KillMajority => KILL_MAJORITY_MS,
             _ if nemesis.runs_alone() => WAITING_FAULT_MS,
@@ -228,6 +236,10 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::TargetCoordinator => {
             FaultAction::TargetLeader { role: LeaderRole::Coordinator, fault: leader_fault(params, rng) }
         }
+        Nemesis::PauseMachine => FaultAction::PauseMachine {
+            role: role(rng),
+            has_late_links: rng.random_ratio(3, 4) && params.can_isolate,
+        },
         Nemesis::LeaseGap => FaultAction::LeaseGap { choice: rng.random() },
         // Usually cut the power of all nodes. If only one node lost data, it would recover the data from the
         // other nodes, and a missing sync would not be detected.

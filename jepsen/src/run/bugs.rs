@@ -119,7 +119,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_CASES: [BugCase; 18] = [
+pub const BUG_CASES: [BugCase; 19] = [
     BugCase {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -130,10 +130,19 @@ pub const BUG_CASES: [BugCase; 18] = [
         ..DEFAULT
     },
     BugCase {
-        bug: "LeaseReadWithoutGuards",
+        bug: "LeaderReadWithoutMajority",
         about: "a leader serves reads as long as it believes that it is the leader",
         workload: WorkloadKind::Register,
         nemeses: "partition-leader,lease-gap",
+        seconds: 30,
+        shown_by: &["nonlinearizable"],
+        ..DEFAULT
+    },
+    BugCase {
+        bug: "LeaderTrustsClock",
+        about: "a leader serves reads without a majority while its own clock says that no other can be elected",
+        workload: WorkloadKind::Register,
+        nemeses: "pause-machine",
         seconds: 30,
         shown_by: &["nonlinearizable"],
         ..DEFAULT

@@ -16,6 +16,7 @@ use super::{RunProgress, left};
 use crate::check::Anomaly;
 use crate::history::{Op, OpType, Recorder};
 use crate::hosts::{HarnessError, Result, TestCluster};
+use crate::nemesis::ClockStops;
 use crate::report::Parameters;
 use crate::workload::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 
@@ -52,6 +53,7 @@ struct LoadShared {
     pace: Duration,
     next_slot: Mutex<Instant>,
     corruption: Corruption,
+    clock_stops: Arc<ClockStops>,
 }
 
 /// A client. It uses a new process number after each request with an unknown outcome.
@@ -90,8 +92,13 @@ impl ClientLoad {
             pace: Duration::from_secs(1) / parameters.rate.max(1),
             next_slot: Mutex::new(Instant::now()),
             corruption: Corruption::default(),
+            clock_stops: Arc::default(),
         };
         Self { inner: Arc::new(inner) }
+    }
+
+    pub(super) fn clock_stops(&self) -> Arc<ClockStops> {
+        Arc::clone(&self.inner.clock_stops)
     }
 
     pub(super) fn corruption(&self) -> Vec<Anomaly> {
@@ -295,7 +302,7 @@ impl LoadClient {
         let level = self.level;
         let invoke = Op {
             key: request.key.clone(),
-            staleness_ms: level.staleness_ms(request),
+            staleness_ms: level.staleness_ms(request, &self.inner.clock_stops),
             node: Some(format!("n{}", self.node + 1)),
             ..Op::invoke(self.process, request.f, request.value.clone())
         };

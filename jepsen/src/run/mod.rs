@@ -321,6 +321,7 @@ impl TestRun {
             cluster: Arc::clone(cluster),
             recorder: Arc::clone(recorder),
             fault_target: Arc::new(move || hot.fault_target()),
+            clock_stops: load.clock_stops(),
             wipe_lock: Arc::default(),
             simulator: setup.simulator.clone(),
         };

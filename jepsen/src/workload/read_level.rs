@@ -12,6 +12,7 @@ use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadRequest;
+use crate::nemesis::ClockStops;
 
 /// The maximum staleness of bounded reads.
 const STALENESS_MS: u64 = 1_500;
@@ -67,11 +68,14 @@ impl WorkloadReadLevel {
     }
 
     /// Returns the maximum staleness of a request. Returns `None` for writes and linearizable reads.
-    pub fn staleness_ms(self, request: &WorkloadRequest) -> Option<u64> {
+    pub fn staleness_ms(self, request: &WorkloadRequest, clock_stops: &ClockStops) -> Option<u64> {
         let staleness_ms = match self {
             Self::LinearizableLeader | Self::LinearizableBalanced => return None,
             Self::Snapshot => SNAPSHOT_STALENESS_MS,
-            Self::Bounded => STALENESS_MS,
+            Self::Bounded => {
+                let bound = Duration::from_millis(STALENESS_MS);
+                clock_stops.true_age(bound, tokio::time::Instant::now()).as_millis() as u64
+            }
         };
         request.is_read_only().then_some(staleness_ms)
     }

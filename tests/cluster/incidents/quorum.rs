@@ -130,7 +130,7 @@ async fn a_follower_that_waits_for_a_snapshot_does_not_count() {
         "{text}"
     );
 
-    // The leader still has a lease, but can't commit.
+    // The leader still accepts proposals, but can't commit.
     let leader = cluster.system_leader().await;
     cluster.kill(3 - leader - behind);
     wait_for_problem(&cluster.nodes[leader], ProblemKind::NoQuorum).await;

@@ -18,7 +18,7 @@ use crate::hosts::{MachineLink, SimulatedHosts};
 use crate::machines::client_machines;
 
 const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
-/// Two clocks then differ by less than the margin of a leader's lease, which is 20 %.
+/// The checkers of promises about time, such as the age of bounded reads, don't account for a drift.
 const MAX_DRIFT: f64 = 0.07;
 /// Two clocks then differ by less than the 5 s at which a node reports a problem. Later faults wait for a healthy cluster.
 const MAX_DRIFT_MS: u32 = 2_200;

@@ -19,7 +19,7 @@ const ETCD_PORT: u16 = 2379;
 const TEMPORAL_PORT: u16 = 7233;
 /// If a node exits with an error within this time after its disk was repaired, the disk still counts as the cause.
 const DISK_GRACE: Duration = Duration::from_secs(5);
-/// The delays before a crashed node is restarted: within its lease, after an election, and after its locks have expired.
+/// The delays before a crashed node is restarted: before an election, after an election, and after its locks have expired.
 const RESTART_DELAYS_MS: [u64; 4] = [0, 500, 2500, 6000];
 
 /// The direction from one machine to another.
@@ -206,6 +206,15 @@ impl ClusterHosts for SimulatedHosts {
         self.change(node, |state| state.paused += 1)
     }
 
+    fn stop_clocks(&self, node: usize) -> Result<()> {
+        self.running(node).map(Machine::pause_with_clocks)
+    }
+
+    fn correct_wall_clock(&self, node: usize) -> Result<()> {
+        self.machines[node].correct_wall_clock();
+        Ok(())
+    }
+
     fn resume(&self, node: usize) -> Result<()> {
         self.change(node, |state| {
             state.paused = state.paused.saturating_sub(1);
@@ -252,6 +261,7 @@ impl ClusterHosts for SimulatedHosts {
         for node in 0..self.nodes.len() {
             // All other faults end on their own.
             self.machines[node].set_clock_rate(1.0);
+            self.machines[node].correct_wall_clock();
             self.set_clock(node, -self.machines[node].drift_ms())?;
             self.start_unless_down(node);
         }

@@ -4,5 +4,7 @@ mod cancellation;
 mod commit_costs;
 mod growth;
 mod narrow_links;
+mod paused_leader;
+mod read_costs;
 mod readiness;
 mod support;

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_memory::Purpose;
 use kvorum_protocol::v1::change_placement_request::What;
@@ -12,10 +13,12 @@ use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, P
 use kvorum_server::Node;
 use kvorum_sim_hosts::{CrashKind, Machine, WorldOptions, simulate};
 use kvorum_tls::Connector;
+use kvorum_types::NodeId;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
 pub const SECOND: Duration = Duration::from_secs(1);
+pub const ETCD_PORT: u16 = 2379;
 /// The limit for the concurrent writes of a node.
 pub const MAX_REQUESTS: u32 = 32;
 
@@ -63,12 +66,16 @@ pub struct Scenario {
 impl Scenario {
     /// Starts a cluster with a shard boundary at the key `m`.
     pub async fn start(nodes: usize) -> Self {
+        Self::start_with_split_keys(nodes, vec!["m".into()]).await
+    }
+
+    /// Without split keys, the cluster has a single shard, as by default.
+    pub async fn start_with_split_keys(nodes: usize, split_keys: Vec<Bytes>) -> Self {
         let probes = Rc::new(RefCell::new(vec![NodeProbe::default(); nodes]));
         let cluster = Self { machines: (0..nodes).map(|_| Machine::add()).collect(), probes };
         (0..nodes).for_each(|node| cluster.start_node(node));
         sleep(SECOND).await;
-        let request =
-            InitRequest { nodes: cluster.addresses(), split_keys: vec!["m".into()], ..Default::default() };
+        let request = InitRequest { nodes: cluster.addresses(), split_keys, ..Default::default() };
         cluster.service(0).await.init(request).await.expect("a cluster");
         cluster.wait_until_ready().await;
         cluster
@@ -83,6 +90,7 @@ impl Scenario {
     pub fn start_node(&self, at: usize) {
         let (mut config, probes) = (self.machines[at].node_config(), self.probes.clone());
         (config.join, config.max_requests) = (self.addresses(), MAX_REQUESTS);
+        config.etcd = Some(self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;
         self.machines[at].start(move || async move {
             let node = Node::start(config).await.expect("the node starts");
@@ -135,6 +143,25 @@ impl Scenario {
     /// Returns a client with the default deadline.
     pub async fn client(&self) -> Client {
         Client::builder().endpoints(self.addresses()).connect().await.expect("connected")
+    }
+
+    /// Returns a client that reads from the node `at` if it can.
+    pub async fn client_of(&self, at: usize) -> Client {
+        let builder = Client::builder().endpoints([self.addresses().remove(at)]);
+        builder.prefer_node(NodeId(at as u64 + 1)).connect().await.expect("connected")
+    }
+
+    /// Returns the nodes whose replica of the shard with the first key `start` has this role.
+    pub fn nodes_with_role(&self, start: &[u8], role: &str) -> Vec<usize> {
+        let mut nodes = Vec::new();
+        for (at, probe) in self.probes().into_iter().enumerate() {
+            for replica in probe.status.replicas {
+                if replica.role == role && replica.shard.is_some_and(|shard| shard.start == start) {
+                    nodes.push(at);
+                }
+            }
+        }
+        nodes
     }
 
     pub fn addresses(&self) -> Vec<String> {

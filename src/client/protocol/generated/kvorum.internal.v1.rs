@@ -127,8 +127,7 @@ pub struct Hello {
     pub zone: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
     pub version: ::prost::alloc::string::String,
-    /// The maximum election timeout in milliseconds, which is also the length of a leader's lease. It must be
-    /// the same on all nodes.
+    /// The maximum election timeout in milliseconds. It must be the same on all nodes.
     #[prost(uint64, tag = "10")]
     pub election_max_ms: u64,
     /// The cluster version that the sender has stored. The receiver must support it.

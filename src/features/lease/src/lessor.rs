@@ -168,12 +168,17 @@ impl LessorCall<'_> {
 
     /// Reads the lease, and checks that this node is still the lessor, and that the caller may use the lease.
     async fn read(&self) -> Result<LeaseSnapshot> {
+        self.check_owner(self.read_as_lessor().await?)
+    }
+
+    /// Fails if another node has become the lessor. The timers of this node are then outdated.
+    async fn read_as_lessor(&self) -> Result<LeaseSnapshot> {
         let lease = self.rows.read(self.id, ReadAt::Latest).await?;
         if lease.epoch != Some(self.term.epoch) {
             self.lessor.resign(&self.term);
             return Err(not_lessor());
         }
-        self.check_owner(lease)
+        Ok(lease)
     }
 
     fn check_owner(&self, lease: LeaseSnapshot) -> Result<LeaseSnapshot> {
@@ -257,7 +262,7 @@ impl LessorCall<'_> {
     }
 
     async fn list(&self) -> Result<v1::LeaseReply> {
-        let at = self.rows.rows.now().await?;
+        let at = self.read_as_lessor().await?.at;
         let within = self.rows.deadline.saturating_duration_since(Instant::now());
         let range = keyspace::lease_records();
         let (mut leases, mut from) = (Vec::new(), Some(range.start.clone()));

@@ -71,7 +71,7 @@ impl Coordinator {
     /// Starts a commit, which must have been normalised with [`TxnCommit::normalise`]. `shards` are the known
     /// ranges of the shards, which may be out of date.
     pub fn start(mut commit: TxnCommit, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
-        let primary = commit.primary().cloned().unwrap_or_default();
+        let primary = commit.primary().expect("a normalised transaction writes a key").clone();
         let mut completion = Completion::new(primary.clone(), shards);
         let path = commit.path();
         let deleted = TxnPart { deletions: std::mem::take(&mut commit.part.deletions), ..TxnPart::default() };
@@ -251,9 +251,10 @@ impl Coordinator {
             }
             let listed = has_primary.then(|| self.commit.part.keys());
             let to = part.keys().first().or(part.all_ranges().next().map(|range| &range.start)).cloned();
+            let to = to.expect("each part has a key or a range");
             let command =
                 TxnCommand::Prepare { primary: self.completion.primary.clone(), part: part.clone(), listed };
-            let call = self.completion.calls.send(&to.unwrap_or_default(), command, actions);
+            let call = self.completion.calls.send(&to, command, actions);
             self.participants.prepared.insert(call, ParticipantState { part, prepare_ts: None });
         }
     }

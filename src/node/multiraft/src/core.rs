@@ -1,22 +1,20 @@
-//! A running openraft instance of one group. Lease checks only read the metrics that openraft publishes, so
-//! they don't wait for openraft.
+//! A running openraft instance of one group.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Instant, RaftMetrics};
+use openraft::{Raft, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
+use super::confirmation::vote_queries::VoteQueries;
 use super::disk_budget::DiskBudget;
 use super::health::LivenessTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
-use super::leadership::{ReadIndex, leading_token};
 use super::log::cache::LogCacheBudget;
 use super::log::reader::Log;
 use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
@@ -33,7 +31,6 @@ use super::{LogId, Timing, TypeConfig};
 use kvorum_platform::ByteSemaphore;
 use kvorum_platform::{ErasedBox, task};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
-use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// Resources shared by all groups of a node.
@@ -48,6 +45,7 @@ pub(super) struct Env {
     pub node_id: NodeId,
     pub timing: Timing,
     pub suspend_detector: SuspendDetector,
+    pub vote_queries: VoteQueries,
     pub hibernation: Hibernation,
     pub node_heartbeats: LivenessTable,
     pub rows: Arc<RowCoordination>,
@@ -58,16 +56,6 @@ pub(super) struct Env {
 }
 
 impl Env {
-    /// Returns the maximum age of the last quorum acknowledgement at which a lease read is safe. This is
-    /// [`Timing::read_lease`], or the time since the machine was last suspended if that is shorter.
-    ///
-    /// Call this before determining the age of the acknowledgement. In the opposite order, time that passes
-    /// between the two steps would increase this limit, but not the age. An acknowledgement from before a
-    /// suspension could then be accepted.
-    pub fn max_lease_age(&self) -> Duration {
-        self.timing.read_lease().min(self.awake_for())
-    }
-
     /// Compares the clocks, and returns the time since the machine was last suspended.
     pub fn awake_for(&self) -> Duration {
         self.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
@@ -107,9 +95,7 @@ pub(super) struct RaftCore {
     is_first_on_node: bool,
     /// The last entry that the log showed as committed when the core was started.
     pub committed_at_start: Option<LogId>,
-    /// The number of leadership transfers in progress. The lease is trusted only if this is 0, because a
-    /// transfer releases the followers from their promise not to vote. If the core stops during a transfer,
-    /// the number stays above 0.
+    /// The number of leadership transfers in progress. The group must not hibernate during a transfer.
     pub active_transfers: AtomicUsize,
     /// Whether the replica sends heartbeats while it leads; see `hibernation::timers`.
     pub sends_heartbeats: AtomicBool,
@@ -187,32 +173,9 @@ impl RaftCore {
         self.metrics.borrow_watched().clone()
     }
 
-    /// Returns a read index if this replica leads under a valid lease. Reads only published metrics, without
-    /// a message to the core. See [`Group::ensure_leader`](super::Group::ensure_leader).
-    pub fn lease_point(&self, env: &Env) -> Option<ReadIndex> {
-        // Check for transfers before reading the metrics. A completed transfer is then never missed: either
-        // it is still counted here, or the metrics already show its result. A transfer that begins after this
-        // check is concurrent with the read, so the read need not include the new leader's writes.
-        if self.active_transfers.load(Ordering::SeqCst) != 0 {
-            return None;
-        }
-        let metrics = self.metrics.borrow_watched();
-        // Check that the core is running, because the metrics of a failed core still show its last state.
-        metrics.running_state.as_ref().ok()?;
-        let token = leading_token(&metrics)?;
-        // The lease starts when the leader sent the requests that a quorum has acknowledged, not when the
-        // acknowledgements arrived.
-        let trusted = env.max_lease_age();
-        let fresh = metrics.last_quorum_acked.is_some_and(|sent| sent.elapsed() < trusted)
-            || bugs::on(Bug::LeaseReadWithoutGuards);
-        // The only voter of a group needs no acknowledgement.
-        let sets = metrics.membership_config.membership().get_joint_config();
-        let alone = || sets.iter().all(|set| set.len() == 1 && set.contains(&env.node_id));
-        if !fresh && !alone() {
-            return None;
-        }
-        let committed = metrics.local_committed.as_ref().map_or(0, |log_id| log_id.index);
-        Some(ReadIndex { token, index: committed })
+    /// Whether this core has stopped, so that another one may have opened the replica.
+    pub fn has_ended(&self) -> bool {
+        self.machine_dropped.is_cancelled()
     }
 
     /// Stops Raft and waits until nothing writes to the replica any more. Don't reopen the replica before

@@ -1,10 +1,4 @@
 //! A group: this node's replica of one shard.
-//!
-//! Reads use a *leader lease*, as in section 6.4.1 of [Ongaro's dissertation]. Without a valid lease, the
-//! leader confirms its leadership with a quorum. In addition to allowing for clock drift, we void the lease
-//! if the machine was suspended. [`Group::ensure_leader`] explains why the lease is safe.
-//!
-//! [Ongaro's dissertation]: https://github.com/ongardie/dissertation
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,10 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use openraft::LinearizerOption;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
+use openraft::{Instant, LinearizerOption};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +19,6 @@ use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::replica::state_machine::{ApplyProgress, ReplicaData};
 use super::{LeaderToken, Leadership, Payload, Proposal};
-use crate::leadership::ReadIndex;
 use kvorum_platform::{ErasedBox, task};
 use kvorum_shard::ShardState;
 use kvorum_storage::engine::SharedEngine;
@@ -37,8 +29,6 @@ const TRANSFER_LAG_ENTRIES: u64 = 1000;
 /// The pause after the first election attempt in a new group. Each further pause is longer by the same
 /// amount.
 const FIRST_ELECTION_PAUSE: Duration = Duration::from_millis(20);
-/// The longest time a read waits for committed entries to be applied.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time to wait for openraft to register a snapshot before a purge. openraft purges only entries
 /// that are included in a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -176,138 +166,31 @@ impl Group {
     /// client has requested.
     pub async fn propose_in_background(&self, token: LeaderToken, body: Bytes) -> Proposal {
         self.mark_used_in_background();
-        self.confirm_lease_after_wake().await;
+        self.reach_majority_after_wake().await;
         let core = self.core();
         let (responder, completion) = ProgressResponder::complete_only();
         let write = core.raft.write(Payload(body)).with_leader(token.0).responder(responder);
         Proposal(write.await.is_ok().then_some(completion))
     }
 
-    /// Confirms that this replica leads, and waits until it has applied every write acknowledged before the
-    /// call. After that, a read of the replica's rows is linearizable.
+    /// Returns whether a majority answers this leader's heartbeats. Without recent replies, waits for new ones.
     ///
-    /// # Why the lease is safe
-    ///
-    /// Assume that a quorum has acknowledged messages that this leader *sent* no earlier than time t. When a
-    /// replica of this quorum received its message, it promised not to vote for another node until
-    /// `election_max` has passed. After a restart, openraft renews that promise for a whole lease. Any other
-    /// leader needs a vote from one of these replicas, so none can be elected before t + `election_max` on
-    /// their clocks.
-    ///
-    /// - **Clock speed.** Only the speed of monotonic clocks matters. Reads rely on a lease only during the
-    ///   first 80 % of its duration, so one clock may run 25 % faster than another.
-    /// - **Suspended machines.** The monotonic clock stops while a machine is suspended, so a leader would
-    ///   trust an expired lease after it resumes. The lease is therefore void if the wall clock has advanced
-    ///   much further than the monotonic clock (`suspend_detector`), and a quorum is asked instead. A
-    ///   suspension between this check and the read itself remains undetected: linearizable reads are not
-    ///   guaranteed on machines that may be suspended while they lead.
-    /// - **Leadership transfer.** A transfer releases the followers from their promise. During a transfer,
-    ///   the lease is not used. The Raft core is asked instead, and it refuses to confirm the leadership.
-    /// - **Restarted leaders.** A replica counts as leader only after it has applied an entry of its own
-    ///   leadership. A restarted leader has not done that, although its stored vote still names it as leader.
-    ///   A leadership is identified by term *and* node. In openraft, a replica may vote again in the same
-    ///   term, for a candidate with a higher node id. One term can therefore have two leaders, one after the
-    ///   other.
-    ///
-    /// # What the read includes
-    ///
-    /// A write is acknowledged after the leader has applied it, so all writes acknowledged before the call
-    /// are visible. The call also waits for the entries that the core has published as committed. The core
-    /// publishes them with a short delay, so a follower may already show a committed write that a read on the
-    /// leader would still miss. To prevent this, the caller of this method must wait for its own in-flight
-    /// batches that touch the same keys (rule R1 in docs/architecture/rules.md).
-    ///
-    /// # Errors
-    ///
-    /// `Moved` with a leader hint if another node leads. `Unavailable` if the leadership can't be confirmed
-    /// in time or the replica is not running.
-    pub async fn ensure_leader(&self) -> Result<ReadIndex> {
-        self.mark_used();
-        self.ensure_leader_in_background().await
-    }
-
-    /// Like [`ensure_leader`](Self::ensure_leader), but keeps the group awake only briefly. Use this for work
-    /// that no client has requested.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`ensure_leader`](Self::ensure_leader).
-    pub async fn ensure_leader_in_background(&self) -> Result<ReadIndex> {
-        let point = self.read_index_in_background().await?;
-        if self.applied_index() < point.index {
-            self.wait_applied(point.index, READ_TIMEOUT).await?;
+    /// openraft accepts proposals only while this holds. It depends on the clock, so it must never justify a read: use
+    /// [`ensure_leader`](Self::ensure_leader) for that.
+    pub async fn reaches_majority(&self) -> bool {
+        if self.has_recent_replies() {
+            return true;
         }
-        Ok(point)
-    }
-
-    /// Whether [`ensure_leader`](Self::ensure_leader) would confirm the leadership `token` without waiting.
-    pub fn can_read_now(&self, token: LeaderToken) -> bool {
         let core = self.core();
-        let point = core.lease_point(&self.env);
-        point.is_some_and(|point| point.token == token && point.index <= core.replica.applied().index())
-    }
-
-    /// Returns the state after all acknowledged commands, if this replica leads under a valid lease. A leader has applied
-    /// the entries of earlier terms, and acknowledges only what it has applied.
-    pub fn leased_state(&self) -> Option<Arc<ShardState>> {
-        let core = self.core();
-        core.lease_point(&self.env).map(|_| core.replica.state())
-    }
-
-    /// Like [`ensure_leader`](Self::ensure_leader), but does not wait for this replica to apply the entries.
-    /// A leader sends the returned index to a follower that wants to serve a read. The index is never lower
-    /// than this replica's applied index.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`ensure_leader`](Self::ensure_leader).
-    pub async fn read_index(&self) -> Result<ReadIndex> {
-        self.mark_used();
-        self.read_index_in_background().await
-    }
-
-    /// Like [`read_index`](Self::read_index), but keeps the group awake only briefly.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`ensure_leader`](Self::ensure_leader).
-    pub async fn read_index_in_background(&self) -> Result<ReadIndex> {
-        self.mark_used_in_background();
-        // The core publishes its commit index with a short delay, so the latest acknowledged writes may be
-        // missing. Use the applied index if it is higher.
-        let applied = self.applied_index();
-        let point = self.confirm_leadership().await?;
-        Ok(ReadIndex { index: point.index.max(applied), ..point })
-    }
-
-    /// Confirms that this replica leads the group. If its lease has expired, this needs the replies of a
-    /// quorum.
-    pub(super) async fn confirm_leadership(&self) -> Result<ReadIndex> {
-        let core = self.core();
-        if let Some(point) = core.lease_point(&self.env) {
-            return Ok(point);
-        }
-        // `age` is the maximum age of a quorum's acknowledgement that the core may rely on. The core does not
-        // notice that the machine was suspended. After a suspension, `age` is therefore zero, so that the
-        // core asks a quorum again.
-        let slept = self.env.max_lease_age() < self.env.timing.read_lease();
-        let age = if slept { Duration::ZERO } else { self.env.timing.read_lease() };
         let sends_heartbeats = core.sends_heartbeats.load(Ordering::Relaxed);
-        let option = LinearizerOption::new(Some(age), sends_heartbeats);
+        let option = LinearizerOption::new(Some(self.env.timing.recent_reply_age()), sends_heartbeats);
         // Boxed because this future is large and rarely needed.
-        match Box::pin(core.raft.get_read_linearizer(option)).await {
-            Ok(linearizer) => {
-                let log_id = *linearizer.read_log_id().log_id();
-                Ok(ReadIndex { token: LeaderToken(log_id.leader_id), index: log_id.index })
-            }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(self.not_leader(forward.leader_id))
-            }
-            Err(error) => Err(Error::unavailable(format!(
-                "shard {} on node {} can't confirm that it leads: {error}",
-                self.shard, self.env.node_id
-            ))),
-        }
+        Box::pin(core.raft.get_read_linearizer(option)).await.is_ok()
+    }
+
+    pub(super) fn has_recent_replies(&self) -> bool {
+        let last_answered = self.core().metrics.borrow_watched().last_quorum_acked;
+        last_answered.is_some_and(|sent| sent.elapsed() < self.env.timing.recent_reply_age())
     }
 
     pub(super) fn not_leader(&self, leader: Option<NodeId>) -> Error {
@@ -422,7 +305,7 @@ impl Group {
     pub fn transfer_leader(self: &Arc<Self>, to: NodeId, timeout: Duration) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.mark_used();
-            self.confirm_lease_after_wake().await;
+            self.reach_majority_after_wake().await;
             let core = self.core();
             let metrics = core.metrics();
             if !metrics.state.is_leader() {
@@ -462,13 +345,10 @@ impl Group {
         })
     }
 
-    /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Until
-    /// then, reads don't trust the lease. Run this in its own task, so that it finishes even if the caller
-    /// stops waiting.
+    /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Run this in
+    /// its own task, so that it finishes even if the caller stops waiting.
     async fn release_leadership(self: Arc<Self>, core: Arc<RaftCore>, to: NodeId) -> Result<()> {
         core.active_transfers.fetch_add(1, Ordering::SeqCst);
-        // If the transfer fails, the core has stopped, and its last metrics may show this replica as leader
-        // forever. The counter then stays above 0, so that no read trusts the lease.
         core.raft.trigger().transfer_leader(to).await.map_err(|error| self.stopped(error))?;
         let released_at = loop {
             // This request is queued behind the transfer, so it never returns a state from before the
@@ -485,7 +365,7 @@ impl Group {
             core.replica.needed_index.raise(core.log.bounds().map_or(0, |(_, last)| last));
             tokio::time::sleep(self.env.timing.heartbeat / 10).await;
         };
-        // Wait until the published metrics show the transfer too, because reads rely on these metrics.
+        // Wait until the published metrics show the transfer too, because the status of the replica comes from them.
         let mut metrics = core.metrics.clone();
         let caught_up = metrics.wait_until(|metrics| {
             metrics.vote > released_at || (metrics.vote == released_at && !metrics.state.is_leader())

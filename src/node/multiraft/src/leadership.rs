@@ -21,7 +21,7 @@ impl LeaderToken {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Leadership {
     /// This replica leads and has applied an entry of its own term, so it has every write that earlier
-    /// leaders acknowledged. This does not imply a valid lease: call
+    /// leaders acknowledged. It may already have been replaced: call
     /// [`Group::ensure_leader`](super::Group::ensure_leader) before serving a read.
     Leading(LeaderToken),
     /// Another replica leads, no leader is known, or this replica was elected but is not ready yet.

@@ -1,8 +1,8 @@
 //! Raft groups, built on openraft. Only this crate and `kvorum-raft-log` depend on openraft.
 //!
 //! Each shard is replicated with [Raft] (Ongaro and Ousterhout, USENIX ATC 2014), and a node runs many
-//! groups, as in TiKV's [Multi-Raft]. From [Ongaro's dissertation], we also use pre-vote (section 9.6),
-//! leader leases and the read index (section 6.4). Differences from the paper:
+//! groups, as in TiKV's [Multi-Raft]. From [Ongaro's dissertation], we also use pre-vote (section 9.6)
+//! and the read index (section 6.4; see `confirmation`). Differences from the paper:
 //!
 //! - A term can have several leaders, one after the other (`leadership`).
 //! - A leader may delay entries to followers that it doesn't need for a majority (`active_followers`).
@@ -47,7 +47,7 @@
 //! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
-//! - `suspend_detector`: detects that the machine was suspended.
+//! - `suspend_detector`: detects that the machine was suspended, for the age of bounded reads.
 //! - `log::purge`: limits the size of the logs.
 //! - `disk_budget`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
@@ -63,6 +63,7 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod confirmation;
 mod core;
 mod disk_budget;
 mod group;
@@ -88,6 +89,7 @@ mod timing;
 mod transport;
 mod types;
 
+pub use confirmation::LeaderReply;
 pub use group::Group;
 pub use health::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};

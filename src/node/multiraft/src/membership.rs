@@ -115,7 +115,7 @@ impl Group {
     pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.mark_used();
-            self.confirm_lease_after_wake().await;
+            self.reach_majority_after_wake().await;
             let added = self.core().raft.add_learner(node, EmptyNode::new(), false).await;
             added.map(drop).map_err(|error| self.change_error(error))
         })
@@ -154,7 +154,7 @@ impl Group {
     fn change_members(&self, change: ChangeMembers<NodeId, EmptyNode>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.mark_used();
-            self.confirm_lease_after_wake().await;
+            self.reach_majority_after_wake().await;
             let changed = self.core().raft.change_membership(change, false).await;
             changed.map(drop).map_err(|error| self.change_error(error))
         })

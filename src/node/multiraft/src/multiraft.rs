@@ -111,6 +111,7 @@ impl MultiRaft {
                 node_id,
                 timing,
                 suspend_detector,
+                vote_queries: Default::default(),
                 hibernation: Hibernation::default(),
                 node_heartbeats: LivenessTable::default(),
                 rows: Arc::default(),
@@ -414,6 +415,10 @@ impl MultiRaft {
         &self.env.transport.identity.version
     }
 
+    pub fn node_id(&self) -> NodeId {
+        self.env.node_id
+    }
+
     pub fn peers(&self) -> &Arc<AddressBook> {
         &self.env.transport.peers
     }
@@ -509,8 +514,8 @@ impl MultiRaft {
     /// # Errors
     ///
     /// `PERMISSION_DENIED` if the peer belongs to another cluster, or has lost its data.
-    /// `FAILED_PRECONDITION` if the peer expected another node, or uses another lease
-    /// length. After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
+    /// `FAILED_PRECONDITION` if the peer expected another node, or uses another election timeout.
+    /// After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
     pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
         Box::pin(accept(Arc::clone(&self.env.transport), self.registry.clone(), frames))
     }

@@ -153,6 +153,7 @@ impl GroupRegistry {
             }
             FrameKind::Hibernation
             | FrameKind::NodeHeartbeat
+            | FrameKind::VoteQuery
             | FrameKind::Piece
             | FrameKind::Receipt
             | FrameKind::Reply

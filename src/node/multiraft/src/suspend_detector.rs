@@ -1,18 +1,16 @@
 //! Detection of suspended machines.
 //!
-//! Linux stops `CLOCK_MONOTONIC` while a machine is suspended, so a leader that resumes would consider its
-//! expired lease still valid. The wall clock continues. If it has advanced much further than the monotonic
-//! clock, then the machine was suspended or the wall clock was set. In both cases, the lease is void until a
-//! quorum acknowledges new messages.
+//! Linux stops `CLOCK_MONOTONIC` while a machine is suspended, so a node that resumes would underestimate the age of
+//! its data in bounded-staleness reads. If the wall clock has advanced much further than the monotonic clock, then the
+//! machine was suspended or the wall clock was set. In both cases, the age of all earlier data is unknown.
 //!
 //! ```text
 //!                    monotonic    wall
 //! first observation       10 s   10:00:10
-//! second observation      11 s   10:05:00    4:49 min missing: leases are void
+//! second observation      11 s   10:05:00    4:49 min are missing
 //! ```
 //!
-//! A suspension is detected only by the next observation. If the machine is suspended right after an
-//! observation, the code that made this observation continues without noticing.
+//! A pause that stops both clocks can't be detected. No guarantee of consistency depends on this module.
 
 use std::time::{Duration, SystemTime};
 
@@ -39,7 +37,7 @@ impl SuspendDetector {
     }
 
     /// Compares the clocks with the last observation. Returns the time between the last detected suspension
-    /// and `monotonic`. Acknowledgements from before that suspension must be ignored.
+    /// and `monotonic`. Ages that began before that suspension are unknown.
     pub fn observe(&self, monotonic: Instant, wall: SystemTime) -> Duration {
         let mut last = self.last.lock();
         // Another thread may already have recorded a later observation. `awake` is then zero.
@@ -47,11 +45,7 @@ impl SuspendDetector {
         // A wall clock that was set back gives no information.
         let passed = wall.duration_since(last.wall).unwrap_or_default();
         if passed > awake + self.tolerance {
-            tracing::warn!(
-                ?passed,
-                ?awake,
-                "the machine was suspended or its clock was changed: leases are void"
-            );
+            tracing::warn!(?passed, ?awake, "the machine was suspended or its clock was changed");
             last.woke = last.woke.max(monotonic);
         }
         if monotonic >= last.monotonic {

@@ -8,16 +8,15 @@ use openraft::{Config, SnapshotPolicy};
 use kvorum_types::{Error, Result};
 
 /// Timeouts, intervals and log retention limits of Raft on this node. All nodes of a cluster must use the
-/// same `election_max`. It is the length of the leader's lease, during which followers promise not to vote
-/// for another candidate. Nodes with different values refuse to connect to each other.
+/// same `election_max`. Nodes with different values refuse to connect to each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Timing {
     pub heartbeat: Duration,
-    /// The shortest election timeout. When heartbeats stop, a follower waits for its leader's lease to
-    /// expire, then for a random time between `election_min` and `election_max`, and then campaigns.
+    /// The shortest election timeout. When heartbeats stop, a follower waits for `election_max`,
+    /// then for a random time between `election_min` and `election_max`, and then campaigns.
     pub election_min: Duration,
-    /// The longest election timeout. This is also the length of the leader's lease, and the time after a
-    /// restart during which a follower neither votes nor campaigns.
+    /// The longest election timeout. For this time after a message from its leader, and after a restart, a
+    /// follower neither votes nor campaigns. This only prevents needless elections.
     pub election_max: Duration,
     /// A leader that has lost its quorum alternately pauses and sends heartbeats, each for this duration.
     /// Must be at least twice `election_max`.
@@ -57,7 +56,7 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            // After a leader has crashed, the followers wait for its lease to expire (`election_max`) and
+            // After a leader has crashed, the followers wait for `election_max` and
             // then for an election timeout: 1.65 to 2 s with these values.
             heartbeat: Duration::from_millis(250),
             election_min: Duration::from_millis(650),
@@ -95,9 +94,9 @@ impl Timing {
         }
     }
 
-    /// Returns how long a leader serves lease reads after the last acknowledgement by a quorum: 80 % of the
-    /// lease. The remaining 20 % allows for clocks that run at different speeds.
-    pub fn read_lease(&self) -> Duration {
+    /// Returns how long the replies to a heartbeat count as recent. This leaves time for a proposal to arrive, before
+    /// openraft rejects proposals at `election_max`.
+    pub(super) fn recent_reply_age(&self) -> Duration {
         self.election_max.mul_f64(0.8)
     }
 
@@ -107,8 +106,7 @@ impl Timing {
     }
 
     /// If the wall clock gets ahead of the monotonic clock by more than this, the machine is assumed to have
-    /// been suspended and leases are void. This is a quarter of the margin left by
-    /// [`read_lease`](Self::read_lease).
+    /// been suspended.
     pub(super) fn clock_tolerance(&self) -> Duration {
         self.election_max / 20
     }

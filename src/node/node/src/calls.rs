@@ -1,12 +1,24 @@
 //! Calls about the system shard.
 
+use serde::{Deserialize, Serialize};
+
+use kvorum_multiraft::LeaderReply;
 use kvorum_protocol::v1::GetMapReply;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
-use kvorum_types::{Operation, Outcome, RequestId, Timestamp};
+use kvorum_types::{NodeId, Operation, Outcome, RequestId, Timestamp};
 
-/// Allocates a number of timestamps at the leader of the system shard, and returns the first one. If the flag is set,
-/// any node answers, by relaying the call to the leader.
-pub const ALLOCATE_TIMESTAMPS: PeerCall<(u64, bool), Timestamp> = PeerCall::new(CallKind::AllocateTimestamps);
+#[derive(Serialize, Deserialize)]
+pub struct TimestampRequest {
+    pub count: u64,
+    /// The requesting node, if it has a replica of the system shard, and can therefore confirm the leader.
+    pub witness: Option<NodeId>,
+    /// Whether any node may answer, by relaying the call to the leader.
+    pub as_relay: bool,
+}
+
+/// Allocates a number of timestamps at the leader of the system shard, and returns the first one.
+pub const ALLOCATE_TIMESTAMPS: PeerCall<TimestampRequest, LeaderReply<Timestamp>> =
+    PeerCall::new(CallKind::AllocateTimestamps);
 /// Returns the cluster map. Every replica of the system shard can answer.
 pub const GET_MAP: PeerCall<(), Protobuf<GetMapReply>> = PeerCall::new(CallKind::GetMap);
 /// Executes an operation at the leader of the system shard. Retries use the same ID.

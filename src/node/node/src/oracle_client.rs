@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
-use crate::calls;
+use crate::calls::{self, TimestampRequest};
 use crate::candidates::{CallTimeout, Candidates};
-use kvorum_multiraft::{Group, Leadership, MultiRaft};
+use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_replica::oracle_server::OracleServer;
 use kvorum_replica::timestamps::TimestampSource;
@@ -25,8 +25,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time limit for allocating timestamps at the request of another node. After this time, the other node
 /// no longer waits for the reply.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for a request to each node if the leader of the system shard is unknown.
-const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
+/// The time limit for a request to each node if the leader of the system shard is unknown. It covers two round trips,
+/// because the leader then asks a majority.
+const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to use a relay before trying the direct connection again.
 const RELAY_PERIOD: Duration = Duration::from_secs(3);
 
@@ -88,8 +89,11 @@ impl OracleClient {
             },
         };
         let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
-        let first =
-            calls::ALLOCATE_TIMESTAMPS.send(&multiraft, node, &(count, true), CANDIDATE_TIMEOUT).await?;
+        let request = TimestampRequest { count, witness: None, as_relay: true };
+        let first = calls::ALLOCATE_TIMESTAMPS
+            .send(&multiraft, node, &request, CANDIDATE_TIMEOUT)
+            .await?
+            .accept(None)?;
         *self.relay.lock() = Some((node, until));
         Ok(first)
     }
@@ -131,7 +135,11 @@ impl OracleClient {
         let allocate_from = |node: NodeId, timeout| async move {
             // Reset `last_leader` before the call, so that a cancelled call counts as failed.
             let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
-            let reply = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &(count, false), timeout).await;
+            let own_replica = running_system_group(multiraft);
+            let witness = own_replica.as_deref().map(Group::node);
+            let request = TimestampRequest { count, witness, as_relay: false };
+            let reply = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &request, timeout).await;
+            let reply = reply.and_then(|reply| reply.accept(own_replica.as_deref()));
             match &reply {
                 Ok(_) => *self.last_leader.lock() = Some(node),
                 Err(error) => {
@@ -145,16 +153,19 @@ impl OracleClient {
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
-    pub async fn answer(self: Arc<Self>, (count, as_relay): (u64, bool)) -> Result<Timestamp> {
+    pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Timestamp>> {
+        let TimestampRequest { count, witness, as_relay } = request;
         if as_relay {
             let first = tokio::time::timeout(ALLOCATE_TIMEOUT, self.try_allocate(count)).await;
-            return first.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
+            let first =
+                first.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
+            return first.map(LeaderReply::confirmed);
         }
         let oracle =
             self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
         // Limit the time: without a majority, the allocation would never complete.
-        let first = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate(count)).await;
-        first.map_err(|_| Error::unavailable("can't raise the timestamp ceiling in time"))?
+        let first = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
+        first.map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
     }
 
     fn candidates(&self, multiraft: &MultiRaft) -> Vec<NodeId> {
@@ -189,5 +200,9 @@ impl TimestampSource for OracleClient {
                 () = stopping => Err(node_stopping()),
             }
         })
+    }
+
+    fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Timestamp> {
+        self.local()?.allocate_unconfirmed(token, count)
     }
 }

@@ -84,6 +84,11 @@ impl ClosedTimestampTracker {
         self.pending.push_back(update);
     }
 
+    /// Records that the replica has already applied all changes up to `closed`.
+    pub fn close(&mut self, closed: Timestamp) {
+        self.closed = self.closed.max(closed);
+    }
+
     /// Returns the closed timestamp of the replica after it has applied the log up to `applied`.
     pub fn closed(&mut self, applied: ApplyProgress) -> Timestamp {
         while let Some(update) = self.pending.front().filter(|update| update.index <= applied.index) {

@@ -6,8 +6,8 @@
 //! leader 2   finds the ceiling 3000, raises it to 8000    allocates 3001
 //! ```
 //!
-//! A new leader starts above the last ceiling, so no timestamp is allocated twice. After each allocation, the
-//! leader checks its lease. If another node may have become the leader, the allocation fails.
+//! A new leader starts above the last ceiling, so no timestamp is allocated twice. After each allocation, a
+//! majority confirms the leader. Otherwise, a newer leader could already have issued larger timestamps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use crate::clocks::PeerClocks;
 use crate::timestamps::MAX_COUNT;
-use kvorum_multiraft::{Group, LeaderToken, Leadership, ProposeError};
+use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, ProposeError};
 use kvorum_oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_shard::ShardEntry;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, NodeId, Result, Timestamp};
 
 /// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
 /// timestamps.
@@ -71,28 +71,37 @@ impl OracleServer {
     /// `Moved` if this node does not lead the system shard; `Unavailable` if it can't confirm its leadership
     /// or raise the ceiling; `Invalid` if the count is zero or too large.
     pub async fn allocate(&self, count: u64) -> Result<Timestamp> {
+        self.allocate_for(None, count).await?.accept(None)
+    }
+
+    /// Like [`allocate`](Self::allocate). `witness` is the requesting node, if it has a replica of the system shard.
+    pub async fn allocate_for(&self, witness: Option<NodeId>, count: u64) -> Result<LeaderReply<Timestamp>> {
         if count == 0 || count > MAX_COUNT {
             return Err(Error::invalid(format!(
                 "the number of timestamps is {count}, but must be from 1 to {MAX_COUNT}"
             )));
         }
         let token = self.leader_token()?;
-        self.start_term(token).await?;
+        self.start_term(token)?;
         loop {
             let now = self.now();
             let allocation = self.term_of(token)?.oracle.allocate(now, count);
             match allocation {
                 Ok(first) => {
                     // The block depends on no entry that is still unapplied, so don't wait for a slow store.
-                    self.group.read_index_in_background().await?;
-                    if self.leader_token()? != token {
-                        return Err(replaced());
-                    }
-                    return Ok(first);
+                    let confirmation = self.group.read_index(token, witness).await?;
+                    return Ok(confirmation.map(|_| first));
                 }
                 Err(_) => self.raise(token).await?,
             }
         }
+    }
+
+    /// Allocates timestamps without asking a majority. Returns `None` if this would have to wait, or if the leadership
+    /// is not `token`. The timestamps are valid only once this leadership has been confirmed after the call.
+    pub fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Timestamp> {
+        let now = self.now();
+        self.term_of(token).ok()?.oracle.allocate(now, count).ok()
     }
 
     /// Moves the time past `ts`, and returns the start of the history. The time continues from there at normal speed.
@@ -144,13 +153,9 @@ impl OracleServer {
 
     /// Creates the oracle for a new leader term. The new oracle allocates timestamps above the ceiling of the
     /// previous leaders.
-    async fn start_term(&self, token: LeaderToken) -> Result<()> {
+    fn start_term(&self, token: LeaderToken) -> Result<()> {
         if self.term_of(token).is_ok() {
             return Ok(());
-        }
-        // After this check, all entries of earlier leaders are applied, so their ceiling is final.
-        if self.group.ensure_leader_in_background().await?.token != token {
-            return Err(replaced());
         }
         let mut term = self.term.lock();
         // Check again after locking `term`. If another call has already created the oracle, a second oracle
@@ -158,6 +163,7 @@ impl OracleServer {
         if term.as_ref().is_some_and(|term| term.token == token) || self.leader_token()? != token {
             return Ok(());
         }
+        // A replica with a token has applied all entries of earlier leaders, so their ceiling is final.
         let ceiling = self.group.state().ceiling;
         self.set_clock(ceiling)?;
         *term = Some(LeaderTerm { token, oracle: Oracle::new(ceiling), last_at_raise: ceiling });

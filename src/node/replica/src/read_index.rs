@@ -1,13 +1,13 @@
 //! Read indexes allow followers to serve linearizable reads. A follower requests the read index from the
 //! leader, and serves the read when it has applied its log up to this index.
 //!
-//! The protocol is from section 6.4 of [Ongaro's dissertation]. Here, a valid lease replaces the leader's
-//! round of heartbeats, and the leader also waits for batches that are not committed yet.
+//! The protocol is from section 6.4 of [Ongaro's dissertation]. Here, the follower counts towards the
+//! majority that confirms the leader (see [`LeaderReply`]), and the leader also waits for batches that are not committed yet.
 //!
 //! ```text
 //! follower   receives a read of "a", and sends a query
 //! leader     waits for open batches with "a", confirms its leadership, and returns its log index 81
-//! follower   applies its log up to 81, and serves the read
+//! follower   checks that it is still in the same term, applies its log up to 81, and serves the read
 //! ```
 //!
 //! Before it replies, the leader waits for all batches that the read must see (rule R1 in
@@ -29,7 +29,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::peer_call::{CallKind, PeerCall};
-use kvorum_multiraft::MultiRaft;
+use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
 use kvorum_platform::task;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
@@ -65,6 +65,8 @@ const TIERS: [RetryTier; 3] = [
 
 /// How long a message and its reply may take on the network. The `timeout` of the tier is added to this time.
 const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
+/// The additional time in which a leader may ask other replicas to confirm its leadership.
+pub const MAJORITY_TIMEOUT: Duration = NETWORK_TIMEOUT;
 
 /// The writes that a read must see.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -95,6 +97,7 @@ struct ReadIndexQuery {
 /// A message to a leader. Contains one query for each read.
 #[derive(Serialize, Deserialize)]
 pub struct ReadIndexRequest {
+    pub from: NodeId,
     /// How long the leader waits for batches of writes whose outcome is not known yet, in milliseconds.
     timeout_ms: u64,
     queries: Vec<ReadIndexQuery>,
@@ -103,8 +106,8 @@ pub struct ReadIndexRequest {
 #[derive(Serialize, Deserialize, Debug)]
 pub enum ReadIndexReply {
     /// A replica that has applied its log up to this index can serve the read.
-    Index(u64),
-    /// The outcome of a concurrent write was still unknown after the timeout. The query should be sent again
+    Index(LeaderReply<u64>),
+    /// The leader was still waiting for a write or a majority after the timeout. The query should be sent again
     /// in the next tier.
     Timeout,
     /// The node can't return a read index, for example because it is not the leader.
@@ -113,7 +116,7 @@ pub enum ReadIndexReply {
 
 struct PendingQuery {
     query: ReadIndexQuery,
-    result: oneshot::Sender<Result<u64>>,
+    result: oneshot::Sender<Result<LeaderReply<u64>>>,
 }
 
 /// Requests read indexes from leaders. All replicas of a node share this client.
@@ -139,17 +142,18 @@ impl ReadIndexClient {
     pub async fn fetch(
         &self,
         leader: NodeId,
-        shard: ShardId,
+        group: &Group,
         requirement: ReadRequirement,
         deadline: Instant,
     ) -> Result<u64> {
+        let shard = group.id();
         let (result, receiver) = oneshot::channel();
         let query = PendingQuery { query: ReadIndexQuery { shard, requirement }, result };
         // The queue's task runs until its sender is dropped or the runtime stops. So if this fails, the
         // runtime is stopping.
         self.queue(leader).send(query).map_err(|_| Error::unavailable("the node is stopping"))?;
         match tokio::time::timeout_at(deadline, receiver).await {
-            Ok(Ok(result)) => result,
+            Ok(Ok(reply)) => reply?.accept(Some(group)),
             Ok(Err(_)) => Err(Error::unavailable("the node is stopping: retry on another node")),
             Err(_) => Err(Error::unavailable(format!(
                 "node {leader}, the leader of shard {shard}, did not return a read index before the \
@@ -231,8 +235,10 @@ async fn send(
         .upgrade()
         .ok_or_else(|| Error::unavailable("the node is stopping: retry on another node"))?;
     let queries = pending.iter().map(|pending| pending.query.clone()).collect();
-    let request = ReadIndexRequest { timeout_ms: tier.timeout.as_millis() as u64, queries };
-    let replies = CALL.send(&multiraft, leader, &request, tier.timeout + NETWORK_TIMEOUT).await?;
+    let request =
+        ReadIndexRequest { from: multiraft.node_id(), timeout_ms: tier.timeout.as_millis() as u64, queries };
+    let replies =
+        CALL.send(&multiraft, leader, &request, tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT).await?;
     if replies.len() != pending.len() {
         let (queries, replies) = (pending.len(), replies.len());
         let message = format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
@@ -242,12 +248,12 @@ async fn send(
 }
 
 /// Returns the index in a reply. Errors are always `Unavailable`, because a retry may find another leader.
-fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<u64> {
+fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<LeaderReply<u64>> {
     match reply.map_err(|error| Error::unavailable(&error.message))? {
         ReadIndexReply::Index(index) => Ok(*index),
         ReadIndexReply::Timeout => Err(Error::unavailable(format!(
-            "node {leader} can't return a read index yet, because the outcome of a concurrent write is \
-             still unknown: retry"
+            "node {leader} can't return a read index yet, because it is waiting for a concurrent write or \
+             for a majority: retry"
         ))),
         ReadIndexReply::Failed { reason } => {
             Err(Error::unavailable(format!("node {leader} can't return a read index: {reason}")))
@@ -258,24 +264,27 @@ fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<u6
 /// Handles a request from another node for read indexes of shards that this node leads. `read_index` returns
 /// the read index for one query. Errors of single queries are part of the reply.
 pub async fn serve<F>(
-    ReadIndexRequest { timeout_ms, queries }: ReadIndexRequest,
+    ReadIndexRequest { timeout_ms, queries, .. }: ReadIndexRequest,
     read_index: impl Fn(ShardId, ReadRequirement, Instant) -> F,
 ) -> Vec<ReadIndexReply>
 where
-    F: Future<Output = Result<u64>>,
+    F: Future<Output = Result<LeaderReply<u64>>>,
 {
     let max_timeout = TIERS.iter().map(|tier| tier.timeout).max().unwrap_or_default();
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(max_timeout);
     let replies = queries.into_iter().map(|ReadIndexQuery { shard, requirement }| {
-        with_deadline(read_index(shard, requirement, deadline), deadline)
+        reply_of(read_index(shard, requirement, deadline), deadline)
     });
     join_all(replies).await
 }
 
-async fn with_deadline(read_index: impl Future<Output = Result<u64>>, deadline: Instant) -> ReadIndexReply {
-    match tokio::time::timeout_at(deadline, read_index).await {
-        Ok(Ok(index)) => ReadIndexReply::Index(index),
-        Ok(Err(error)) if Instant::now() < deadline => ReadIndexReply::Failed { reason: error.message },
-        Ok(Err(_)) | Err(_) => ReadIndexReply::Timeout,
+async fn reply_of(
+    read_index: impl Future<Output = Result<LeaderReply<u64>>>,
+    deadline: Instant,
+) -> ReadIndexReply {
+    match read_index.await {
+        Ok(index) => ReadIndexReply::Index(index),
+        Err(error) if Instant::now() < deadline => ReadIndexReply::Failed { reason: error.message },
+        Err(_) => ReadIndexReply::Timeout,
     }
 }

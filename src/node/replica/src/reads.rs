@@ -12,10 +12,10 @@ use crate::blocking_reads::consume_page_budget;
 use crate::blocking_reads::key_reads::ReadKeys;
 use crate::blocking_reads::views::{ReadViews, ReplicaKey};
 use crate::closed_timestamps::ClosedTimestampUpdate;
-use crate::read_index::ReadRequirement;
+use crate::read_index::{MAJORITY_TIMEOUT, ReadRequirement};
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_multiraft::{Leadership, ReplicaData};
+use kvorum_multiraft::{LeaderReply, Leadership, ReplicaData};
 use kvorum_platform::task;
 use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnCounts,
@@ -91,34 +91,40 @@ impl Replica {
     }
 
     /// Returns the read index for the requirement `need`: a replica that has applied its log up to this index
-    /// can serve the read. The index is valid only for reads that arrived before this call.
+    /// can serve the read. The index is valid only for reads that arrived before this call. `from` is the node of
+    /// that replica. If further replicas must confirm the leadership, this can exceed the deadline by [`MAJORITY_TIMEOUT`].
     ///
     /// # Errors
     ///
     /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Unavailable` if the read must wait for
     /// a concurrent write whose outcome isn't known before the deadline.
-    pub async fn read_index(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
+    pub async fn read_index(
+        &self,
+        from: NodeId,
+        need: &ReadRequirement,
+        deadline: Instant,
+    ) -> Result<LeaderReply<u64>> {
         if let ReadRequirement::Latest(keys) = need {
             for key in keys.iter() {
                 self.recent_reads.record(|| Some(key));
             }
         }
         self.group.mark_used();
-        let index = self.read_index_in_background(need, deadline).await?;
-        self.group.replica().needed_index.note_reader(index);
-        Ok(index)
+        let reply = self.read_index_in_background(from, need, deadline).await?;
+        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(*index)))
     }
 
     /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.
     pub(crate) fn announce_subscribers(&self) {
-        let (shard, applied_index) = (self.group.id(), self.group.applied_index());
+        let applied_index = self.group.applied_index();
         let Some(leader) = self.group.leadership().other_leader() else { return };
         if self.group.replica().needed_index.begin_announcement(leader, applied_index) {
             let (read_indexes, deadline) =
                 (self.context.read_indexes.clone(), Instant::now() + CATCH_UP_TIMEOUT);
+            let group = self.group.clone();
             // An error affects only latency: the leader may delay changes until the next announcement.
             task::spawn(async move {
-                read_indexes.fetch(leader, shard, ReadRequirement::Latest(Vec::new()), deadline).await.ok()
+                read_indexes.fetch(leader, &group, ReadRequirement::Latest(Vec::new()), deadline).await.ok()
             });
         }
     }
@@ -128,14 +134,22 @@ impl Replica {
     /// # Errors
     ///
     /// The same as for [`read_index`](Self::read_index).
-    pub async fn read_index_in_background(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
+    pub async fn read_index_in_background(
+        &self,
+        from: NodeId,
+        need: &ReadRequirement,
+        deadline: Instant,
+    ) -> Result<LeaderReply<u64>> {
         let token = self.leader_token()?;
         self.wait_for(need).wait(deadline).await?;
-        // Determine the index after the wait, so that it includes the batches that were waited for.
-        let point = self.group.read_index_in_background().await.map_err(|error| self.with_hint(error))?;
-        self.check_same_term(token, &point)?;
-        self.group.replica().needed_index.raise(point.index);
-        Ok(point.index)
+
+        // Determine the index after the wait, so that it includes the batches that were waited for. Limit the time,
+        // because the reply shares a message with those of other shards.
+        let deadline = deadline + MAJORITY_TIMEOUT;
+        let reply = tokio::time::timeout_at(deadline, self.group.read_index(token, Some(from))).await;
+        let reply = reply.map_err(|_| self.not_ready("has not heard from a majority in time"))?;
+        let reply = reply.map_err(|error| self.with_hint(error))?;
+        Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
     }
 
     fn wait_for(&self, need: &ReadRequirement) -> BarrierWait {
@@ -209,7 +223,7 @@ impl Replica {
             return Ok(ready);
         }
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let index = self.context.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
+        let index = self.context.read_indexes.fetch(leader, &self.group, need, deadline).await?;
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
             self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
@@ -232,7 +246,13 @@ impl Replica {
             let role = if leads { ReplicaRole::Leader } else { ReplicaRole::Follower };
             return Ok(ReadSource { role, asked_leader: false });
         }
-        self.ready(ReadRequirement::Snapshot(at), deadline).await
+        let is_issued = at <= self.context.timestamps.newest_seen();
+        let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
+        if is_issued {
+            // These were the steps of a closed-timestamp update. Further reads at `at` then need no message.
+            self.closed_timestamp_tracker.lock().close(at);
+        }
+        Ok(source)
     }
 
     pub(crate) fn not_ready(&self, why: &str) -> Error {

@@ -443,7 +443,7 @@ impl Replica {
     /// # Errors
     ///
     /// `Unavailable` if the term has changed.
-    pub(crate) fn check_same_term(&self, token: LeaderToken, point: &ReadIndex) -> Result<()> {
+    fn check_same_term(&self, token: LeaderToken, point: &ReadIndex) -> Result<()> {
         if point.token == token {
             return Ok(());
         }

@@ -11,8 +11,8 @@
 //! unused timestamps and late replies are discarded.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use kvorum_multiraft::LeaderToken;
 use kvorum_platform::task;
 use kvorum_types::{Error, Result, Timestamp};
 
@@ -33,6 +34,11 @@ const QUEUE_LENGTH: usize = 16 * 1024;
 pub trait TimestampSource: Send + Sync + 'static {
     /// Allocates `count` consecutive timestamps and returns the first.
     fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>>;
+
+    /// See [`TimestampBatcher::take_unconfirmed`].
+    fn allocate_unconfirmed(&self, _token: LeaderToken, _count: u64) -> Option<Timestamp> {
+        None
+    }
 }
 
 struct QueuedRequest {
@@ -44,6 +50,8 @@ struct QueuedRequest {
 #[derive(Clone)]
 pub struct TimestampBatcher {
     queue: mpsc::Sender<QueuedRequest>,
+    /// Weak, because the oracle itself has a clone of the batcher.
+    source: Weak<dyn TimestampSource>,
     newest: Arc<NewestTimestamp>,
 }
 
@@ -53,13 +61,37 @@ struct NewestTimestamp {
     received: Mutex<Option<Instant>>,
 }
 
+impl NewestTimestamp {
+    fn record(&self, timestamp: Timestamp, received: Instant) {
+        self.timestamp.fetch_max(timestamp.0, Ordering::Relaxed);
+        let mut newest = self.received.lock();
+        *newest = Some(received).max(*newest);
+    }
+}
+
+/// Timestamps that nothing may rely on until their leader has been confirmed.
+pub struct UnconfirmedTimestamps {
+    pub first: Timestamp,
+    count: u64,
+    allocated: Instant,
+    newest: Arc<NewestTimestamp>,
+}
+
+impl UnconfirmedTimestamps {
+    /// Makes the timestamps known to the rest of the node.
+    pub fn confirm(self) {
+        self.newest.record(self.first.plus(self.count).prev(), self.allocated);
+    }
+}
+
 impl TimestampBatcher {
     /// Starts the task that sends the requests. It runs until all clones are dropped.
     pub fn start(source: Arc<dyn TimestampSource>) -> Self {
         let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
         let newest = Arc::new(NewestTimestamp::default());
-        task::spawn(run(requests, source, newest.clone()));
-        Self { queue, newest }
+        let batcher = Self { queue, source: Arc::downgrade(&source), newest: newest.clone() };
+        task::spawn(run(requests, source, newest));
+        batcher
     }
 
     /// Allocates `count` consecutive timestamps, larger than all that were allocated before this call, and
@@ -73,6 +105,15 @@ impl TimestampBatcher {
         let stopping = || Error::unavailable("the node is stopping: retry on another node");
         self.queue.send(QueuedRequest { count, result }).await.map_err(|_| stopping())?;
         receiver.await.map_err(|_| stopping())?
+    }
+
+    /// Like [`take`](Self::take), for a batch of the system shard under the leadership `token`. No majority is asked,
+    /// because the batch confirms this leadership anyway before its results are released. Returns `None` if the oracle
+    /// on this node can't allocate the timestamps immediately.
+    pub(crate) fn take_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<UnconfirmedTimestamps> {
+        let first = self.source.upgrade()?.allocate_unconfirmed(token, count)?;
+        kvorum_platform::count_work("timestamps", count);
+        Some(UnconfirmedTimestamps { first, count, allocated: Instant::now(), newest: self.newest.clone() })
     }
 
     /// The newest timestamp that this node has received, or zero if it has not received any.
@@ -123,8 +164,7 @@ async fn run(
             ))),
         };
         if let Ok(first) = &reply {
-            newest.timestamp.fetch_max(first.plus(total).prev().0, Ordering::Relaxed);
-            *newest.received.lock() = Some(Instant::now());
+            newest.record(first.plus(total).prev(), Instant::now());
         }
         let mut used = 0;
         for request in requests {

@@ -94,8 +94,10 @@ bug_groups! {
     IN_DRIVERS {
         /// A replica acknowledges votes and log entries before they are synced.
         AcknowledgeBeforeSync,
-        /// A leader serves reads even if its lease has expired.
-        LeaseReadWithoutGuards,
+        /// A leader answers without asking a majority (rule R13).
+        LeaderReadWithoutMajority,
+        /// A leader doesn't ask a majority if, by its own clock, the last replies are recent (rule R13).
+        LeaderTrustsClock,
         /// A follower serves reads from its applied state without a read index.
         FollowerReadWithoutReadIndex,
         /// A page of changes covers timestamps at which a prepared transaction may still commit.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const AWAKE: u8 = 0;
-/// The replica is awake again, but may not have a valid lease yet.
+/// The replica is awake again, but may not have heard from a majority yet.
 const WOKEN: u8 = 1;
 const HIBERNATING: u8 = 2;
 
@@ -73,18 +73,18 @@ impl GroupActivity {
         self.state.store(HIBERNATING, Ordering::SeqCst);
     }
 
-    /// Records that the replica is awake. If it leads its group, it needs a new lease before it accepts writes.
+    /// Records that the replica is awake. If it leads its group, it needs the replies of a majority before it accepts writes.
     pub fn set_woken(&self) {
         self.quorum_check_start.set_now();
         self.state.store(WOKEN, Ordering::SeqCst);
     }
 
-    /// Whether the replica was woken and has not confirmed its lease since then.
-    pub fn needs_lease(&self) -> bool {
+    /// Whether the replica was woken and has not heard from a majority since then.
+    pub fn is_waking(&self) -> bool {
         self.state.load(Ordering::SeqCst) == WOKEN
     }
 
-    pub fn set_lease_confirmed(&self) {
+    pub fn set_awake(&self) {
         // This fails if the replica hibernates again, or is already awake. In both cases, nothing has to
         // change.
         let _ = self.state.compare_exchange(WOKEN, AWAKE, Ordering::SeqCst, Ordering::SeqCst);

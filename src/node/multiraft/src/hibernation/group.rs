@@ -88,10 +88,10 @@ impl Group {
         }
     }
 
-    /// Confirms the lease if the group was just woken. Without a lease, Raft rejects all writes.
-    pub(crate) async fn confirm_lease_after_wake(&self) {
-        if self.activity.needs_lease() && self.confirm_leadership().await.is_ok() {
-            self.activity.set_lease_confirmed();
+    /// Waits for the replies of a majority if the group was just woken. Until then, openraft rejects all writes.
+    pub(crate) async fn reach_majority_after_wake(&self) {
+        if self.activity.is_waking() && self.reaches_majority().await {
+            self.activity.set_awake();
         }
     }
 

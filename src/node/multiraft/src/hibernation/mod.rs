@@ -14,15 +14,14 @@
 //! A follower agrees only if it follows the same leader and has applied the same log. If a node doesn't agree,
 //! the leader wakes its group.
 //!
-//! **Leases.** Hibernation doesn't renew any Raft lease. The lease of a hibernating leader therefore expires,
-//! and a woken leader first needs the replies of a majority before it serves reads or accepts writes. The
-//! safety of Raft doesn't depend on anything in this module.
+//! A woken leader needs the replies of a majority before it accepts writes. The safety of Raft doesn't depend on
+//! anything in this module.
 //!
 //! **Failures.** If a node receives no more heartbeats from another node, it wakes all groups that the other
 //! node leads. The groups then elect new leaders. If there are many groups, the elections are spread over
 //! several seconds, but a request starts the election of its group immediately. While the heartbeats arrive,
 //! a hibernating follower doesn't vote for other candidates, so that a woken group keeps its leader. The leader itself
-//! doesn't vote until it has had time to renew its lease.
+//! doesn't vote until it has had time to reach a majority.
 //!
 //! **Differences.** Each heartbeat contains a summary of the groups that hibernate on the receiver, according
 //! to the sender. If the receiver's own summary differs, for example because it was restarted, the sender
@@ -153,10 +152,10 @@ impl Group {
         });
     }
 
-    /// Whether this replica is a leader that was just woken. Until a majority has replied, it has no lease, so Raft would
+    /// Whether this replica is a leader that was just woken. Until a majority has replied, Raft would
     /// grant its vote. This state ends after `election_max`, because a group may need the vote of a leader without a majority.
-    fn is_renewing_lease(&self) -> bool {
-        self.activity.needs_lease()
+    fn is_waking_leader(&self) -> bool {
+        self.activity.is_waking()
             && self.activity.quorum_check_start.elapsed() < self.env.timing.election_max
             && matches!(self.leadership(), Leadership::Leading(_))
     }
@@ -172,7 +171,7 @@ impl Group {
                 self.node()
             }
             Some(HibernatingRole::Follower { leader }) if leader != candidate => leader,
-            None if self.is_renewing_lease() => self.node(),
+            None if self.is_waking_leader() => self.node(),
             Some(HibernatingRole::Follower { .. }) | None => return Ok(()),
         };
         Err(Error::unavailable(format!(

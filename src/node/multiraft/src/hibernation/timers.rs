@@ -7,7 +7,7 @@
 //! would never elect another leader. So a leader without replies alternately pauses and sends heartbeats:
 //!
 //! ```text
-//! last reply      lease expires        probe interval        probe interval
+//! last reply      election timeout     probe interval        probe interval
 //! │ heartbeats    │ pause              │ heartbeats          │ pause ...
 //! ```
 //!
@@ -25,8 +25,8 @@ use crate::Group;
 use crate::core::RaftCore;
 
 /// Whether a leader sends heartbeats if it has received no replies from a majority for `silence`.
-fn sends_heartbeats(silence: Duration, lease: Duration, probe_interval: Duration) -> bool {
-    let Some(expired) = silence.checked_sub(lease) else { return true };
+fn sends_heartbeats(silence: Duration, timeout: Duration, probe_interval: Duration) -> bool {
+    let Some(expired) = silence.checked_sub(timeout) else { return true };
     (expired.as_nanos() / probe_interval.as_nanos().max(1)) % 2 == 1
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeats_pause_when_the_lease_has_expired_and_then_alternate() {
+    fn heartbeats_pause_after_an_election_timeout_and_then_alternate() {
         let sends = |silence_ms| {
             let ms = Duration::from_millis;
             sends_heartbeats(ms(silence_ms), ms(1000), ms(2000))

@@ -11,6 +11,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 use parking_lot::Mutex;
 
 use super::append_stream::encode_response;
+use crate::confirmation::vote_queries;
 use crate::registry::{GroupRegistry, request, stopped};
 use crate::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError, HandlerResult};
 use crate::{LogId, TypeConfig, health, hibernation};
@@ -27,6 +28,7 @@ impl FrameHandler for GroupRegistry {
         let answer = match (kind, self.env.check_quarantine()) {
             (FrameKind::NodeHeartbeat, _) => Ok(health::answer(&self)),
             (_, Err(quarantine)) => Err(quarantine.into()),
+            (FrameKind::VoteQuery, _) => vote_queries::answer(&self, &body).map_err(HandlerError::Malformed),
             (FrameKind::Hibernation, _) if self.is_complete() => {
                 hibernation::answer(&self, from, &body).map_err(HandlerError::Malformed)
             }
@@ -84,7 +86,7 @@ impl FrameHandler for GroupRegistry {
 ///
 /// openraft truncates the log at each conflict while a leader searches for the last common entry. If the search then
 /// reveals a fork, these entries were the only copies of acknowledged writes. Raft must still see a request, because
-/// the leader counts each answer for its lease.
+/// the leader takes each answer as a sign that this replica follows it.
 fn beyond_log(request: AppendEntriesRequest<TypeConfig>, probed: LogId) -> AppendEntriesRequest<TypeConfig> {
     let prev_log_id = Some(LogId::new(probed.leader_id, u64::MAX / 2));
     AppendEntriesRequest { vote: request.vote, prev_log_id, entries: Vec::new(), leader_commit: None }

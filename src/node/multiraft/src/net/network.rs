@@ -79,7 +79,7 @@ impl PeerNetwork {
         option: &RPCOption,
         action: RPCTypes,
     ) -> Result<A, RPCError<TypeConfig>> {
-        // On a busy link, the reply to a heartbeat can take longer than its interval. It still extends the lease.
+        // On a busy link, the reply to a heartbeat can take longer than its interval. It still shows that the node is alive.
         let timeout =
             if self.heartbeat { self.local.transport.timing.election_min } else { option.soft_ttl() };
         let body = Bytes::from(codec::encode_message(request));

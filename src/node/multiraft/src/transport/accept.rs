@@ -174,6 +174,7 @@ impl FrameReader {
             | FrameKind::TransferLeader
             | FrameKind::Call
             | FrameKind::NodeHeartbeat
+            | FrameKind::VoteQuery
             | FrameKind::Hibernation) => {
                 self.answer(kind, frame);
                 Ok(())

@@ -28,7 +28,8 @@ pub enum FrameKind {
     /// A small call between nodes. The frame's `group` field holds the kind of call, and the caller defines
     /// the body.
     Call = 9,
-    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation` or `NodeHeartbeat`.
+    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation`, `NodeHeartbeat` or
+    /// `VoteQuery`.
     Reply = 10,
     /// A message about the hibernation of several groups. The `group` field is 0.
     Hibernation = 11,
@@ -38,6 +39,8 @@ pub enum FrameKind {
     Piece = 13,
     /// A position in the `group` field, which the receiver sends back. No body.
     Receipt = 14,
+    /// A request for the stored votes of several groups. The `group` field is 0.
+    VoteQuery = 15,
 }
 
 impl FrameKind {
@@ -48,7 +51,7 @@ impl FrameKind {
     /// `Invalid` for an unknown kind.
     pub fn of(frame: &Frame) -> Result<Self, Error> {
         Self::try_from(frame.kind.cast_signed()).map_err(|_| {
-            Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 14", frame.kind))
+            Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 15", frame.kind))
         })
     }
 }

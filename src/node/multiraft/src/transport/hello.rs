@@ -16,8 +16,7 @@ use kvorum_types::{
 pub struct LocalIdentity {
     pub cluster: ClusterId,
     pub node: NodeRecord,
-    /// The length of the leader's lease, and of a follower's promise not to vote for another leader. Must be
-    /// the same on all nodes.
+    /// Must be the same on all nodes, because each node judges the silence of the others by its own timing.
     pub election_max_ms: u64,
     pub version: Arc<StoredVersion>,
     pub rollback_detector: Arc<RollbackDetector>,
@@ -48,7 +47,7 @@ impl LocalIdentity {
     ///
     /// # Errors
     ///
-    /// `Invalid` for another lease length, a malformed id, or a wrong destination node.
+    /// `Invalid` for another election timeout, a malformed id, or a wrong destination node.
     /// `Denied` for another cluster, if one of the two nodes doesn't support the cluster version, or if the
     /// node's store id has changed: the node has then lost its data.
     pub fn check(&self, hello: &Hello, peers: &AddressBook) -> Result<NodeId> {
@@ -77,8 +76,8 @@ impl LocalIdentity {
         }
         if hello.election_max_ms != self.election_max_ms {
             return Err(Error::invalid(format!(
-                "node {} uses an election_max of {} ms, but node {} uses {} ms. Leases are only safe if all \
-                 nodes use the same value: start them with the same timing",
+                "node {} uses an election_max of {} ms, but node {} uses {} ms. All nodes must \
+                 use the same value: start them with the same timing",
                 hello.from_node, hello.election_max_ms, self.node.id, self.election_max_ms
             )));
         }

@@ -27,10 +27,11 @@ use crate::cluster_map::leader_of;
 use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use crate::stall_detector::StallReports;
+use kvorum_multiraft::LeaderReply;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
-use kvorum_replica::read_index::ReadRequirement;
+use kvorum_replica::read_index::{MAJORITY_TIMEOUT, ReadRequirement};
 use kvorum_replica::replica::Replica;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
@@ -70,7 +71,7 @@ pub struct ClosedTimestampRequest {
 #[derive(Serialize, Deserialize)]
 pub struct ClosedTimestampReply {
     closed: Timestamp,
-    indexes: Vec<(ShardId, u64)>,
+    indexes: Vec<(ShardId, LeaderReply<u64>)>,
     /// Reports about stalls: the sender's own measurement, and the measurements that it has received directly
     /// from other nodes.
     health: StallReports,
@@ -123,14 +124,14 @@ fn is_active(replica: &Replica) -> bool {
 async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardId>) -> Result<()> {
     let requested_at = Instant::now();
     let reply = if leader == member.record.id {
-        create_reply(member, shards).await?
+        create_reply(member, leader, shards).await?
     } else {
         let is_used =
             |shard: &ShardId| member.replicas().of(*shard).is_some_and(|replica| replica.group().is_in_use());
         let used = shards.iter().copied().filter(is_used).collect();
         let (from, health) = (member.record.id, member.health.reports());
         let request = ClosedTimestampRequest { from, shards, used, health };
-        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + NETWORK_TIMEOUT;
+        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
         let reply = CALL.send(member.multiraft(), leader, &request, timeout).await?;
         member.health.receive(leader, &reply.health);
         reply
@@ -140,7 +141,10 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
     }
     member.closed_timestamps.ages.lock().record(reply.closed, requested_at);
     for (shard, index) in reply.indexes {
-        if let Some(replica) = member.replicas().of(shard) {
+        // If the leader was replaced, the next request goes to the new one.
+        if let Some(replica) = member.replicas().of(shard)
+            && let Ok(index) = index.accept(Some(replica.group()))
+        {
             replica.apply_closed_timestamp_update(ClosedTimestampUpdate { closed: reply.closed, index });
         }
     }
@@ -160,15 +164,19 @@ pub async fn answer(
     for replica in used.into_iter().filter_map(|shard| member.replicas().of(shard)) {
         replica.group().mark_used();
     }
-    create_reply(&member, shards).await
+    create_reply(&member, from, shards).await
 }
 
-/// Creates an update for the shards that this node leads.
+/// Creates an update for the node `from`, of the shards that this node leads.
 ///
 /// This first takes a timestamp, then waits for all batches of writes that may have smaller timestamps, and
-/// then checks that this node is still the leader. In this order, every later batch gets a larger timestamp,
+/// then confirms that this node is still the leader. In this order, every later batch gets a larger timestamp,
 /// even if another node becomes the leader.
-async fn create_reply(member: &Arc<Member>, shards: Vec<ShardId>) -> Result<ClosedTimestampReply> {
+async fn create_reply(
+    member: &Arc<Member>,
+    from: NodeId,
+    shards: Vec<ShardId>,
+) -> Result<ClosedTimestampReply> {
     let replicas: Vec<_> = shards.into_iter().filter_map(|shard| member.replicas().of(shard)).collect();
     let used: Vec<_> = replicas.into_iter().filter(|replica| replica.group().is_in_use()).collect();
     if used.is_empty() {
@@ -182,8 +190,7 @@ async fn create_reply(member: &Arc<Member>, shards: Vec<ShardId>) -> Result<Clos
     let deadline = Instant::now() + BARRIER_TIMEOUT;
     let need = ReadRequirement::Snapshot(closed);
     let index_of = async |replica: Arc<Replica>| {
-        let index = replica.read_index_in_background(&need, deadline);
-        let index = tokio::time::timeout_at(deadline, index).await.ok()?.ok()?;
+        let index = replica.read_index_in_background(from, &need, deadline).await.ok()?;
         Some((replica.group().id(), index))
     };
     let indexes = join_all(used.into_iter().map(index_of)).await.into_iter().flatten().collect();

@@ -2,9 +2,9 @@
 //!
 //! | Read | At the leader | At a follower |
 //! | --- | --- | --- |
-//! | newest value | checks its lease | asks the leader for a read index, and catches up to it |
+//! | newest value | confirms its term with a majority | asks the leader for a read index, and catches up to it |
 //! | at a closed timestamp | reads immediately | reads immediately |
-//! | at a newer timestamp | checks its lease | asks the leader for a read index, and catches up to it |
+//! | at a newer timestamp | confirms its term with a majority | asks the leader for a read index, and catches up to it |
 //! | with bounded staleness | reads at a recent closed timestamp | reads at a recent closed timestamp |
 //!
 //! If a read finds locks, it determines the outcome of their transactions, and reads the keys again (rules R3
@@ -51,11 +51,12 @@ pub async fn answer_read_indexes(
     request: ReadIndexRequest,
 ) -> Result<Vec<ReadIndexReply>> {
     let replicas = &replicas;
+    let from = request.from;
     let answer = |shard, need, deadline| async move {
         let replica = replicas.of(shard).ok_or_else(|| {
             Error::new(ErrorKind::Moved, format!("this node has no replica of shard {shard}"))
         })?;
-        replica.read_index(&need, deadline).await
+        replica.read_index(from, &need, deadline).await
     };
     Ok(read_index::serve(request, answer).await)
 }

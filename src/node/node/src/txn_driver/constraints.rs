@@ -22,7 +22,8 @@ pub(super) async fn rules_for(
     let is_user_value =
         |write: &&TxnWrite| !write.is_delete() && write.key().first() == Some(&keyspace::USER);
     let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else { return Ok(Vec::new()) };
-    if let Some(state) = router.leased_state(key) {
+    // A constraint that is announced after the start has no rule at the start timestamp.
+    if let Some(state) = router.state_including(key, commit.start_ts()) {
         return Ok(state.constraints.rules_for(commit.start_ts(), writes));
     }
     match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {

@@ -23,7 +23,9 @@ use kvorum_protocol::trace;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::ShardState;
 use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Result, TxnCommand, TxnId, TxnPart};
+use kvorum_types::{
+    Error, KeyRange, NodeId, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId, TxnPart,
+};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,10 +111,22 @@ impl TxnRouter {
         })
     }
 
-    /// Returns the state of a key's shard after all acknowledged commands, if this node knows it without waiting.
-    pub(super) fn leased_state(&self, key: &Bytes) -> Option<Arc<ShardState>> {
+    /// Returns a state of a key's shard that includes all commands that were acknowledged before `ts` was issued, if
+    /// this node has one without asking others.
+    pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
         let replica = self.member.upgrade()?.replicas().containing(key)?;
-        replica.group().leased_state().filter(|state| state.descriptor.range.contains(key))
+        let group = replica.group();
+        let state = if ts <= replica.closed_ts() {
+            group.state()
+        } else if group.id() == ShardId::SYSTEM {
+            // The commands of later leaders have timestamps above the ceiling.
+            group.state_in_own_term().filter(|state| ts <= state.ceiling)?
+        } else {
+            return None;
+        };
+        // Another shard may already have absorbed a frozen one.
+        let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
+        owns_key.then_some(state)
     }
 
     /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].

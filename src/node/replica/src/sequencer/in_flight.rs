@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::queue::{CommandCaller, fail_all};
 use crate::barrier::{BarrierGuard, BatchOutcome};
 use crate::lock_queue::LockQueue;
+use crate::timestamps::UnconfirmedTimestamps;
 use kvorum_multiraft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
 use kvorum_shard::CommandResult;
 use kvorum_types::{Error, NodeId, Outcome, Result, TxnId};
@@ -80,9 +81,10 @@ impl QuorumCheck {
     /// [`MAX_FAILED_CHECKS`] consecutive failed checks. It doesn't wait until entries are applied, because a slow
     /// store says nothing about the other replicas.
     pub async fn has_lost_quorum(&mut self, group: &Group) -> bool {
-        match tokio::time::timeout(QUORUM_CHECK_INTERVAL, group.read_index()).await {
-            Ok(Ok(_)) => self.failures = 0,
-            Ok(Err(_)) | Err(_) => self.failures += 1,
+        group.mark_used();
+        match tokio::time::timeout(QUORUM_CHECK_INTERVAL, group.reaches_majority()).await {
+            Ok(true) => self.failures = 0,
+            Ok(false) | Err(_) => self.failures += 1,
         }
         self.failures >= MAX_FAILED_CHECKS
     }
@@ -134,6 +136,8 @@ pub struct InFlightBatch {
     pub results: Vec<(CommandCaller, CommandResult)>,
     /// The transactions that the batch ends in this shard, and whether it aborts them.
     pub ended_txns: Vec<(TxnId, bool)>,
+    /// The timestamps of the batch, if they become valid only together with its results.
+    pub unconfirmed: Option<UnconfirmedTimestamps>,
 }
 
 impl InFlightBatch {
@@ -197,6 +201,9 @@ impl InFlightBatch {
 
     fn release(mut self) {
         self.slot.is_valid = true;
+        if let Some(timestamps) = self.unconfirmed {
+            timestamps.confirm();
+        }
         let has_moved_keys = |(_, result): &(_, CommandResult)| {
             matches!(result, CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. }))
         };
@@ -260,7 +267,9 @@ mod tests {
         let entry = ShardEntry::RaiseCeiling { ceiling: group.state().ceiling }.encode();
         let proposer = group.clone();
         let proposal = task::spawn(async move { proposer.propose_in_background(token, entry).await.await });
-        while group.read_index().await.expect("leads").index <= group.applied_index() {
+        while group.read_index(token, None).await.and_then(|reply| reply.accept(None)).expect("leads")
+            <= group.applied_index()
+        {
             // Don't use the runtime's timers: the stall blocks one of its threads.
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -24,7 +24,7 @@ use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
 use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 use kvorum_storage::engine::{ReadTier, is_not_cached};
-use kvorum_types::{Decision, Error, ErrorKind, Operation, Outcome, Result, TxnCommand, TxnId};
+use kvorum_types::{Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, TxnCommand, TxnId};
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 512;
@@ -167,9 +167,15 @@ impl SequencerTask {
             self.cleanup.lock().record_batch(began);
         }
         let mut guard = self.barrier.open(read_write_set);
-        let first = match self.timestamps.take(commands.len() as u64).await {
-            Ok(first) => first,
-            Err(error) => return fail_all(callers, &error),
+        let count = commands.len() as u64;
+        let is_oracle_shard = self.group.id() == ShardId::SYSTEM;
+        let unconfirmed = if is_oracle_shard { self.timestamps.take_unconfirmed(token, count) } else { None };
+        let first = match &unconfirmed {
+            Some(timestamps) => timestamps.first,
+            None => match self.timestamps.take(count).await {
+                Ok(first) => first,
+                Err(error) => return fail_all(callers, &error),
+            },
         };
         guard.set_timestamp(first);
         for (command, position) in commands.iter_mut().zip(0..) {
@@ -187,7 +193,7 @@ impl SequencerTask {
         let slot = PipelineSlot::new(&self.pipeline, payload.as_ref().map_or(0, Bytes::len));
         let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
-        let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
+        let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns, unconfirmed };
         if let Some(payload) = payload {
             kvorum_platform::reached("batch_evaluated");
             guard.mark_proposed();

@@ -181,7 +181,7 @@ async fn measure(what: &str, cluster: Cluster) {
             group.ensure_leader().await.expect("leads");
             reads += 1;
         }
-        println!("{what}, {in_flight} in flight: {per_second:.0} entries/s; {reads} lease checks/s");
+        println!("{what}, {in_flight} in flight: {per_second:.0} entries/s; {reads} confirmations/s");
     }
     cluster.converge().await;
     cluster.stop().await;

@@ -36,7 +36,7 @@ fn followers(cluster: &Cluster, leader: &Group) -> Vec<NodeId> {
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
     let (cluster, leader, token) = hibernating_cluster().await;
-    // By now, the leases and election timeouts have expired. Without hibernation, another node would campaign.
+    // By now, the election timeouts have expired. Without hibernation, another node would campaign.
     tokio::time::sleep(cluster.timing.election_max * 4).await;
     assert!(cluster.nodes.keys().all(|id| cluster.group(*id).is_hibernating()));
     propose_all(&leader, token, 11..12).await;
@@ -109,7 +109,7 @@ async fn a_hibernating_group_survives_the_restart_of_a_follower() {
 async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
     let (cluster, leader, token) = hibernating_cluster().await;
     let candidate = cluster.group(followers(&cluster, &leader)[0]);
-    // Wait until all leases have expired, so that only the hibernation prevents the election.
+    // Wait until all election timeouts have expired, so that only the hibernation prevents the election.
     tokio::time::sleep(cluster.timing.election_max * 2).await;
     candidate.elect().await.expect("campaigns");
     eventually("the candidate to wake the leader", async || !leader.is_hibernating()).await;
@@ -134,7 +134,7 @@ async fn grants(cluster: &Cluster, voter: &Group, kind: FrameKind, candidate: No
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
+async fn a_woken_leader_votes_only_after_it_has_failed_to_reach_a_majority() {
     type Wake = fn(&Group);
     let causes: [(&str, Wake); 3] = [
         ("a candidate", |_| {}),
@@ -144,7 +144,7 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_renew_its_lease() {
     for kind in [FrameKind::PreVote, FrameKind::Vote] {
         for (cause, wake) in causes {
             let (mut cluster, leader, _) = hibernating_cluster().await;
-            // Let the lease expire. Without followers, the leader can't renew it.
+            // Let the last replies become old. Without followers, the leader gets no new ones.
             tokio::time::sleep(cluster.timing.election_max).await;
             let followers = followers(&cluster, &leader);
             for follower in &followers {

@@ -90,7 +90,7 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
         async move {
             // Each step of the change invalidates the entries in flight. Evaluate them again, as a sequencer does.
             let mut next = 200;
-            // With a long queue of entries, the leader's lease would expire before they are acknowledged.
+            // With a long queue of entries, the leader would give up on its majority before they are acknowledged.
             for _ in 0..100 {
                 next = try_propose_all(&leader, token, next..2000.min(next + 20)).await;
             }

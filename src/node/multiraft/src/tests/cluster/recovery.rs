@@ -44,8 +44,6 @@ async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
     }
     let lost = old.propose(token, put(&old, 11, "lost", 1)).await;
     let (new, new_token) = cluster.leader(Some(old.node())).await;
-    // The lease of the old leader must expire before another leader can be elected.
-    assert_eq!(old.core().lease_point(&old.env), None);
     assert!(old.ensure_leader().await.is_err());
     propose_all(&new, new_token, 12..31).await;
     for node in cluster.nodes.values() {
@@ -214,8 +212,8 @@ async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
-    // With these timeouts, neither a lease nor an election timeout expires during the test.
+async fn a_restarted_replica_does_not_vote_for_an_election_timeout() {
+    // With these timeouts, no election timeout expires during the test.
     let slow_timing = Timing {
         election_min: Duration::from_secs(100),
         election_max: Duration::from_secs(200),

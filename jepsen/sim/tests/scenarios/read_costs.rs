@@ -1,0 +1,54 @@
+//! The round trips and messages with which leaders confirm their leadership.
+
+use std::time::Duration;
+
+use kvorum_sim_hosts::LinkBehavior;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{SECOND, Scenario, run_with_tick};
+
+/// The round trip between two nodes. It is much longer than everything else in a request.
+const ROUND_TRIP: Duration = Duration::from_millis(60);
+
+/// Returns the median number of sequential round trips between nodes.
+async fn round_trips<T>(request: impl AsyncFn() -> kvorum_client::Result<T>) -> u128 {
+    let mut durations = Vec::new();
+    for _ in 0..5 {
+        sleep(SECOND / 3).await;
+        let began = Instant::now();
+        request().await.expect("a reply");
+        durations.push(began.elapsed());
+    }
+    durations.sort_unstable();
+    durations[2].as_millis() / ROUND_TRIP.as_millis()
+}
+
+#[test]
+fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_an_idle_shard_needs_no_query() {
+    run_with_tick(SECOND / 500, || async {
+        let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
+        for from in &cluster.machines {
+            for to in cluster.machines.iter().filter(|to| *to != from) {
+                from.set_link(*to, LinkBehavior { latency: ROUND_TRIP / 2, ..LinkBehavior::default() });
+            }
+        }
+        let vote_queries = || -> u64 {
+            cluster
+                .machines
+                .iter()
+                .filter_map(|machine| machine.take_work().get("vote_queries").copied())
+                .sum()
+        };
+
+        for role in ["leader", "follower"] {
+            let client = cluster.client_of(cluster.nodes_with_role(b"", role)[0]).await;
+            assert_eq!(round_trips(async || client.put("a", "1").await).await, 1, "a put");
+            assert_eq!(round_trips(async || client.get("a").await).await, 1, "a get at the {role}");
+        }
+
+        sleep(20 * SECOND).await;
+        assert!(vote_queries() > 0);
+        sleep(10 * SECOND).await;
+        assert_eq!(vote_queries(), 0);
+    });
+}

@@ -1,0 +1,102 @@
+//! Asks other nodes for the votes that their replicas have stored.
+//!
+//! Concurrent callers share a message, even for different groups. A caller joins only a message that has not been sent
+//! yet, so each vote is read after the call began.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SetOnce};
+
+use crate::LeaderId;
+use crate::core::Env;
+use crate::registry::GroupRegistry;
+use crate::transport::FrameKind;
+use kvorum_platform::task;
+use kvorum_types::{NodeId, Result, ShardId, codec};
+
+/// The limit for the unanswered messages to one node. Further callers share the next message.
+const MAX_IN_FLIGHT: usize = 2;
+
+/// The votes of the requested shards. A shard without a running replica is missing.
+type Votes = BTreeMap<ShardId, LeaderId>;
+
+kvorum_types::messages!(vote_query: (BTreeSet<ShardId>, Votes));
+
+/// The queries to all other nodes.
+#[derive(Default)]
+pub struct VoteQueries(Mutex<BTreeMap<NodeId, Arc<PeerQueries>>>);
+
+struct PeerQueries {
+    in_flight: Semaphore,
+    /// If this has a shard, a task is waiting to send it.
+    next: Mutex<Query>,
+}
+
+impl Default for PeerQueries {
+    fn default() -> Self {
+        Self { in_flight: Semaphore::new(MAX_IN_FLIGHT), next: Mutex::default() }
+    }
+}
+
+#[derive(Default)]
+struct Query {
+    shards: BTreeSet<ShardId>,
+    reply: Arc<SetOnce<Votes>>,
+}
+
+/// Returns the vote of a node in a shard, or `None` if the node has none or doesn't reply in time.
+pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<LeaderId> {
+    let reply = join_next_query(env, node, shard);
+    reply.wait().await.get(&shard).copied()
+}
+
+fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
+    let peer = Arc::clone(env.vote_queries.0.lock().entry(node).or_default());
+    let mut query = peer.next.lock();
+    if query.shards.is_empty() {
+        task::spawn(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
+    }
+    query.shards.insert(shard);
+    Arc::clone(&query.reply)
+}
+
+async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
+    let _permit = peer.in_flight.acquire().await.expect("the semaphore is never closed");
+    let query = std::mem::take(&mut *peer.next.lock());
+
+    let votes = match env.closing.run_until_cancelled(call(&env, node, &query.shards)).await {
+        Some(Ok(votes)) => votes,
+        Some(Err(error)) => {
+            tracing::debug!(%node, %error, "can't get the votes of a node");
+            Votes::new()
+        }
+        None => Votes::new(),
+    };
+    query.reply.set(votes).expect("a query is sent only once");
+}
+
+async fn call(env: &Env, node: NodeId, shards: &BTreeSet<ShardId>) -> Result<Votes> {
+    kvorum_platform::count_work("vote_queries", 1);
+    let request = codec::encode_message(shards).into();
+    let reply = env.transport.call(node, FrameKind::VoteQuery, 0, request, env.timing.election_max).await?;
+    codec::decode_message(&reply, "the votes of another node")
+}
+
+/// Answers the query of another node.
+///
+/// # Errors
+///
+/// `Corrupt` if the query can't be decoded.
+pub(crate) fn answer(registry: &GroupRegistry, body: &[u8]) -> Result<Bytes> {
+    let shards: BTreeSet<ShardId> = codec::decode_message(body, "a query for votes")?;
+    let mut votes = Votes::new();
+    for shard in shards {
+        if let Some(vote) = registry.group(shard).and_then(|group| group.stored_vote()) {
+            votes.insert(shard, vote);
+        }
+    }
+    Ok(codec::encode_message(&votes).into())
+}
