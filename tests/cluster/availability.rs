@@ -140,6 +140,7 @@ const LEADERS_PAUSED: u64 = 4;
 const READS_WAITING: u64 = 100;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_paused_leader_returns_no_stale_values() {
     let cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;

@@ -156,6 +156,7 @@ async fn the_commands_in_the_readme_print_what_it_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_commands_in_the_guide_print_what_it_shows() {
     let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| check(GUIDE)).await.expect("the documented output");
@@ -171,6 +172,7 @@ async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_commands_for_users_and_backups_print_what_their_documents_show() {
     let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| [SECURITY, BACKUPS].map(check)).await.expect("the documented output");

@@ -19,7 +19,7 @@ pub fn rust_example(name: &str) -> Command {
     let path = build_dir().join("examples").join(name);
     assert!(
         path.exists(),
-        "{} does not exist: `scripts/test` builds the examples; before `cargo test --test cluster`, run \
+        "{} does not exist: `scripts/test --all` builds the examples; before `cargo test --test cluster`, run \
          `cargo build --workspace --features kvorum-examples/all --examples`",
         path.display()
     );
@@ -27,6 +27,7 @@ pub fn rust_example(name: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the examples: run scripts/test --all"]
 async fn the_rust_examples_print_the_expected_output() {
     let cluster = Cluster::start(3, 8).await;
     // Run the examples twice: the data of the first run must not affect the second run.
@@ -70,6 +71,7 @@ async fn the_rust_examples_print_the_expected_output() {
 }
 
 #[test]
+#[ignore = "needs the examples: run scripts/test --all"]
 fn the_embedded_example_finds_earlier_rows() {
     let dir = tempfile::tempdir().expect("a directory");
     let run = || output(rust_example("embedded").arg(dir.path().join("data")));
@@ -142,7 +144,7 @@ pub fn python(requirements: &Path) -> PathBuf {
     if fs::read_to_string(&installed_marker).is_ok_and(|installed| installed == required) && python.exists() {
         return python;
     }
-    let result = Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv).output();
+    let result = Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(&venv).output();
     let error = match result {
         Ok(output) if output.status.success() => None,
         Ok(output) => Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()),
@@ -151,18 +153,20 @@ pub fn python(requirements: &Path) -> PathBuf {
     if let Some(error) = error {
         panic!(
             "`python3 -m venv` failed: install Python with the module venv (Debian: apt-get install \
-             python3-venv; `scripts/setup --test` does), then run the test again.\n{error}"
+             python3-venv; `scripts/setup --test-all` does), then run the test again.\n{error}"
         );
     }
-    let install = Command::new(&python)
-        .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"])
+    let install = Command::new("python3")
+        .args(["-m", "pip", "--python"])
+        .arg(&python)
+        .args(["install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"])
         .arg(requirements)
         .output()
         .expect("pip runs");
     assert!(
         install.status.success(),
-        "the packages can't be installed into {}: the test needs PyPI, or a pip that is set up for a mirror of \
-         it.\n{}",
+        "the packages can't be installed into {}: the test needs pip 22.3 or later, and PyPI or a mirror \
+         of it.\n{}",
         venv.display(),
         String::from_utf8_lossy(&install.stderr)
     );

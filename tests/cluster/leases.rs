@@ -116,6 +116,7 @@ async fn a_former_lessor_does_not_end_leases_that_its_successor_renews() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_keys_are_attached() {
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
@@ -139,7 +140,10 @@ async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_key
     assert_eq!((keys(&client).await, client.leases().list().all().await), (Vec::new(), Ok(Vec::new())));
 }
 
-test_each_storage!(restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored);
+test_each_storage!(
+    #[ignore = "slow: run scripts/test --all"]
+    restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored,
+);
 
 async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(backups: Backups) {
     let cluster = Cluster::start_single().await;
@@ -167,6 +171,7 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_commands_grant_renew_show_and_revoke_leases() {
     let cluster = Cluster::start_single().await;
     let attempt = |arguments: &str| command(&cluster.nodes[0], &arguments.split(' ').collect::<Vec<_>>());

@@ -110,6 +110,7 @@ async fn a_slow_write_is_logged_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let cluster = SecureCluster::start_with(1, 1, &[("KVORUM_SLOW_REQUEST", "0s")]).await;
     cluster.create_user("prometheus", "read cluster");

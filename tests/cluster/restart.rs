@@ -22,6 +22,7 @@ fn assert_clean(exit: ExitStatus) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_at_a_new_address_is_found() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
@@ -94,6 +95,7 @@ async fn a_wiped_node_returns_as_a_new_node_and_receives_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_with_another_clusters_data_is_rejected() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
@@ -211,6 +213,7 @@ async fn a_single_node_and_the_embedded_store_share_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn nodes_stop_cleanly_under_load() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
@@ -264,6 +267,7 @@ fn limit_files(node: &Process, size_bytes: Option<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_stops_on_a_full_disk_and_recovers() {
     const ROWS: usize = 200;
     let mut cluster = Cluster::start(3, 4).await;

@@ -148,7 +148,7 @@ pub fn install() -> Result<PathBuf> {
             .and_then(|_| run_program(&python.to_string_lossy(), &pip))
             .map_err(|error| {
                 HarnessError::Other(format!(
-                    "this workload needs Python with the module venv (run scripts/setup --test), and {SDK} from PyPI: {error}"
+                    "this workload needs Python with the module venv (run scripts/setup --test-all), and {SDK} from PyPI: {error}"
                 ))
             })?;
         fs::write(&marker, SDK).context(|| format!("write {}", marker.display()))?;

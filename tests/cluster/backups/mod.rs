@@ -28,7 +28,9 @@ test_each_storage!(
     #[ignore = "slow: run scripts/test --full"]
     a_backup_during_transfers_restores_three_timestamps_into_other_clusters,
     damaged_and_incomplete_backups_are_named_and_not_restored,
+    #[ignore = "slow: run scripts/test --all"]
     a_killed_backup_and_a_killed_restore_continue,
+    #[ignore = "slow: run scripts/test --all"]
     users_indexes_and_running_sagas_are_restored,
     a_schedule_creates_backups_without_gaps_and_deletes_old_ones,
 );

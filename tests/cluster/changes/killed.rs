@@ -149,6 +149,7 @@ async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_scan_continues_with_changes_without_gaps_or_duplicates() {
     let cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;

@@ -283,6 +283,7 @@ async fn the_killed_sqlite_example_matches_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the examples: run scripts/test --all"]
 async fn read_models_start_over_after_truncation() {
     let cluster = Cluster::start_with(3, 8, &[("KVORUM_CHANGELOG_RETENTION", "4s")]).await;
     let client = cluster.client().await;

@@ -118,6 +118,7 @@ async fn slow_consumers_do_not_delay_truncation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_changelog_is_truncated_by_size() {
     let cluster =
         Cluster::start_with(3, 1, &[("KVORUM_CHANGELOG_MIB", "1"), ("KVORUM_CHANGELOG_RETENTION", "20s")])

@@ -44,6 +44,7 @@ fn assert_over_budget(error: Option<Status>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn large_responses_are_refused_before_anything_is_written() {
     let (cluster, channel) = start().await;
     let mut kv = KvClient::new(channel);
@@ -80,6 +81,7 @@ async fn large_responses_are_refused_before_anything_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn ranges_in_key_order_may_exceed_the_budget() {
     let (_cluster, channel) = start().await;
     let kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -99,6 +101,7 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn large_previous_values_are_sent_in_fragments_or_in_one_response() {
     let (_cluster, channel) = start().await;
     let deleted = KvClient::new(channel.clone()).delete_range(delete_all(false)).await.expect("deleted");

@@ -57,6 +57,7 @@ fn lines(output: &mut BufReader<ChildStdout>, count: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn etcdctl_works_with_keys_watches_leases_and_locks() {
     let cluster = super::start(3, &[]).await;
     let ctl = Etcdctl::of(&cluster);
@@ -110,6 +111,7 @@ async fn etcdctl_works_with_keys_watches_leases_and_locks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn etcdctl_works_with_members_users_and_roles() {
     let cluster = super::start(3, &[]).await;
     let ctl = Etcdctl::of(&cluster);
@@ -238,6 +240,7 @@ async fn the_rust_client_works() {
 
 /// The recipe in docs/guides/etcd.md. The workload `etcd` of the Jepsen tests runs it with pauses and partitions.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_fencing_token_of_a_former_holder_is_rejected() {
     let cluster = super::start(3, &[]).await;
     let mut holders = Vec::new();

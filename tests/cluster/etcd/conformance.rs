@@ -321,6 +321,7 @@ async fn kvorum_behaves_as_the_table_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn with_a_prefix_kvorum_behaves_the_same_and_leaves_other_keys_alone() {
     let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
     let client = cluster.client().await;

@@ -107,6 +107,7 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_range_with_more_keys_than_a_transaction_is_deleted_at_one_revision() {
     let cluster = start(1, &[]).await;
     fill(&cluster, 20_200).await;
@@ -142,6 +143,7 @@ async fn deleting_200_000_keys_stays_within_the_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn deletions_and_comparisons_of_ranges_make_progress_under_writers() {
     let cluster = start(3, &[]).await;
     let mut client = connect(&cluster.nodes[1].etcd).await;
@@ -167,6 +169,7 @@ async fn deletions_and_comparisons_of_ranges_make_progress_under_writers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_crash_deletes_all_keys_or_none() {
     let mut cluster = start(1, &[]).await;
     fill(&cluster, 8000).await;

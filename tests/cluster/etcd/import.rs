@@ -42,6 +42,7 @@ pub async fn write_round(source: &mut EtcdClient, round: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
     let (mut etcd, cluster) = (RealEtcd::start(&[]).await, super::start(3, &[]).await);
     let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
@@ -91,6 +92,7 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
     let (cluster, etcd) =
         (super::start(1, &[]).await, RealEtcd::start(&["--max-request-bytes", "3000000"]).await);

@@ -125,6 +125,7 @@ async fn a_former_leader_or_follower_refuses_these_callers_until_the_majority_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_without_a_majority_reports_this_before_it_checks_credentials() {
     let mut cluster = SecureCluster::start_with(3, 1, &[WITH_ETCD]).await;
     let anonymous = tls_channel(&cluster.nodes[0].etcd, cluster.certificates.only_ca()).await;

@@ -66,6 +66,7 @@ async fn wait_for_page(address: &str, path: &str, code: u16, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn health_checks_follow_alarms_and_the_quorum() {
     let mut cluster = super::start(3, &[]).await;
     let address = cluster.nodes[2].etcd.clone();

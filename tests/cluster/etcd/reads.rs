@@ -137,6 +137,7 @@ async fn a_progress_request_is_answered_for_a_busy_and_an_idle_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_watcher_continues_while_a_shard_without_its_keys_has_no_majority() {
     let mut cluster = Cluster::start_with(3, 1, &[WITH_ETCD]).await;
     let old = put(&mut connect(&cluster.nodes[0].etcd).await, "b").await;
@@ -187,6 +188,7 @@ async fn wait_until_unreadable(client: &mut EtcdClient, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_without_a_majority_answers_serializable_reads() {
     let mut cluster = super::start(3, &[]).await;
     let mut client = connect(&cluster.nodes[0].etcd).await;

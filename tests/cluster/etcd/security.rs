@@ -109,6 +109,7 @@ fn request_of_app(method: &str, lease: i64) -> Option<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn every_method_needs_credentials_and_the_right_role() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
     let users = [
@@ -220,6 +221,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
     let (root, ada) = ("root", "ada:correct-horse");
@@ -297,6 +299,7 @@ async fn without_tls_the_api_is_not_open_to_other_machines_or_to_web_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn permissions_apply_to_any_range_and_can_be_write_only() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
     let ada = "Ada.L:correct-horse";
@@ -375,6 +378,7 @@ async fn assert_earlier_leases_work(channel: Channel) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn on_both_servers_a_client_keeps_its_lease_when_authentication_is_enabled() {
     let etcd = RealEtcd::start(&[]).await;
     etcd.add_root().await;

@@ -60,6 +60,7 @@ async fn assert_damage_is_refused(cluster: &Cluster, arguments: &str, file: &Pat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn a_snapshot_of_etcd_is_imported() {
     const IMPORT: &str = "import --from-etcd-snapshot";
     let (cluster, etcd) = (super::start(1, &[]).await, RealEtcd::start(&[]).await);
@@ -105,6 +106,7 @@ async fn a_snapshot_of_etcd_is_imported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn a_snapshot_of_kvorum_is_a_backup() {
     let dir = tempfile::tempdir().expect("a directory");
     for (nodes, environment) in [(3, &[][..]), (1, &[("KVORUM_ETCD_PREFIX", "etcd/")][..])] {

@@ -14,6 +14,7 @@ fn everything(start_revision: i64) -> Option<WatchOptions> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_watch_continues_through_splits_and_resumes_on_another_node() {
     const WRITES: usize = 600;
     let mut cluster = super::start(3, &[]).await;

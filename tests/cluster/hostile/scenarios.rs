@@ -94,6 +94,7 @@ async fn many_large_values_can_be_deleted_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn many_writers_of_one_key_do_not_block_other_keys() {
     let target = Target::start(1).await;
     println!("{}", run_command(&target, "bench put --keys 1 --clients 2048 --seconds 3").await);
@@ -112,6 +113,7 @@ async fn many_writers_of_one_key_do_not_block_other_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_nested_transaction_with_many_puts_and_counts_blocks_no_thread() {
     let mut attacker = Attacker::start(1).await;
     // The first transaction has 1.3 MB. The second one is just within the budget for operations.
@@ -131,6 +133,7 @@ async fn a_nested_transaction_with_many_puts_and_counts_blocks_no_thread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn watch_streams_that_are_not_read_use_bounded_memory() {
     let mut attacker = Attacker::start(1).await;
     let create = request("etcd:Watch/Watch", "create_request{key:r/ range_end:r0}").left_open();
@@ -173,6 +176,7 @@ async fn an_unread_json_transaction_that_reads_a_value_many_times_does_not_block
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_session_message_of_empty_requests_uses_bounded_memory() {
     let mut target = Target::start(1).await;
     // Both messages have 19 MiB.
@@ -213,6 +217,7 @@ async fn subscribers_receive_a_large_transaction_after_many_small_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn calls_without_credentials_cannot_replace_the_audit_log() {
     let mut target = Target::start(1).await;
     let data = target.cluster.nodes[0].data.clone();
@@ -244,6 +249,7 @@ async fn calls_without_credentials_cannot_replace_the_audit_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
     let target = Target::start(1).await;
     target.cluster.create_user("player", "write saga toy");
@@ -285,6 +291,7 @@ async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
 
 /// Like tonic, the test ends each request with a separate frame. The HTTP/2 library counts such frames.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_burst_of_small_calls_does_not_close_a_connection_of_etcd() {
     let mut attacker = Attacker::start(1).await;
     attacker.run("attack etcd:KV/Range, as reader, copies 4000 | key:r/a").await;

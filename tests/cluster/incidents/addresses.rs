@@ -55,6 +55,7 @@ async fn all_nodes_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn nodes_swap_their_addresses() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
@@ -73,6 +74,7 @@ async fn nodes_swap_their_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn two_moved_nodes_find_each_other_through_the_third() {
     let mut cluster = Cluster::start(3, 1).await;
     assert_formed(&cluster, 1).await;

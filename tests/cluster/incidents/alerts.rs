@@ -102,6 +102,7 @@ impl MonitoredNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn expiring_certificates_are_reported_and_replaced() {
     let mut node = MonitoredNode::start(&[]).await;
     node.cluster.certificates.issue("create-node 127.0.0.1 --overwrite --lifetime 1d");
@@ -118,6 +119,7 @@ async fn expiring_certificates_are_reported_and_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_runbooks_end_denied_and_rejected_requests() {
     let node = MonitoredNode::start(&[]).await;
     node.cluster.create_user("shop", "read keys order/");
@@ -192,6 +194,7 @@ async fn the_runbooks_end_the_lag_of_indexes_and_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_runbooks_move_leaders_and_explain_slow_and_unready_nodes() {
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SLOW_REQUEST", "0s")]).await;
     let client = cluster.client().await;

@@ -13,7 +13,9 @@ use crate::backups::{Backups, StalledCommand, fill, on, stall_backup, test_each_
 use crate::support::{Cluster, TIMEOUT, eventually, kvorum};
 
 test_each_storage!(
+    #[ignore = "slow: run scripts/test --all"]
     stalled_backups_never_damage_the_one_that_another_command_has_finished,
+    #[ignore = "slow: run scripts/test --all"]
     a_stalled_backup_is_not_completed_after_its_files_were_deleted,
 );
 

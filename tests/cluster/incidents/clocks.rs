@@ -51,6 +51,7 @@ fn restart_with_clocks(cluster: &mut Cluster, offsets_s: &[i64]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs libfaketime: run scripts/test --all"]
 async fn a_leader_with_a_wrong_clock_uses_the_time_of_the_majority() {
     let mut cluster = Cluster::start(3, 1).await;
     cluster.kill(2);
@@ -81,6 +82,7 @@ async fn a_leader_with_a_wrong_clock_uses_the_time_of_the_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs libfaketime: run scripts/test --all"]
 async fn the_clock_of_the_founder_does_not_set_the_time() {
     let _machine = share_machine().await;
     for (count, offset_s) in [(2, 400 * DAY_S), (3, -300 * DAY_S)] {
@@ -102,6 +104,7 @@ async fn the_clock_of_the_founder_does_not_set_the_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs libfaketime: run scripts/test --all"]
 async fn a_cluster_works_after_400_days_without_power() {
     let mut cluster = Cluster::start(3, 1).await;
     cluster.client().await.put("old", "value").await.expect("written");
@@ -112,6 +115,7 @@ async fn a_cluster_works_after_400_days_without_power() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs libfaketime: run scripts/test --all"]
 async fn a_single_node_accepts_a_large_jump_only_after_a_restart() {
     let mut cluster = Cluster::start_single().await;
     restart_with_clocks(&mut cluster, &[0]);

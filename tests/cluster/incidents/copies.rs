@@ -29,6 +29,7 @@ async fn assert_refused(copy: &mut Process, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn copies_of_running_nodes_are_refused() {
     let (mut cluster, mut copies) = copied_cluster().await;
     cluster.nodes.iter_mut().for_each(Process::start);
@@ -58,6 +59,7 @@ async fn copies_of_running_nodes_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_copy_that_advertises_the_address_of_its_original_is_refused() {
     let (mut cluster, mut copies) = copied_cluster().await;
     cluster.nodes.iter_mut().for_each(Process::start);
@@ -73,6 +75,7 @@ async fn a_copy_that_advertises_the_address_of_its_original_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn copies_of_stopped_nodes_never_reach_the_originals() {
     let (mut cluster, mut copies) = copied_cluster().await;
     cluster.restart(0);
@@ -92,6 +95,7 @@ async fn copies_of_stopped_nodes_never_reach_the_originals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn copies_without_join_do_not_wait_for_the_originals() {
     let (mut cluster, mut copies) = copied_cluster().await;
     for copy in &mut copies {

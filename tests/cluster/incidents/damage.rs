@@ -201,6 +201,7 @@ async fn assert_lost_writes_are_saved(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_rolled_back_node_at_a_new_address_stops_its_replicas() {
     let mut cluster = Cluster::start(3, 1).await;
     let copy = copy_of(&mut cluster, 2).await;
@@ -239,6 +240,7 @@ async fn a_failed_compaction_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_flipped_bit_fails_no_scan_and_the_node_is_rebuilt() {
     let mut cluster = with_table_file(3).await;
     let file = cluster.nodes[0].flip_bit();

@@ -328,6 +328,7 @@ async fn try_cases(nodes: usize, clusters: usize, selects: fn(&str, FileDamage) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_single_node_keeps_its_data_after_the_most_dangerous_damage() {
     try_cases(1, 1, |kind, damage| {
         matches!(

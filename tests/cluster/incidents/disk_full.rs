@@ -248,6 +248,7 @@ async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     let mut cluster = Cluster::start_with(3, 2, &[WITH_ETCD, WITH_TEMPORAL]).await;
     let client = cluster.client().await;

@@ -64,6 +64,7 @@ async fn the_archive_has_logs_status_and_metrics_but_no_keys_or_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn missing_replicas_fail_the_checksum_and_doctor_says_why() {
     let mut cluster = Cluster::start(1, 1).await;
     for name in ["second", "third"] {

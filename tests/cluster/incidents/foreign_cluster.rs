@@ -61,6 +61,7 @@ async fn a_wiped_founder_gets_no_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn members_restart_although_their_only_join_address_has_a_new_cluster() {
     let mut cluster = Cluster::start(3, 1).await;
     cluster.client().await.put("key", "ours").await.expect("written");

@@ -43,6 +43,7 @@ async fn serve(node: &mut Process) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_disturb() {
     let mut cluster = Cluster::start(3, 2).await;
     let (client, survivor) = (cluster.client().await, &cluster.nodes[0]);
@@ -167,6 +168,7 @@ async fn two_of_five_nodes_contribute_their_newest_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn open_transactions_are_completed_or_rolled_back() {
     for (failpoint, keys, is_committed) in
         [("decide", 1, true), ("resolve-locks", 1, true), ("commit-primary", 100, false)]

@@ -24,6 +24,7 @@ fn directory_bytes(directory: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_reported_sizes_match_the_disk() {
     let mut cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
     let client = cluster.client().await;
@@ -92,6 +93,7 @@ async fn counters_exist_before_their_first_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_gauges_of_removed_replicas_and_indexes_disappear() {
     let cluster = Cluster::start(1, 1).await;
     let (node, client) = (&cluster.nodes[0], cluster.client().await);
@@ -137,6 +139,7 @@ async fn wait_for_safe_to_stop(node: &Process, is_safe: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_node_shows_its_resources_its_errors_and_whether_it_is_safe_to_stop() {
     let mut cluster = Cluster::start(3, 1).await;
     let leader = cluster.system_leader().await;

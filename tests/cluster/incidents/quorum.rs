@@ -22,6 +22,7 @@ async fn assert_no_quorum(survivor: &Process) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_last_of_three_nodes_is_not_ready_as_a_follower() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;

@@ -18,11 +18,16 @@ use crate::raw;
 use crate::support::{Cluster, Process, WITH_ETCD, connect_client, eventually, kvorum};
 
 test_each_storage!(
+    #[ignore = "slow: run scripts/test --all"]
     the_timestamps_of_the_lost_cluster_are_too_old,
+    #[ignore = "needs libfaketime: run scripts/test --all"]
     a_restore_moves_the_time_past_that_of_the_backup,
+    #[ignore = "slow: run scripts/test --all"]
     keys_keep_their_revisions_and_a_lock_keeps_its_holder,
     a_restored_prefix_cancels_only_its_own_watchers,
+    #[ignore = "slow: run scripts/test --all"]
     an_unfinished_restore_is_reported_and_lets_no_lease_expire,
+    #[ignore = "slow: run scripts/test --all"]
     an_abandoned_restore_leaves_nothing_behind,
 );
 
@@ -69,6 +74,7 @@ async fn assert_too_old(node: &Process, at: Timestamp) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_timestamps_before_the_start_of_a_cluster_are_too_old() {
     let old = Cluster::start_single().await;
     let before = old.client().await.timestamp().await.expect("a timestamp");

@@ -74,6 +74,7 @@ async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn each_kind_of_index_matches_a_scan_after_a_kill() {
     write_and_kill(300).await;
 }

@@ -12,6 +12,7 @@ use crate::support::Cluster;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn concurrent_programs_can_ensure_an_index() {
     let cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;

@@ -79,6 +79,7 @@ async fn a_query_at_a_commits_timestamp_includes_the_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn all_pages_reflect_one_timestamp() {
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;

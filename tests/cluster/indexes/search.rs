@@ -61,6 +61,7 @@ async fn compare_searches(client: &Client) -> kvorum::Result<Timestamp> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn searches_equal_a_scan_during_large_transactions_and_after_a_kill() {
     let mut cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;

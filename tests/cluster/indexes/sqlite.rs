@@ -364,7 +364,8 @@ async fn run(seed: u64, nodes: usize, split_indexes: &[TestIndex], queries: usiz
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn results_equal_those_of_sqlite() {
+#[ignore = "slow: run scripts/test --all"]
+async fn results_equal_those_of_sqlite_with_a_fixed_seed() {
     Box::pin(run(1, 1, &INDEXES[2..3], 10)).await;
 }
 

@@ -155,6 +155,7 @@ async fn a_build_names_duplicates_and_continues_when_they_are_corrected() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> {
     let cluster = Cluster::start(3, 4).await;
     let (client, is_done) = (&cluster.client().await, &AtomicBool::new(false));

@@ -20,6 +20,7 @@ async fn keys(client: &Client, index: &str, filter: &'static str, at_least: Time
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn versions_are_swapped_and_dropped_indexes_are_deleted() {
     let cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;
@@ -168,6 +169,7 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn an_index_that_fell_behind_is_rebuilt_automatically() {
     let cluster = Cluster::start_with(3, 2, &[("KVORUM_CHANGELOG_RETENTION", "4s")]).await;
     let client = cluster.client().await;

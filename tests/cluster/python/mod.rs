@@ -30,11 +30,13 @@ fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
 }
 
 #[test]
+#[ignore = "needs Python packages: run scripts/test --all"]
 fn the_package_passes_its_tests() {
     output(Command::new(interpreter()).args(["-m", "pytest", "--quiet", "src/programs/python/tests"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn clients_survive_forks_and_report_denied_access() {
     let mut pytest = Command::new(interpreter());
     let cluster = SecureCluster::start(1, 1).await;

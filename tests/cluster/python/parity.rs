@@ -56,6 +56,7 @@ async fn scan(client: &Client, options: ScanOptions) -> Vec<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn values_and_keys_mean_the_same_in_all_clients() {
     let python = interpreter();
     let cluster = Cluster::start(1, 1).await;

@@ -189,6 +189,7 @@ async fn many_keys_at_once(node: &Process, client: &Client) {
 
 /// If writes arrive faster than the disk can store them, they wait at the client and not in the node.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn large_writes_wait_at_the_client() {
     let cluster = Cluster::start_with(1, 8, &[MIN_MEMORY]).await;
     let node = &cluster.nodes[0];

@@ -248,6 +248,7 @@ async fn headers_are_checked() {
 /// Tests deadlines that have passed or are very short. An acknowledged write must exist, and a write that
 /// failed with `Unavailable` must not.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn expired_and_short_deadlines_return_correct_errors() {
     let cluster = Cluster::start(3, 8).await;
     let client = connect_client(cluster.endpoints()).await;

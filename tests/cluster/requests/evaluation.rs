@@ -11,6 +11,7 @@ async fn counter(client: &Client, key: &str) -> Option<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_panic_fails_only_its_command() {
     const ROUNDS: i64 = 200;
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_PANIC_KEY", "/panic")]).await;
@@ -67,6 +68,7 @@ async fn a_transaction_that_has_read_a_long_range_notices_changes_in_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_batch_over_the_budget_is_refused_and_says_why() {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;

@@ -167,6 +167,7 @@ fn sum(values: kvorum::client::GetManyResult) -> i64 {
 /// While two of three nodes are down, the third node serves bounded reads. Each read covers all shards at a
 /// single timestamp, which is within the staleness bound. Linearizable reads fail at their deadline.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn bounded_reads_work_without_a_majority() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;

@@ -34,6 +34,7 @@ fn key_per_shard() -> Vec<Bytes> {
 /// Makes each kind of unary call on each node, for keys in several shards. Some of these shards have their
 /// leader on another node.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn any_node_serves_any_key() {
     let cluster = Cluster::start(3, SHARDS).await;
     let map = cluster.client().await.connection().map().await.expect("a shard map");
@@ -242,6 +243,7 @@ fn expected(model: &BTreeMap<Bytes, Bytes>, options: &ScanOptions) -> Vec<(Bytes
 /// Makes random scans, in both directions and with all kinds of limits, and compares the results with a map
 /// in memory. Each scan is made twice: with the client library, and with a gRPC call to any node.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn scans_match_a_model() {
     let cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;
@@ -364,6 +366,7 @@ impl Shell {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_command_line_works_end_to_end() {
     let cluster = Cluster::start(3, SHARDS).await;
     let shell = Shell { endpoints: cluster.endpoints().join(",") };

@@ -34,6 +34,7 @@ async fn read_counter(client: &Client, key: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn transactions_that_add_to_one_counter_never_conflict() {
     const ALONE: u64 = 150;
     const CLIENTS: u64 = 100;
@@ -67,6 +68,7 @@ async fn transactions_that_add_to_one_counter_never_conflict() {
 /// If each then waited for the other, there would be a deadlock. To prevent this, a transaction that may hold
 /// locks waits only for older transactions (rule R9 in `docs/architecture/rules.md`).
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn transactions_that_write_the_same_keys_all_commit() {
     const CLIENTS: u64 = 6;
     const PER_CLIENT: u64 = 5;

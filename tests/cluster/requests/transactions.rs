@@ -388,6 +388,7 @@ async fn killing_a_client_after_its_commit_has_no_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn all_writers_of_a_contended_key_succeed() {
     const CLIENTS: usize = 64;
     const EACH: usize = 5;
@@ -422,6 +423,7 @@ async fn all_writers_of_a_contended_key_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn repeated_snapshot_reads_are_equal() {
     let cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;
@@ -460,6 +462,7 @@ async fn repeated_snapshot_reads_are_equal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn an_invalid_commit_locks_nothing() {
     let cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;

@@ -41,6 +41,7 @@ async fn after_a_restart_timers_fire_without_the_backlog_which_is_served_oldest_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_shards_share_the_rate_limit_of_a_queue() {
     let cluster = Cluster::start(1, 3).await;
     let (client, mut ids) = (cluster.client().await, 0..u32::MAX);

@@ -192,6 +192,7 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn waiting_signals_are_limited() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
@@ -306,6 +307,7 @@ async fn large_schedules_are_listed_in_pages() {
 
 /// The inputs exceed the node's budget for cached sagas, so some of them are read again for each event.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn running_sagas_need_not_fit_into_the_cache() {
     const SAGAS: usize = 150;
     let cluster = Cluster::start_with(1, 1, &[("KVORUM_MEMORY_MIB", "512")]).await;

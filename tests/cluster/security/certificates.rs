@@ -87,6 +87,7 @@ async fn nodes_with_foreign_expired_or_no_certificates_can_neither_join_nor_read
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn clients_learn_why_they_cannot_connect() {
     let cluster = SecureCluster::start(1, 1).await;
     let foreign = Certificates::create(cluster.dir.path().join("foreign"));
@@ -107,6 +108,7 @@ async fn clients_learn_why_they_cannot_connect() {
 
 /// Replaces the CA and all certificates, in the steps that docs/guides/access.md describes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn certificates_and_the_ca_rotate_under_load_without_a_failed_request() {
     let cluster = SecureCluster::start(3, 2).await;
     let certificates = &cluster.certificates;

@@ -99,6 +99,7 @@ async fn send(cluster: &SecureCluster, endpoint: &str, input: &str, token: Optio
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn every_endpoint_needs_credentials_and_the_right_role() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     prepare(&cluster).await;

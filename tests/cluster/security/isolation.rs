@@ -73,6 +73,7 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
     let (_cluster, shop, bank) = two_teams().await;
     let definition = |name: &str, step: &str| {
@@ -158,6 +159,7 @@ async fn users_see_and_change_only_their_own_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_duplicate_names_only_keys_that_the_user_may_read() {
     let (cluster, shop, bank) = two_teams().await;
     let spec = IndexSpec::new("mail", IndexKind::Unique).on("$.mail");

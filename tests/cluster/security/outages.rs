@@ -9,6 +9,7 @@ use crate::incidents::require;
 use crate::support::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
     let mut cluster = SecureCluster::start(3, 1).await;
     cluster.create_user("monitor", "read cluster, read keys a");
@@ -44,6 +45,7 @@ async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_reload_refuses_the_certificates_that_a_start_would_refuse() {
     let cluster = SecureCluster::start(1, 1).await;
     let (ours, other) = (&cluster.certificates, Certificates::create(cluster.dir.path().join("other")));

@@ -13,6 +13,7 @@ use super::{PASSWORD, SecureCluster, password, success};
 use crate::support::{TIMEOUT, kvorum, share_machine};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_relayed_call_has_the_permissions_of_its_caller() {
     let cluster = SecureCluster::start(3, 1).await;
     cluster.create_user("ada", "read cluster, write keys ada/");

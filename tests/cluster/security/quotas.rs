@@ -42,6 +42,7 @@ fn assert_rejections(errors: &[Error], reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn quotas_limit_only_their_user() {
     let cluster = SecureCluster::start(1, 1).await;
     for (user, quota) in [("connections", "2"), ("requests-per-s", "20"), ("memory-mib", "1")] {

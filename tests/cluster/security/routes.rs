@@ -158,6 +158,7 @@ async fn prepare(cluster: &SecureCluster) -> (u64, u64, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn every_grpc_method_needs_credentials_and_the_right_role() {
     // With several nodes, many calls are executed by another node than the one that receives them.
     let cluster = SecureCluster::start(3, 2).await;
@@ -212,6 +213,7 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn every_session_request_and_every_http_path_needs_the_right_role() {
     let cluster = SecureCluster::start(1, 1).await;
     let (now, index, _) = prepare(&cluster).await;

@@ -17,6 +17,7 @@ use crate::support::eventually;
 const PROPAGATION: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_revoked_permission_ends_within_a_second_on_all_nodes_even_without_a_majority() {
     let cluster = SecureCluster::start(3, 1).await;
     cluster.create_user("ada", "write keys order/");
@@ -65,6 +66,7 @@ async fn a_revoked_permission_ends_within_a_second_on_all_nodes_even_without_a_m
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn tokens_end_when_they_expire_or_their_user_changes() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("ada", "write keys order/");
@@ -93,6 +95,7 @@ async fn tokens_end_when_they_expire_or_their_user_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn guessing_a_password_is_slowed_down() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("ada", "read keys order/");

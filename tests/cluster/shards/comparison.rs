@@ -8,6 +8,7 @@ use kvorum_types::codec::keyspace;
 use crate::support::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_replica_with_wrong_data_is_replaced() {
     let mut cluster = Cluster::start_with(3, 4, &[("KVORUM_COMPARE_INTERVAL", "1s")]).await;
     cluster.set_max_moves(2).await;

@@ -29,6 +29,7 @@ pub async fn wait_for_hibernation(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn requests_wake_hibernating_shards_even_if_their_leader_was_killed_or_paused() {
     let mut cluster = Cluster::start_with(3, 4, &ENVIRONMENT).await;
     let client = cluster.client().await;

@@ -25,6 +25,7 @@ fn shards(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn commands_return_when_the_shards_have_changed() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
@@ -49,6 +50,7 @@ async fn commands_return_when_the_shards_have_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn moves_to_unknown_full_or_dead_nodes_and_contradictory_commands_are_rejected() {
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SNAPSHOT_MIB_PER_S", "1")]).await;
     let client = cluster.client().await;

@@ -149,6 +149,7 @@ async fn three_nodes_grow_to_five_and_two_of_the_first_leave_without_a_failed_wr
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_replicas_of_a_destroyed_node_are_rebuilt_after_the_grace_period() {
     let mut cluster = Cluster::start(4, SHARDS).await;
     cluster.set_max_moves(2).await;
@@ -206,6 +207,7 @@ async fn a_node_that_returns_after_the_grace_period_gives_up_its_old_replicas() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn impossible_changes_are_rejected_and_change_nothing() {
     let mut cluster = Cluster::start(3, 1).await;
     cluster.set_max_moves(2).await;
@@ -314,6 +316,7 @@ async fn a_single_node_grows_to_a_cluster_and_moves_to_other_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_removed_node_joins_again_only_if_it_is_started_with_rejoin() {
     const REJOIN: &[(&str, &str)] = &[("KVORUM_REJOIN", "true")];
     let mut cluster = Cluster::start_single().await;

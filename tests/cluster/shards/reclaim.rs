@@ -31,6 +31,7 @@ async fn write_and_delete(client: &Client, size_mib: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs libfaketime: run scripts/test --all"]
 async fn an_idle_node_frees_deleted_data_after_a_restart_and_hibernates_again() {
     let mut cluster = Cluster::start_with(1, 2, &ENVIRONMENT).await;
     let client = cluster.client().await;
@@ -50,6 +51,7 @@ async fn an_idle_node_frees_deleted_data_after_a_restart_and_hibernates_again() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_command_frees_space_keeps_the_history_and_reports_stopped_nodes() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;

@@ -231,6 +231,7 @@ async fn a_crash_at_each_step_of_a_split_loses_nothing() {
 
 /// A large shard is split until all shards are small. No key is lost, and all replicas remain equal.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn large_shards_are_split_automatically() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;

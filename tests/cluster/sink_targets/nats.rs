@@ -105,7 +105,7 @@ async fn put_many(source: &Source, count: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicates() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -126,7 +126,7 @@ async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicate
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -146,7 +146,7 @@ async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -163,7 +163,7 @@ async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
     for servers in [1, 3] {
         let (source, mut nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -191,7 +191,7 @@ async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids() {
     let (source, mut nats) = (Source::start().await, Nats::start(1, "").await);
     let stream = nats
@@ -215,7 +215,7 @@ async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
     let (source, nats) = (Source::start().await, Nats::start(1, "").await);
     source.put(&[("k/a", "1")]).await;
@@ -233,7 +233,7 @@ async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn streams_that_drop_acknowledged_messages_are_rejected() {
     let (source, nats) = (Source::start().await, Nats::start(1, "").await);
     nats.create(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
@@ -252,7 +252,7 @@ async fn streams_that_drop_acknowledged_messages_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
     let (source, trusted, foreign) = (Source::start().await, certificates(), certificates());
     let settings = r#"
@@ -276,7 +276,7 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test"]
 async fn another_stream_or_subject_needs_a_rebuild() {
     let (source, nats) = (Source::start().await, Nats::start(1, "").await);
     source.run(nats.sink(&source)).await.stop().await;
@@ -289,7 +289,7 @@ async fn another_stream_or_subject_needs_a_rebuild() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test"]
 async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
     let (source, nats) = (Source::start().await, Nats::start(1, "").await);
     let proxy = NatsProxy::start(nats.addresses[0].clone()).await;
@@ -318,7 +318,7 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
 
 /// An atomic batch would be refused for its size, and for its known ids. NATS 2.9 ignores the setting.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);

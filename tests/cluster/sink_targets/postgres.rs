@@ -29,6 +29,7 @@ async fn rows(server: &Postgres) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
 async fn the_commands_in_the_tutorial_print_what_it_shows() {
     let _machine = share_machine().await;
     let (server, dir) = (Postgres::start().await.unwrap(), tempfile::tempdir().unwrap());

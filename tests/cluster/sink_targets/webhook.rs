@@ -94,7 +94,6 @@ impl Receiver {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
 async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     source.client.put("k/a", vec![0xff_u8]).await.unwrap();
@@ -118,7 +117,7 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "slow: run scripts/test --all"]
 async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     let (source, receiver, foreign) = (Source::start().await, Receiver::start().await, certificates());
     let sink = |secret| receiver.sink(&source, secret).dead_letters("refused/");
@@ -145,7 +144,6 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
 async fn another_address_needs_a_rebuild_but_another_token_does_not() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     let options = credentials(receiver.certificates.path(), SECRET);
@@ -163,7 +161,7 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "slow: run scripts/test --all"]
 async fn no_event_of_a_replaced_process_follows_the_truncation() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     let _replaced = source.run(receiver.sink(&source, SECRET).takeover_after(Duration::from_secs(5))).await;
@@ -180,7 +178,7 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     let (url, dir) = (format!("{}/hunter2", receiver.url), receiver.certificates.path());
@@ -205,7 +203,7 @@ async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
+#[ignore = "slow: run scripts/test --all"]
 async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     for (prefix, count) in [("refused/shop/", 9950), ("k/", 51)] {

@@ -15,6 +15,7 @@ async fn run(action: &str, version: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn the_data_directory_of_every_version_can_be_used() {
     for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
         run("open", version).await;
@@ -22,6 +23,7 @@ async fn the_data_directory_of_every_version_can_be_used() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
 async fn the_backup_of_every_version_can_be_restored_and_used() {
     for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
         run("restore", version).await;

@@ -16,6 +16,7 @@ async fn complete_activity(temporal: &TemporalConnection, task_token: Vec<u8>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     let cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
     let (client, temporal) = (cluster.client().await, TemporalConnection::new(&cluster.nodes[2].temporal));
@@ -39,7 +40,10 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     }
 }
 
-test_each_storage!(a_restored_workflow_continues_with_its_largest_payload);
+test_each_storage!(
+    #[ignore = "slow: run scripts/test --all"]
+    a_restored_workflow_continues_with_its_largest_payload,
+);
 
 async fn a_restored_workflow_continues_with_its_largest_payload(backups: Backups) {
     let input = Some(Payloads {

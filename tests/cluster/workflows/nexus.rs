@@ -74,6 +74,7 @@ async fn a_restored_callback_completes_its_operation(backups: Backups) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn concurrent_calls_cannot_exceed_the_limit_on_endpoints() {
     let cluster = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);

@@ -46,6 +46,7 @@ async fn only_reporter(nodes: &[&Process], series: &str, is_expected: impl Fn(f6
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_gauges_and_the_order_of_a_backlog_move_to_a_new_leader() {
     let cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
     let (temporal, all) =

@@ -47,6 +47,7 @@ async fn wait_for_runs(temporal: &TemporalConnection, count: usize) -> Vec<u64> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn a_schedule_starts_each_workflow_once_when_its_leader_is_killed() {
     let mut cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
     let leader = cluster.leader_of_internal(&saga_row("s", 1, &[])).await;

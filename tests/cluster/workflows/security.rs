@@ -32,6 +32,7 @@ async fn start() -> SecureCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn every_call_needs_credentials_and_the_right_role() {
     let cluster = start().await;
     let anonymous = connect(&cluster, None).await;
@@ -85,6 +86,7 @@ async fn every_call_needs_credentials_and_the_right_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn tokens_and_transactions_do_not_bypass_the_permissions() {
     let cluster = start().await;
     let owner = connect(&cluster, Some(("owner", "write namespace default"))).await;
@@ -122,6 +124,7 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
 
 /// The source is a kvorum node too, because Temporal's development server has neither TLS nor users.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn an_import_needs_only_read_access_to_its_source() {
     let source = start().await;
     connect(&source, Some(("writer", "write namespace default")))

@@ -68,6 +68,7 @@ async fn keys_and_workflows_change_together_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
     const WORKFLOWS: usize = 6;
     let mut cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;

@@ -52,6 +52,7 @@ async fn pin_next(temporal: &TemporalConnection, build_id: &str, continues: bool
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned() {
     let backups = Backups::new();
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;

@@ -30,6 +30,7 @@ async fn delete(client: &Client, ranges: &[(usize, usize)], written: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn the_largest_transactions_stay_whole_in_another_cluster() {
     let (source, replica) = (Cluster::start(1, 2).await, Replica::cluster().await);
     let Replica::Cluster(_, target) = &replica else { unreachable!() };

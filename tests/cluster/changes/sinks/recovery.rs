@@ -101,6 +101,7 @@ async fn postgres_survives_restores_and_truncation() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
 async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()> {
     let (source, replica) = (Cluster::start(1, 2).await, Replica::cluster().await);
     let Replica::Cluster(copy, target) = &replica else { unreachable!() };

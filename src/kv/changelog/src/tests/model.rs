@@ -398,7 +398,7 @@ impl ConsumerModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_048))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(2_048)))]
     #[test]
     fn the_consumer_receives_exactly_what_was_committed(
         subscribed in subscribed(),

@@ -322,7 +322,7 @@ async fn read_back(store: &mut LogStore) -> Model {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(256)))]
 
     #[test]
     fn a_crash_loses_no_acknowledged_step(steps in proptest::collection::vec(step(), 1..24)) {

@@ -175,7 +175,7 @@ fn exported(rows: &Rows, hex: bool) -> File {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(10_000))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(10_000)))]
 
     #[test]
     fn files_are_imported_exported_and_imported_again(

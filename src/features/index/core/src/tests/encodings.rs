@@ -112,7 +112,7 @@ fn encoded(datum: &Datum, order: SortOrder) -> BytesMut {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(2000)))]
 
     #[test]
     fn encodings_keep_the_order_of_values(a in scalar(), b in scalar()) {

@@ -84,7 +84,7 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(600))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(600)))]
 
     #[test]
     fn deltas_lead_to_the_same_index_as_a_scan(

@@ -199,7 +199,7 @@ fn histories() -> impl Strategy<Value = (Rows, Vec<Writes>)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(400)))]
 
     #[test]
     fn a_projector_builds_the_same_index_as_a_scan(

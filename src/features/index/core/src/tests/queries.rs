@@ -371,7 +371,7 @@ fn all_pages(store: &Store, query: &Query, max_rows: usize) -> Vec<ResultItem> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(3000))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(3000)))]
 
     #[test]
     fn queries_return_the_results_of_the_model(

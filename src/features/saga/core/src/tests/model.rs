@@ -319,7 +319,7 @@ fn run(world: &mut World, op: &Op) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_048))]
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(2_048)))]
     #[test]
     fn all_steps_are_done_or_compensated(
         definition in definition(),

@@ -198,7 +198,11 @@ fn check_import(world: &WorkflowWorld) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: kvorum_test_support::seeded::cases(300),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn histories_are_well_formed_and_no_signal_is_lost(steps in prop::collection::vec(any::<[u8; 3]>(), 1..200)) {
