@@ -7,6 +7,7 @@
 //! Reads of the latest value have no timestamp. A second check therefore covers the whole history: the
 //! dependencies between operations and their order in real time must not form a cycle.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -15,24 +16,25 @@ use kvorum_two_phase_commit::TxnResult;
 use kvorum_types::{Expect, KeyRange, Operation, Outcome, RequestId, Timestamp, TxnWrite};
 
 use crate::history::{Observation, OperationKind, OperationRecord};
-use crate::simulation::Simulation;
 
 type Check = Result<(), String>;
-type Versions = BTreeMap<Bytes, Vec<Version>>;
+/// The versions of each key, in the order in which they were written.
+pub type Versions = BTreeMap<Bytes, Vec<Version>>;
 
-pub fn check(sim: &mut Simulation) -> Check {
-    for shard in sim.shards.iter_mut().filter(|shard| !shard.is_absorbed) {
-        let [one, other] = &mut shard.replicas;
-        if !one.same(other) {
-            return Err("replicas: their rows differ".into());
-        }
-    }
-    let versions = CommittedVersions::new(sim)?;
-    for (number, operation) in sim.history.iter().enumerate() {
+pub fn check_history(history: &[OperationRecord], versions: &Versions) -> Check {
+    let versions = CommittedVersions::new(versions)?;
+    for (number, operation) in history.iter().enumerate() {
         versions.check_operation(operation).map_err(|error| format!("{error} (op{number})"))?;
     }
-    versions.check_real_time(&sim.history)?;
-    check_cycle(&sim.history, &versions)
+    versions.check_real_time(history)?;
+    check_cycle(history, &versions)
+}
+
+/// Describes a failed assertion, given the result of `catch_unwind`.
+pub fn panic_message(panic: &dyn Any) -> String {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let literal = panic.downcast_ref::<&str>().copied();
+    format!("panic: {}", formatted.or(literal).unwrap_or("no message"))
 }
 
 struct CommittedVersions<'s> {
@@ -44,10 +46,10 @@ struct CommittedVersions<'s> {
 impl<'s> CommittedVersions<'s> {
     /// Collects the committed versions. Returns an error if they contradict each other, for example if a
     /// request has two commit timestamps.
-    fn new(sim: &'s Simulation) -> Result<Self, String> {
+    fn new(written: &'s Versions) -> Result<Self, String> {
         let mut commits: BTreeMap<RequestId, (Timestamp, BTreeSet<Bytes>)> = BTreeMap::new();
         let mut owners: BTreeMap<Timestamp, RequestId> = BTreeMap::new();
-        for (key, versions) in &sim.versions {
+        for (key, versions) in written {
             if let Some(pair) = versions.windows(2).find(|pair| pair[0].commit_ts >= pair[1].commit_ts) {
                 return Err(format!("order: {key:?} has version {:?} after {:?}", pair[1], pair[0]));
             }
@@ -65,7 +67,7 @@ impl<'s> CommittedVersions<'s> {
                 }
             }
         }
-        Ok(Self { versions: &sim.versions, commits })
+        Ok(Self { versions: written, commits })
     }
 
     fn committed_at(&self, operation: &OperationRecord) -> Option<Timestamp> {

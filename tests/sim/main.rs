@@ -54,12 +54,20 @@ const DETECTING_SEEDS: &[(Bug, u64)] = &[
 
 fn run(seed: u64, traced: bool) -> (Result<(), String>, Simulation) {
     let mut sim = Simulation::new(seed, traced);
-    let ended = catch_unwind(AssertUnwindSafe(|| sim.run().and_then(|()| check::check(&mut sim))));
-    let result = ended.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        Err(format!("panic: {}", text.unwrap_or_else(|| "no message".into())))
-    });
+    let ended = catch_unwind(AssertUnwindSafe(|| run_and_check(&mut sim)));
+    let result = ended.unwrap_or_else(|panic| Err(check::panic_message(&*panic)));
     (result, sim)
+}
+
+fn run_and_check(sim: &mut Simulation) -> Result<(), String> {
+    sim.run()?;
+    for shard in sim.shards.iter_mut().filter(|shard| !shard.is_absorbed) {
+        let [one, other] = &mut shard.replicas;
+        if !one.same(other) {
+            return Err("replicas: their rows differ".into());
+        }
+    }
+    check::check_history(&sim.history, &sim.versions)
 }
 
 /// Runs the simulation with each seed until one fails. Returns the smallest failing seed with its error, and

@@ -11,8 +11,8 @@ use kvorum_types::{Direction, KeyRange, Result, ShardDescriptor, Timestamp};
 use crate::message::{QueryKind, QueryReply, ShardQuery};
 
 /// The rows of a replica, in one map for each family.
-#[derive(Default)]
-pub struct ReplicaRows([BTreeMap<Bytes, Bytes>; Family::ALL.len()]);
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaRows(pub [BTreeMap<Bytes, Bytes>; Family::ALL.len()]);
 
 impl View for ReplicaRows {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {

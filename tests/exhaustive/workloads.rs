@@ -1,0 +1,56 @@
+//! The pairs of transactions that are checked. One shard has the keys `a` and `b`, and the other one `c` and `d`.
+
+use bytes::Bytes;
+use kvorum_shard::CommandBudget;
+use kvorum_two_phase_commit::TxnCommit;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, Timestamp, TxnId, TxnPart, TxnWrite};
+
+#[derive(Clone)]
+pub struct Workload {
+    pub name: &'static str,
+    /// The first transaction is the older one. Both have read the empty store.
+    pub txns: Vec<TxnCommit>,
+    pub split_key: Bytes,
+    pub budget: CommandBudget,
+}
+
+pub fn all() -> Vec<Workload> {
+    // With this budget, a command releases only one lock, as if the values were huge.
+    let one_lock = CommandBudget { release_bytes: 1, range_rows: 1, ..CommandBudget::LARGEST };
+    vec![
+        workload("same keys", "put a, put c", "put a, put c", "b"),
+        workload("write skew", "get d, put a", "get a, put d", "d"),
+        workload("shared read", "get c, put a", "get c, put b", "b"),
+        workload("phantom", "scan c e, put a", "put d", "d"),
+        workload("one shard", "put a, put b, put c", "get a, put b", "b"),
+        workload("counters", "add a, get b, put c", "add a, add c", "b"),
+        Workload { budget: one_lock, ..workload("large values", "put a, put b, put c", "put b", "b") },
+        Workload { budget: one_lock, ..workload("deleted range", "delete c e, put a", "put c, put d", "d") },
+    ]
+}
+
+pub fn key(name: &str) -> Bytes {
+    keyspace::user_key(name.as_bytes())
+}
+
+fn workload(name: &'static str, older: &str, younger: &str, split_key: &str) -> Workload {
+    let txns = vec![transaction(1, older), transaction(2, younger)];
+    Workload { name, txns, split_key: key(split_key), budget: CommandBudget::LARGEST }
+}
+
+fn transaction(number: u64, steps: &str) -> TxnCommit {
+    let mut part = TxnPart::default();
+    for step in steps.split(", ") {
+        match step.split(' ').collect::<Vec<_>>()[..] {
+            ["get", name] => part.reads.push(key(name)),
+            ["scan", start, end] => part.ranges.push(KeyRange::new(key(start), Some(key(end)))),
+            ["put", name] => part.writes.push(TxnWrite::Put { key: key(name), value: number.to_string().into() }),
+            ["add", name] => part.writes.push(TxnWrite::Add { key: key(name), delta: 10 }),
+            ["delete", start, end] => part.deletions.push(KeyRange::new(key(start), Some(key(end)))),
+            _ => panic!("unknown step {step}"),
+        }
+    }
+    let id = TxnId { seen_ts: Timestamp(number), unique: number.into() };
+    TxnCommit { id, part }.normalise().expect("a valid transaction")
+}
