@@ -34,10 +34,8 @@ use steps::Step;
 use workloads::Workload;
 
 const SMALL: Bounds = Bounds { txns: 2, has_reader: true, faults: 1 };
-const LARGE: [Bounds; 2] = [
-    Bounds { txns: 2, has_reader: true, faults: 2 },
-    Bounds { txns: 1, has_reader: true, faults: 3 },
-];
+const LARGE: [Bounds; 2] =
+    [Bounds { txns: 2, has_reader: true, faults: 2 }, Bounds { txns: 1, has_reader: true, faults: 3 }];
 
 /// Limits the memory of a search. A search that reaches this number of steps fails.
 const MAX_STEPS: usize = 1_000_000_000;
@@ -69,7 +67,8 @@ fn search(workload: &Workload, bounds: Bounds, bug: Option<Bug>, max_steps: usiz
     let checker = model.checker().target_state_count(max_steps).spawn_bfs().join();
     if let Some(path) = checker.discovery(PROPERTY) {
         let violation = path.last_state().violation.clone().expect("the property has failed");
-        let steps = path.into_vec().into_iter().filter_map(|(state, step)| Some(describe(&state, step?))).collect();
+        let steps =
+            path.into_vec().into_iter().filter_map(|(state, step)| Some(describe(&state, step?))).collect();
         return Verdict::Invalid { violation, steps };
     }
 

@@ -86,7 +86,9 @@ impl CommitModel {
             Step::BeginRead { key } => {
                 // Like a new timestamp, this one includes all earlier commands and no later one.
                 let at = state.clock;
-                state.set_reader(&self.readers.get(("begin", key, at), || Reader::start(self.read_keys[key].clone(), at)));
+                state.set_reader(
+                    &self.readers.get(("begin", key, at), || Reader::start(self.read_keys[key].clone(), at)),
+                );
             }
             Step::Read => {
                 let reader = before.reader.as_ref().expect("the reader has begun");
@@ -110,7 +112,13 @@ impl CommitModel {
         steps.into_iter().any(|step| !step.is_fault(state) && self.next_state(state, step).is_some())
     }
 
-    fn deliver(&self, state: &mut State, task: usize, position: usize, delivery: Delivery) -> Result<(), String> {
+    fn deliver(
+        &self,
+        state: &mut State,
+        task: usize,
+        position: usize,
+        delivery: Delivery,
+    ) -> Result<(), String> {
         let request = &state.tasks[task].requests[position];
         let receiver = state.shard_of(&request.to);
         let shard = state.shards[receiver].clone();
@@ -136,20 +144,27 @@ impl CommitModel {
         let event = match action {
             TxnAction::Send { command, .. } => {
                 let timestamp = clock.plus(1);
-                let mut executed = shard.execute(txn, timestamp, Operation::Txn(command), self.workload.budget);
+                let mut executed =
+                    shard.execute(txn, timestamp, Operation::Txn(command), self.workload.budget);
                 shard = executed.shards.remove(0);
                 // A command stores its timestamp only in new locks and versions, and then also returns it.
-                if let Outcome::Txn(TxnOutcome::Prepared { prepare_ts: ts } | TxnOutcome::Committed { commit_ts: ts }) = executed.outcome {
+                if let Outcome::Txn(
+                    TxnOutcome::Prepared { prepare_ts: ts } | TxnOutcome::Committed { commit_ts: ts },
+                ) = executed.outcome
+                {
                     clock = clock.max(ts);
                 }
                 match executed.outcome {
                     Outcome::Refused(Refusal::Locked(_)) => return None,
-                    Outcome::Refused(Refusal::OutOfRange) => TxnEvent::Moved { call, shards: state.shard_map() },
+                    Outcome::Refused(Refusal::OutOfRange) => {
+                        TxnEvent::Moved { call, shards: state.shard_map() }
+                    }
                     outcome => TxnEvent::Outcome { call, outcome },
                 }
             }
             TxnAction::QueryStatus { .. } => {
-                let status = kvorum_shard::txn_status(&shard.rows, &shard.state, &to, txn).expect("valid rows");
+                let status =
+                    kvorum_shard::txn_status(&shard.rows, &shard.state, &to, txn).expect("valid rows");
                 TxnEvent::Status { call, status }
             }
             TxnAction::QueryLock { .. } => {
@@ -163,7 +178,9 @@ impl CommitModel {
 
     fn receive(&self, state: &mut State, task: usize, event: &Hashed<TxnEvent>, consumed: Option<usize>) {
         let task = state.tasks.remove(task);
-        let step = self.tasks.get(("receive", &task, event, consumed), || task.handle(TxnEvent::clone(event), consumed));
+        let step = self
+            .tasks
+            .get(("receive", &task, event, consumed), || task.handle(TxnEvent::clone(event), consumed));
         state.add_task(&step);
 
         if let Some(resolution) = step.resolution {

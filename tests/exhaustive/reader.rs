@@ -25,7 +25,9 @@ pub struct Reader {
 pub enum ReaderStage {
     Reading,
     /// A lock resolver is running. `replica` is the state in which the lock was found.
-    Resolving { replica: Hashed<Shard> },
+    Resolving {
+        replica: Hashed<Shard>,
+    },
     Done,
 }
 
@@ -37,7 +39,8 @@ pub struct ReaderStep {
 
 impl Reader {
     pub fn start(key: Bytes, at: Timestamp) -> ReaderStep {
-        Self { key, at, stage: ReaderStage::Reading, resolved: ResolvedTxns::new(), results: Vec::new() }.step(None)
+        Self { key, at, stage: ReaderStage::Reading, resolved: ResolvedTxns::new(), results: Vec::new() }
+            .step(None)
     }
 
     pub fn read(&self, shard: &Hashed<Shard>) -> ReaderStep {
@@ -70,7 +73,8 @@ impl Reader {
     }
 
     fn attempt(&self, shard: &Shard) -> ReadAttempt<Option<Record>> {
-        kvorum_shard::read_key(&shard.rows, shard.state.counts, &self.key, self.at, &self.resolved).expect("valid rows")
+        kvorum_shard::read_key(&shard.rows, shard.state.counts, &self.key, self.at, &self.resolved)
+            .expect("valid rows")
     }
 
     fn step(mut self, resolver: Option<TaskStep>) -> ReaderStep {

@@ -29,7 +29,8 @@ pub struct ExecutedCommand {
 
 impl Shard {
     pub fn empty(id: u64, range: KeyRange) -> Hashed<Self> {
-        let descriptor = ShardDescriptor { id: ShardId(id), range, epoch: Epoch(1), replicas: vec![NodeId(1)] };
+        let descriptor =
+            ShardDescriptor { id: ShardId(id), range, epoch: Epoch(1), replicas: vec![NodeId(1)] };
         Self::normalised(ShardState::new(descriptor), ReplicaRows::default(), Versions::new())
     }
 
@@ -41,7 +42,8 @@ impl Shard {
         rows.0[Family::Changelog as usize].clear();
 
         let range = &state.descriptor.range;
-        let locks = kvorum_shard::expired_locks(&rows, range, Timestamp::MAX, usize::MAX, |_| false).expect("locks");
+        let locks =
+            kvorum_shard::expired_locks(&rows, range, Timestamp::MAX, usize::MAX, |_| false).expect("locks");
         let records = kvorum_shard::unfinished_txns(&rows, range, usize::MAX, |_| false).expect("records");
         Hashed::new(Self { state, rows, versions, locks, committed_records: records.unfinished })
     }
@@ -50,11 +52,20 @@ impl Shard {
         &self.state.descriptor.range
     }
 
-    pub fn execute(&self, id: RequestId, timestamp: Timestamp, operation: Operation, budget: CommandBudget) -> ExecutedCommand {
+    pub fn execute(
+        &self,
+        id: RequestId,
+        timestamp: Timestamp,
+        operation: Operation,
+        budget: CommandBudget,
+    ) -> ExecutedCommand {
         let state = ShardState { closed: timestamp.prev(), ..self.state.clone() };
         let mut replica = SimReplica::with_rows(state, self.rows.clone());
         let command = ShardCommand { budget, ..ShardCommand::new(id, timestamp, operation) };
-        let evaluated = replica.evaluator.evaluate(1, (&replica.state, &replica.rows), &[command], &|_, execute| execute());
+        let evaluated =
+            replica
+                .evaluator
+                .evaluate(1, (&replica.state, &replica.rows), &[command], &|_, execute| execute());
         let mut evaluated = evaluated.expect("valid rows");
         let outcome = match evaluated.results.remove(0) {
             CommandResult::Outcome(outcome) => outcome,

@@ -85,7 +85,9 @@ impl State {
                 continue;
             }
             let mut locks = self.shards.iter().flat_map(|shard| &shard.locks);
-            if let Some(lock) = locks.find(|lock| lock.txn == record.txn && lock.prepare_ts <= record.commit_ts) {
+            if let Some(lock) =
+                locks.find(|lock| lock.txn == record.txn && lock.prepare_ts <= record.commit_ts)
+            {
                 return Err(format!("the record was deleted before {lock:?}"));
             }
         }
@@ -103,9 +105,14 @@ impl State {
 
         let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn)).collect();
         if let Some(reader) = &self.reader {
-            let observe = |record: &Option<_>| Observation::Key { key: reader.key.clone(), record: record.clone() };
+            let observe =
+                |record: &Option<_>| Observation::Key { key: reader.key.clone(), record: record.clone() };
             let seen = reader.results.iter().map(observe).collect();
-            history.push(OperationRecord { at: reader.at, seen, ..OperationRecord::new(OperationKind::Snapshot, 0) });
+            history.push(OperationRecord {
+                at: reader.at,
+                seen,
+                ..OperationRecord::new(OperationKind::Snapshot, 0)
+            });
         }
         let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
         check::check_history(&history, &versions)
@@ -113,8 +120,10 @@ impl State {
 
     fn operation_of(&self, txn: &TxnCommit) -> OperationRecord {
         let keys = txn.part.reads.iter().map(|key| Observation::Key { key: key.clone(), record: None });
-        let ranges = txn.part.ranges.iter().map(|range| Observation::Range { range: range.clone(), rows: Vec::new() });
-        let acknowledgement = self.acknowledgements.iter().find(|acknowledgement| acknowledgement.txn == txn.id);
+        let ranges =
+            txn.part.ranges.iter().map(|range| Observation::Range { range: range.clone(), rows: Vec::new() });
+        let acknowledgement =
+            self.acknowledgements.iter().find(|acknowledgement| acknowledgement.txn == txn.id);
         let result = acknowledgement.map(|acknowledgement| match acknowledgement.commit_ts {
             Some(commit_ts) => TxnResult::Committed { commit_ts },
             None => TxnResult::Aborted { reason: AbortReason::RolledBack },

@@ -7,21 +7,42 @@ use crate::task::Machine;
 /// The numbers are positions in the lists of the state and of the model.
 #[derive(Clone, Copy, PartialEq, Hash, Debug)]
 pub enum Step {
-    Deliver { task: usize, request: usize, delivery: Delivery },
+    Deliver {
+        task: usize,
+        request: usize,
+        delivery: Delivery,
+    },
     /// The sender repeats the request if it still waits for the reply.
-    LoseRequest { task: usize, request: usize },
+    LoseRequest {
+        task: usize,
+        request: usize,
+    },
     /// A recovery begins at a lock.
-    Recover { shard: usize, lock: usize },
+    Recover {
+        shard: usize,
+        lock: usize,
+    },
     /// A recovery begins at a COMMITTED record, as after an election.
-    Resume { shard: usize, record: usize },
-    Crash { task: usize },
+    Resume {
+        shard: usize,
+        record: usize,
+    },
+    Crash {
+        task: usize,
+    },
     /// The client's deadline is near.
-    GiveUp { task: usize },
+    GiveUp {
+        task: usize,
+    },
     /// The client sends its commit again, to another coordinator.
-    Retry { txn: usize },
+    Retry {
+        txn: usize,
+    },
     Split,
     /// The reader gets its timestamp.
-    BeginRead { key: usize },
+    BeginRead {
+        key: usize,
+    },
     Read,
     /// Checks the history, if only faults and new readers could change the state.
     End,
@@ -41,7 +62,9 @@ impl Step {
         match self {
             Self::Deliver { delivery, .. } => delivery != Delivery::Normal,
             Self::Recover { shard, lock } => !state.is_abandoned(state.shards[shard].locks[lock].txn),
-            Self::Resume { shard, record } => !state.is_abandoned(state.shards[shard].committed_records[record].txn),
+            Self::Resume { shard, record } => {
+                !state.is_abandoned(state.shards[shard].committed_records[record].txn)
+            }
             Self::Crash { .. } | Self::GiveUp { .. } | Self::Retry { .. } | Self::Split => true,
             Self::LoseRequest { .. } | Self::BeginRead { .. } | Self::Read | Self::End => false,
         }

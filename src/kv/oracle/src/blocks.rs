@@ -56,6 +56,7 @@ impl Oracle {
             self.required = self.required.max(at_least);
             return Err(CeilingTooLow { at_least });
         }
+        assert!(first > self.last, "no timestamp is issued twice");
         self.last = last;
         Ok(first)
     }

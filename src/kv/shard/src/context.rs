@@ -64,6 +64,10 @@ impl CommandContext<'_, '_> {
     }
 
     pub fn write(&mut self, key: &Bytes, current: Option<VersionRow>, version: &Version) -> Result<()> {
+        assert!(self.range().contains(key), "a shard writes only its own keys");
+        assert_eq!(version.id, self.id, "rule R8: a retry recognises the version by its id");
+        assert!(version.commit_ts > self.id.seen_ts, "rule R8: a retry searches only above its id");
+        assert!(version.commit_ts <= self.timestamp, "a commit timestamp has been issued");
         mvcc::write(self.overlay, self.state.descriptor.id, key, current, version)
     }
 

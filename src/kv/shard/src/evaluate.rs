@@ -32,7 +32,7 @@ use super::command::{self, ShardCommand};
 use super::context::{CommandContext, ShardChanges};
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::ActiveValidations;
-use super::{ShardEntry, ShardState, StateChange, changes};
+use super::{ShardEntry, ShardState, StateChange, changes, invariants};
 use kvorum_storage::engine::{BatchEntry, Family, LayeredView, Overlay, View, WrittenRows};
 use kvorum_storage::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
@@ -297,6 +297,7 @@ impl BatchEvaluation<'_> {
             excess,
         };
         let outcome = command::execute(&mut context, operation)?;
+        invariants::check_command(&context, operation, &outcome)?;
         let changelog_bytes = context.overlay.batch().entries()[first..].iter().map(|entry| match entry {
             BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
             _ => 0,

@@ -20,6 +20,7 @@
 //! | `participant/` | the commands of the commit protocol, locks, transaction records and validation |
 //! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |
 //! | `constraints` | ranges whose new values a feature must check |
+//! | `invariants` | assertions about the effects of each command |
 //! | `outcome` | recognising retries |
 //! | `read`, `changes`, `count` | reads of data and of the changelog; counts of keys |
 //! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
@@ -41,6 +42,7 @@ mod evaluate;
 mod expiry;
 mod garbage;
 mod gc;
+mod invariants;
 mod outcome;
 mod participant;
 mod range_validation;

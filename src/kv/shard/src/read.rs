@@ -131,6 +131,10 @@ pub fn read_key(
         Timestamp::MAX => mvcc::latest(view, key)?,
         at => mvcc::at(view, key, at)?,
     };
+    assert!(
+        row.as_ref().is_none_or(|row| row.version.commit_ts <= at),
+        "rule R2: a snapshot has no later version"
+    );
     let held = if counts.write_locks() > 0 { lock::write_lock(view, key)? } else { None };
     let held = match held {
         None if counts.deletion_locks > 0 && row.is_some() => {

@@ -174,8 +174,7 @@ impl Completion {
         self.stage = CompletionStage::ReleasingLocks(decision);
         self.resolve_locks(decision, actions);
         if bugs::on(Bug::ForgetEarly) {
-            let primary = self.primary.clone();
-            let call = self.calls.send(&self.primary, TxnCommand::Forget { primary }, actions);
+            let call = self.delete_record(actions);
             self.calls.remove(call);
         }
         self.delete_record_if_released(decision, actions);
@@ -198,6 +197,11 @@ impl Completion {
     }
 
     fn resolve_spans(&mut self, spans: Vec<KeyRange>, decision: Decision, actions: &mut Vec<TxnAction>) {
+        assert_eq!(
+            self.stage,
+            CompletionStage::ReleasingLocks(decision),
+            "rule R4: the decision is stored first"
+        );
         for span in spans {
             self.calls.send(&span.start.clone(), TxnCommand::ResolveLocks { span, decision }, actions);
         }
@@ -213,8 +217,13 @@ impl Completion {
             return self.finish(actions);
         }
         self.stage = CompletionStage::DeletingRecord;
+        self.delete_record(actions);
+    }
+
+    fn delete_record(&mut self, actions: &mut Vec<TxnAction>) -> CallId {
+        assert!(self.all_spans_known && self.calls.is_empty(), "rule R7: the record outlives all locks");
         let primary = self.primary.clone();
-        self.calls.send(&self.primary, TxnCommand::Forget { primary }, actions);
+        self.calls.send(&self.primary, TxnCommand::Forget { primary }, actions)
     }
 
     pub(super) fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {

@@ -193,8 +193,9 @@ impl Coordinator {
         if let Some(last) = self.participants.last.clone() {
             return self.commit_primary(last, actions);
         }
-        let commit_ts = timestamps.into_iter().reduce(|a, b| completion::commit_ts(Some(a), b));
+        let commit_ts = timestamps.iter().copied().reduce(|a, b| completion::commit_ts(Some(a), b));
         let Some(commit_ts) = commit_ts else { return };
+        assert!(timestamps.iter().all(|ts| *ts <= commit_ts), "rule R4: a commit follows all its prepares");
         self.completion.set_lock_spans(self.lock_spans());
         self.completion.acknowledge(TxnResult::Committed { commit_ts }, actions);
         self.completion.decide(commit_ts, actions);

@@ -70,6 +70,7 @@ impl LockResolver {
     /// Starts to resolve a lock that a read at `at` has found. The lock's prepare timestamp must not be above
     /// `at`: reads ignore later locks without resolving them (rule R3).
     pub fn start(lock: &Lock, at: Timestamp) -> (Self, Vec<TxnAction>) {
+        assert!(lock.prepare_ts <= at, "rule R3: a read ignores later locks");
         let (stage, calls) = (ResolverStage::QueryingStatus { again: false }, PendingCalls::default());
         let mut resolver = Self { txn: lock.txn, primary: lock.primary.clone(), at, stage, calls };
         let mut actions = Vec::new();

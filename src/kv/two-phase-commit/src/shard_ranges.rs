@@ -54,8 +54,7 @@ impl ShardRanges {
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> KeyRange {
-        // The fallback is never used, because the ranges cover all keys.
-        self.0.iter().find(|range| range.contains(key)).cloned().unwrap_or_else(KeyRange::all)
+        self.0.iter().find(|range| range.contains(key)).cloned().expect("the ranges cover all keys")
     }
 }
 

@@ -12,6 +12,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -60,6 +61,7 @@ struct OpenBatch {
 /// The open batches of one shard: batches of writes whose outcome is not known yet.
 #[derive(Default)]
 pub struct ReadBarrier {
+    newest_read: AtomicU64,
     open: Arc<Mutex<Vec<OpenBatch>>>,
 }
 
@@ -83,9 +85,15 @@ impl ReadBarrier {
     }
 
     /// Returns the open batches whose timestamps may be at or below `ts`. A read at `ts` must wait for these
-    /// batches.
+    /// batches. `ts` must have been issued.
     pub fn before_snapshot(&self, ts: Timestamp) -> BarrierWait {
+        self.newest_read.fetch_max(ts.0, Ordering::SeqCst);
         self.collect(|batch| batch.first.is_none_or(|first| first <= ts))
+    }
+
+    /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.
+    pub fn newest_read(&self) -> Timestamp {
+        Timestamp(self.newest_read.load(Ordering::SeqCst))
     }
 
     fn collect(&self, mut filter: impl FnMut(&OpenBatch) -> bool) -> BarrierWait {

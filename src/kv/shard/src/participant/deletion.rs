@@ -73,6 +73,12 @@ fn own_locks(context: &CommandContext<'_, '_>, span: &KeyRange) -> Result<Vec<St
         return Ok(Vec::new());
     }
     let mut locks = lock::deletions_from(context.view(), &context.range().start, span)?;
+    for pair in locks.windows(2) {
+        assert!(
+            pair[0].range().intersect(&pair[1].range()).is_none(),
+            "rule R12: deletion locks don't overlap"
+        );
+    }
     locks.retain(|held| held.txn == context.id);
     Ok(locks)
 }

@@ -351,6 +351,8 @@ pub(super) fn insert(context: &mut CommandContext<'_, '_>, held: StoredLock) {
 
 /// Removes a lock, which must exist.
 pub fn remove(context: &mut CommandContext<'_, '_>, held: &StoredLock) {
-    held.count(&mut context.state.counts, |count| *count = count.saturating_sub(1));
+    held.count(&mut context.state.counts, |count| {
+        *count = count.checked_sub(1).expect("each lock is counted")
+    });
     context.overlay.delete(Family::Lock, row_of(held));
 }

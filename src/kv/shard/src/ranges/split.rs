@@ -28,7 +28,9 @@ use crate::{ShardState, TxnCounts, changes};
 use kvorum_storage::engine::Overlay;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Epoch, KeyRange, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{
+    Direction, Epoch, KeyRange, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
+};
 
 /// Splits the shard at the key `at`, which must be in its range.
 pub fn split(
@@ -54,7 +56,14 @@ pub fn split(
     if bugs::on(Bug::SplitForgetsLocks) {
         counts = TxnCounts::default();
     }
+    let locks_before = state.counts.locks;
     state.counts = count(state.counts, overlay, &kept)?;
+    assert!(state.counts.locks + counts.locks >= locks_before, "rule R10: a split keeps all locks");
+    if state.counts.has_locked_ranges() {
+        let beyond =
+            lock::find(lock::scan(overlay, &kept, Direction::Forward), |held| held.range().contains(at))?;
+        assert!(beyond.is_none(), "rule R10: no lock reaches beyond its shard");
+    }
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();

@@ -24,7 +24,9 @@ use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
 use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 use kvorum_storage::engine::{ReadTier, is_not_cached};
-use kvorum_types::{Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, TxnCommand, TxnId};
+use kvorum_types::{
+    Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
+};
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 512;
@@ -167,9 +169,12 @@ impl SequencerTask {
             self.cleanup.lock().record_batch(began);
         }
         let mut guard = self.barrier.open(read_write_set);
+        let newest_read = self.barrier.newest_read();
         let count = commands.len() as u64;
         let is_oracle_shard = self.group.id() == ShardId::SYSTEM;
         let unconfirmed = if is_oracle_shard { self.timestamps.take_unconfirmed(token, count) } else { None };
+        // If this leader has been replaced, reads can already have timestamps from its successor.
+        let unconfirmed = unconfirmed.filter(|timestamps| timestamps.first > newest_read);
         let first = match &unconfirmed {
             Some(timestamps) => timestamps.first,
             None => match self.timestamps.take(count).await {
@@ -181,7 +186,8 @@ impl SequencerTask {
         for (command, position) in commands.iter_mut().zip(0..) {
             command.timestamp = first.plus(position);
         }
-        let Evaluation { commands, batch, payload } = match self.evaluate(token, commands).await {
+        let Evaluation { commands, batch, payload } = match self.evaluate(token, commands, newest_read).await
+        {
             Ok(evaluation) => evaluation,
             Err(error) => {
                 self.pipeline.send_modify(|pipeline| pipeline.is_broken = true);
@@ -205,7 +211,12 @@ impl SequencerTask {
         }
     }
 
-    async fn evaluate(&mut self, token: LeaderToken, commands: Vec<BoxedCommand>) -> Result<Evaluation> {
+    async fn evaluate(
+        &mut self,
+        token: LeaderToken,
+        commands: Vec<BoxedCommand>,
+        newest_read: Timestamp,
+    ) -> Result<Evaluation> {
         self.cold_batches = self.cold_batches.saturating_sub(1);
         let is_cold = self.cold_batches > 0;
         let is_short = !is_cold
@@ -216,7 +227,11 @@ impl SequencerTask {
         let evaluate = move || {
             let state = replica.state();
             let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
-                contain_panic(&commands[position], execute)
+                let command = &commands[position];
+                contain_panic(command, &mut || {
+                    assert!(command.timestamp > newest_read, "rule R1: nothing is written below a read");
+                    execute()
+                })
             };
             let mut batch = replica.write_timer.measure(|| {
                 let view = replica.view_of(tier)?;
