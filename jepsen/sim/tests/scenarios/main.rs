@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod commit_costs;
+mod deadlines;
 mod growth;
 mod narrow_links;
 mod paused_leader;

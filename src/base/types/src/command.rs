@@ -120,7 +120,11 @@ pub enum Operation {
     SetConstraint(Box<WriteConstraint>),
     /// Deletes those of the keys that have expired at the command's timestamp, unless a commit has locked them. Only the
     /// shard's leader sends it.
-    Expire { keys: Vec<Bytes> },
+    Expire {
+        keys: Vec<Bytes>,
+        /// Keys that expire later are kept, even if the command's timestamp is ahead of this time.
+        now_unix_ms: u64,
+    },
 }
 
 impl Operation {
@@ -138,7 +142,7 @@ impl Operation {
                 .collect(),
             Self::Txn(command) => command.keys(),
             Self::Split { at, .. } => vec![at],
-            Self::Expire { keys } => keys.iter().collect(),
+            Self::Expire { keys, .. } => keys.iter().collect(),
             Self::AdvanceSafePoint { .. }
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
@@ -245,7 +249,7 @@ impl Operation {
             Self::Freeze { .. } | Self::Unfreeze { .. } => 8,
             Self::Absorb { state } => state.len(),
             Self::DiscardHistory => 0,
-            Self::Expire { keys } => keys.iter().map(Bytes::len).sum(),
+            Self::Expire { keys, .. } => keys.iter().map(Bytes::len).sum(),
             Self::SetConstraint(constraint) => constraint.rule.len() + constraint.range.size_bytes(),
         }
     }

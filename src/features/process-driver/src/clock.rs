@@ -17,12 +17,19 @@ pub struct EngineClock {
     base_ms: Arc<AtomicU64>,
     /// Whether the clock jumps to the next timer when the engine is idle. Used by tests.
     skips: bool,
+    reached_unix_ms: Arc<dyn Fn(Timestamp) -> u64 + Send + Sync>,
 }
 
 impl EngineClock {
     /// Creates a clock. The clock shows a wrong time until [`observe`](Self::observe) is called.
-    pub fn new(skips: bool) -> Self {
-        Self { started: Instant::now(), base_ms: Arc::default(), skips }
+    /// `reached_unix_ms` returns the time that has been reached if a timestamp was issued.
+    pub fn new(skips: bool, reached_unix_ms: impl Fn(Timestamp) -> u64 + Send + Sync + 'static) -> Self {
+        Self {
+            started: Instant::now(),
+            base_ms: Arc::default(),
+            skips,
+            reached_unix_ms: Arc::new(reached_unix_ms),
+        }
     }
 
     /// The time in milliseconds since 1970.
@@ -34,9 +41,9 @@ impl EngineClock {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Advances the clock to the time of `ts`, which must be a timestamp from the timestamp oracle.
+    /// Advances the clock after the timestamp oracle has issued `ts`.
     pub fn observe(&self, ts: Timestamp) {
-        self.advance_to(ts.unix_ms());
+        self.advance_to((self.reached_unix_ms)(ts));
     }
 
     /// Advances the clock to a time in milliseconds since 1970. Does nothing if the clock is already past

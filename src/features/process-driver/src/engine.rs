@@ -167,9 +167,4 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
     fn may_skip_time(&self) -> bool {
         true
     }
-
-    /// Advances the clock after the timestamp oracle has returned `ts`.
-    fn observe_time(clock: &EngineClock, ts: Timestamp) {
-        clock.observe(ts);
-    }
 }

@@ -67,7 +67,9 @@ fn engine_key(replica: &Replica) -> (ShardId, KeyRange) {
 impl<E: ProcessEngine> EngineHost<E> {
     pub fn new(node: Arc<FeatureContext>, create: Box<EngineFactory<E>>) -> Self {
         let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
-        let clock = EngineClock::new(node.config.skips_saga_waits);
+        let timestamps = node.member.timestamps.clone();
+        let clock =
+            EngineClock::new(node.config.skips_saga_waits, move |ts| timestamps.reached(ts).unix_ms());
         Self { node, clock, caches, client: OnceLock::new(), create, running: LeaderTasks::default() }
     }
 
@@ -121,7 +123,7 @@ impl<E: ProcessEngine> EngineHost<E> {
                 if self.client.get().is_none()
                     && let (Ok(client), Ok(now)) = (self.node.client.get().await, self.node.rows.now().await)
                 {
-                    E::observe_time(&self.clock, now);
+                    self.clock.observe(now);
                     self.client.get_or_init(|| client);
                 }
                 let mut led = self.node.rows.replicas().overlapping(&saga_range());

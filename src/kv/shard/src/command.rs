@@ -51,7 +51,7 @@ pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operatio
         Operation::Batch { conditions, then, otherwise } => {
             batch::run(context, batch::BatchBody { conditions, then, otherwise })
         }
-        Operation::Expire { keys } => expiry::delete_expired(context, keys),
+        Operation::Expire { keys, now_unix_ms } => expiry::delete_expired(context, keys, *now_unix_ms),
         Operation::Txn(command) => run_txn(context, command),
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
         Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } => {

@@ -10,9 +10,13 @@ use kvorum_types::{Expiry, Outcome, Result};
 
 /// The keys are only candidates, because they may have been written since they were found. Repeating the command is
 /// harmless. A locked key stays in the expiry queue, and is found again.
-pub(super) fn delete_expired(context: &mut CommandContext<'_, '_>, keys: &[Bytes]) -> Result<Outcome> {
-    let (tombstone, now_unix_ms) =
-        (Version::tombstone(context.timestamp, context.id), context.timestamp.unix_ms());
+pub(super) fn delete_expired(
+    context: &mut CommandContext<'_, '_>,
+    keys: &[Bytes],
+    now_unix_ms: u64,
+) -> Result<Outcome> {
+    let tombstone = Version::tombstone(context.timestamp, context.id);
+    let now_unix_ms = now_unix_ms.min(context.timestamp.unix_ms());
     let mut deleted_keys = 0;
     for key in keys {
         let current = context.current(key)?;

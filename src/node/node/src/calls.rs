@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use kvorum_multiraft::LeaderReply;
 use kvorum_protocol::v1::GetMapReply;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
-use kvorum_types::{NodeId, Operation, Outcome, RequestId, Timestamp};
+use kvorum_replica::timestamps::Allocation;
+use kvorum_types::{NodeId, Operation, Outcome, RequestId};
 
 #[derive(Serialize, Deserialize)]
 pub struct TimestampRequest {
@@ -16,8 +17,8 @@ pub struct TimestampRequest {
     pub as_relay: bool,
 }
 
-/// Allocates a number of timestamps at the leader of the system shard, and returns the first one.
-pub const ALLOCATE_TIMESTAMPS: PeerCall<TimestampRequest, LeaderReply<Timestamp>> =
+/// Allocates a number of timestamps at the leader of the system shard.
+pub const ALLOCATE_TIMESTAMPS: PeerCall<TimestampRequest, LeaderReply<Allocation>> =
     PeerCall::new(CallKind::AllocateTimestamps);
 /// Returns the cluster map. Every replica of the system shard can answer.
 pub const GET_MAP: PeerCall<(), Protobuf<GetMapReply>> = PeerCall::new(CallKind::GetMap);

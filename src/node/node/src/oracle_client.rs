@@ -17,8 +17,8 @@ use crate::candidates::{CallTimeout, Candidates};
 use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_replica::oracle_server::OracleServer;
-use kvorum_replica::timestamps::TimestampSource;
-use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
+use kvorum_replica::timestamps::{Allocation, TimestampSource};
+use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId};
 
 /// The time limit for a request to the oracle if the leader of the system shard is known.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -64,11 +64,11 @@ impl OracleClient {
         self.local.read().clone()
     }
 
-    async fn allocate_with_retries(&self, count: u64) -> Result<Timestamp> {
+    async fn allocate_with_retries(&self, count: u64) -> Result<Allocation> {
         let mut backoff = Backoff::URGENT;
         loop {
             match self.try_allocate_or_relay(count).await {
-                Ok(first) => return Ok(first),
+                Ok(allocation) => return Ok(allocation),
                 Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
                 Err(error) => tracing::debug!(%error, "can't allocate timestamps; retrying"),
             }
@@ -76,7 +76,7 @@ impl OracleClient {
         }
     }
 
-    async fn try_allocate_or_relay(&self, count: u64) -> Result<Timestamp> {
+    async fn try_allocate_or_relay(&self, count: u64) -> Result<Allocation> {
         // Take the relay out, so that a cancelled call counts as failed.
         let current = self.relay.lock().take().filter(|(_, until)| Instant::now() < *until);
         let (node, until) = match current {
@@ -90,12 +90,12 @@ impl OracleClient {
         };
         let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
         let request = TimestampRequest { count, witness: None, as_relay: true };
-        let first = calls::ALLOCATE_TIMESTAMPS
+        let allocation = calls::ALLOCATE_TIMESTAMPS
             .send(&multiraft, node, &request, CANDIDATE_TIMEOUT)
             .await?
             .accept(None)?;
         *self.relay.lock() = Some((node, until));
-        Ok(first)
+        Ok(allocation)
     }
 
     fn next_relay(&self) -> Option<NodeId> {
@@ -121,7 +121,7 @@ impl OracleClient {
 
     /// Tries once to allocate timestamps: first on this node, and then on the other nodes that may lead the
     /// system shard.
-    async fn try_allocate(&self, count: u64) -> Result<Timestamp> {
+    async fn try_allocate(&self, count: u64) -> Result<Allocation> {
         let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
         if let Some(local) = self.local().filter(|_| running_system_group(&multiraft).is_some()) {
             match local.allocate(count).await {
@@ -153,19 +153,20 @@ impl OracleClient {
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
-    pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Timestamp>> {
+    pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Allocation>> {
         let TimestampRequest { count, witness, as_relay } = request;
         if as_relay {
-            let first = tokio::time::timeout(ALLOCATE_TIMEOUT, self.try_allocate(count)).await;
-            let first =
-                first.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
-            return first.map(LeaderReply::confirmed);
+            let allocation = tokio::time::timeout(ALLOCATE_TIMEOUT, self.try_allocate(count)).await;
+            let allocation =
+                allocation.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
+            return allocation.map(LeaderReply::confirmed);
         }
         let oracle =
             self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
         // Limit the time: without a majority, the allocation would never complete.
-        let first = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
-        first.map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
+        let allocation = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
+        allocation
+            .map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
     }
 
     fn candidates(&self, multiraft: &MultiRaft) -> Vec<NodeId> {
@@ -189,20 +190,20 @@ fn running_system_group(multiraft: &MultiRaft) -> Option<Arc<Group>> {
 }
 
 impl TimestampSource for OracleClient {
-    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
+    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
         Box::pin(async move {
             let stopping = self.multiraft.upgrade().ok_or_else(node_stopping)?.stopping();
             // A stopping node can't reach the oracle any more. Fail now, so that clients retry on another node
             // without waiting for a timeout.
             tokio::select! {
                 biased;
-                first = self.allocate_with_retries(count) => first,
+                allocation = self.allocate_with_retries(count) => allocation,
                 () = stopping => Err(node_stopping()),
             }
         })
     }
 
-    fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Timestamp> {
+    fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Allocation> {
         self.local()?.allocate_unconfirmed(token, count)
     }
 }

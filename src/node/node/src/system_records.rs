@@ -38,6 +38,11 @@ impl SystemRecords<'_> {
         self.reads.replica.read_timestamp(Timestamp::ZERO).await
     }
 
+    /// Returns the time with which deadlines are compared, given that `ts` was issued.
+    pub fn reached(&self, ts: Timestamp) -> Timestamp {
+        self.reads.replica.context.timestamps.reached(ts)
+    }
+
     /// Returns the current record at `key`. `what` describes the record in error messages.
     ///
     /// # Errors

@@ -16,7 +16,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::clocks::PeerClocks;
-use crate::timestamps::MAX_COUNT;
+use crate::timestamps::{Allocation, MAX_COUNT};
 use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, ProposeError};
 use kvorum_oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_platform::{AlignedTimer, task};
@@ -64,18 +64,18 @@ impl OracleServer {
         server
     }
 
-    /// Allocates `count` consecutive timestamps, larger than all earlier ones, and returns the first.
+    /// Allocates `count` consecutive timestamps, larger than all earlier ones.
     ///
     /// # Errors
     ///
     /// `Moved` if this node does not lead the system shard; `Unavailable` if it can't confirm its leadership
     /// or raise the ceiling; `Invalid` if the count is zero or too large.
-    pub async fn allocate(&self, count: u64) -> Result<Timestamp> {
+    pub async fn allocate(&self, count: u64) -> Result<Allocation> {
         self.allocate_for(None, count).await?.accept(None)
     }
 
     /// Like [`allocate`](Self::allocate). `witness` is the requesting node, if it has a replica of the system shard.
-    pub async fn allocate_for(&self, witness: Option<NodeId>, count: u64) -> Result<LeaderReply<Timestamp>> {
+    pub async fn allocate_for(&self, witness: Option<NodeId>, count: u64) -> Result<LeaderReply<Allocation>> {
         if count == 0 || count > MAX_COUNT {
             return Err(Error::invalid(format!(
                 "the number of timestamps is {count}, but must be from 1 to {MAX_COUNT}"
@@ -90,7 +90,7 @@ impl OracleServer {
                 Ok(first) => {
                     // The block depends on no entry that is still unapplied, so don't wait for a slow store.
                     let confirmation = self.group.read_index(token, witness).await?;
-                    return Ok(confirmation.map(|_| first));
+                    return Ok(confirmation.map(|_| allocation_at(first, now)));
                 }
                 Err(_) => self.raise(token).await?,
             }
@@ -99,9 +99,10 @@ impl OracleServer {
 
     /// Allocates timestamps without asking a majority. Returns `None` if this would have to wait, or if the leadership
     /// is not `token`. The timestamps are valid only once this leadership has been confirmed after the call.
-    pub fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Timestamp> {
+    pub fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Allocation> {
         let now = self.now();
-        self.term_of(token).ok()?.oracle.allocate(now, count).ok()
+        let first = self.term_of(token).ok()?.oracle.allocate(now, count).ok()?;
+        Some(allocation_at(first, now))
     }
 
     /// Moves the time past `ts`, and returns the start of the history. The time continues from there at normal speed.
@@ -110,7 +111,7 @@ impl OracleServer {
     ///
     /// `Invalid` if `ts` is too far ahead. Otherwise, the errors of [`allocate`](Self::allocate).
     pub async fn advance_past(&self, ts: Timestamp) -> Result<Timestamp> {
-        let now = self.allocate(1).await?;
+        let now = self.allocate(1).await?.first;
         let ahead_days = ts.ms().saturating_sub(now.ms()) / DAY_MS;
         if ahead_days > MAX_ADVANCE_DAYS {
             return Err(Error::invalid(format!(
@@ -122,7 +123,7 @@ impl OracleServer {
             tracing::warn!(from = %now, to = %ts, "moving the cluster's time ahead, past that of restored data");
             self.clock.lock().advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
             // The allocation stores a ceiling above `ts`, so later leaders continue from there.
-            if self.allocate(1).await? <= ts {
+            if self.allocate(1).await?.first <= ts {
                 return Err(replaced());
             }
         }
@@ -231,6 +232,10 @@ impl OracleServer {
     fn monotonic_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
+}
+
+fn allocation_at(first: Timestamp, now: PhysicalMs) -> Allocation {
+    Allocation { first, lead_ms: first.ms().saturating_sub(now.0) }
 }
 
 fn replaced() -> Error {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::read_index::ReadIndexClient;
 use crate::replica::{Replica, ReplicaContext};
-use crate::timestamps::{TimestampBatcher, TimestampSource};
+use crate::timestamps::{Allocation, TimestampBatcher, TimestampSource};
 use kvorum_multiraft::{MemorySegments, MultiRaft, MultiRaftConfig, SegmentLog, StoredVersion, Timing};
 use kvorum_platform::ByteSemaphore;
 use kvorum_shard as shard;
@@ -27,8 +27,10 @@ const NODE: NodeId = NodeId(1);
 struct CountingOracle(AtomicU64);
 
 impl TimestampSource for CountingOracle {
-    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
-        Box::pin(async move { Ok(Timestamp(self.0.fetch_add(count, Ordering::Relaxed))) })
+    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
+        Box::pin(async move {
+            Ok(Allocation { first: Timestamp(self.0.fetch_add(count, Ordering::Relaxed)), lead_ms: 0 })
+        })
     }
 }
 

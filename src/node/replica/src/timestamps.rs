@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -30,13 +31,21 @@ pub const MAX_COUNT: u64 = 65_536;
 /// The maximum number of calls in the queue. Further calls wait until there is space.
 const QUEUE_LENGTH: usize = 16 * 1024;
 
+/// The oracle's reply to a request for consecutive timestamps.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Allocation {
+    pub first: Timestamp,
+    /// How far `first` was ahead of the oracle's clock. A new oracle begins at the old ceiling, up to five seconds ahead.
+    pub lead_ms: u64,
+}
+
 /// Allocates timestamps: the timestamp oracle, or a substitute in tests.
 pub trait TimestampSource: Send + Sync + 'static {
-    /// Allocates `count` consecutive timestamps and returns the first.
-    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>>;
+    /// Allocates `count` consecutive timestamps.
+    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>>;
 
     /// See [`TimestampBatcher::take_unconfirmed`].
-    fn allocate_unconfirmed(&self, _token: LeaderToken, _count: u64) -> Option<Timestamp> {
+    fn allocate_unconfirmed(&self, _token: LeaderToken, _count: u64) -> Option<Allocation> {
         None
     }
 }
@@ -58,29 +67,44 @@ pub struct TimestampBatcher {
 #[derive(Default)]
 struct NewestTimestamp {
     timestamp: AtomicU64,
-    received: Mutex<Option<Instant>>,
+    received: Mutex<Option<ReceivedTime>>,
+}
+
+#[derive(Clone, Copy)]
+struct ReceivedTime {
+    at: Instant,
+    oracle_ms: u64,
 }
 
 impl NewestTimestamp {
-    fn record(&self, timestamp: Timestamp, received: Instant) {
-        self.timestamp.fetch_max(timestamp.0, Ordering::Relaxed);
+    fn record(&self, allocation: Allocation, count: u64, at: Instant) {
+        self.timestamp.fetch_max(allocation.first.plus(count).prev().0, Ordering::Relaxed);
         let mut newest = self.received.lock();
-        *newest = Some(received).max(*newest);
+        if newest.is_none_or(|newest| newest.at <= at) {
+            *newest = Some(ReceivedTime {
+                at,
+                oracle_ms: allocation.first.ms().saturating_sub(allocation.lead_ms),
+            });
+        }
     }
 }
 
 /// Timestamps that nothing may rely on until their leader has been confirmed.
 pub struct UnconfirmedTimestamps {
-    pub first: Timestamp,
+    allocation: Allocation,
     count: u64,
     allocated: Instant,
     newest: Arc<NewestTimestamp>,
 }
 
 impl UnconfirmedTimestamps {
+    pub fn first(&self) -> Timestamp {
+        self.allocation.first
+    }
+
     /// Makes the timestamps known to the rest of the node.
     pub fn confirm(self) {
-        self.newest.record(self.first.plus(self.count).prev(), self.allocated);
+        self.newest.record(self.allocation, self.count, self.allocated);
     }
 }
 
@@ -111,9 +135,14 @@ impl TimestampBatcher {
     /// because the batch confirms this leadership anyway before its results are released. Returns `None` if the oracle
     /// on this node can't allocate the timestamps immediately.
     pub(crate) fn take_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<UnconfirmedTimestamps> {
-        let first = self.source.upgrade()?.allocate_unconfirmed(token, count)?;
+        let allocation = self.source.upgrade()?.allocate_unconfirmed(token, count)?;
         kvorum_platform::count_work("timestamps", count);
-        Some(UnconfirmedTimestamps { first, count, allocated: Instant::now(), newest: self.newest.clone() })
+        Some(UnconfirmedTimestamps {
+            allocation,
+            count,
+            allocated: Instant::now(),
+            newest: self.newest.clone(),
+        })
     }
 
     /// The newest timestamp that this node has received, or zero if it has not received any.
@@ -123,7 +152,20 @@ impl TimestampBatcher {
 
     /// The time since this node received its newest timestamp.
     pub fn newest_age(&self) -> Option<Duration> {
-        self.newest.received.lock().map(|received| received.elapsed())
+        self.newest.received.lock().map(|received| received.at.elapsed())
+    }
+
+    /// Estimates the oracle's clock, without asking it. Returns `None` if this node has not received any timestamp.
+    pub fn cluster_time(&self) -> Option<Timestamp> {
+        let received = (*self.newest.received.lock())?;
+        Some(Timestamp::from_ms(received.oracle_ms + received.at.elapsed().as_millis() as u64))
+    }
+
+    /// Returns the time that has been reached, given that `ts` was issued. Compare deadlines with this time, because
+    /// a timestamp can be [ahead](Allocation::lead_ms).
+    pub fn reached(&self, ts: Timestamp) -> Timestamp {
+        let earliest = || Timestamp::from_ms(ts.ms().saturating_sub(kvorum_oracle::CEILING_AHEAD_MS));
+        ts.min(self.cluster_time().unwrap_or_else(earliest))
     }
 
     /// Returns a timestamp that is at most `max_age` old. It is suitable for the ID of a request (rule R8 in
@@ -163,13 +205,13 @@ async fn run(
                 REQUEST_TIMEOUT.as_millis()
             ))),
         };
-        if let Ok(first) = &reply {
-            newest.record(first.plus(total).prev(), Instant::now());
+        if let Ok(allocation) = &reply {
+            newest.record(*allocation, total, Instant::now());
         }
         let mut used = 0;
         for request in requests {
             // An error means that the caller was cancelled. Its timestamps remain unused.
-            let _ = request.result.send(reply.clone().map(|first| first.plus(used)));
+            let _ = request.result.send(reply.clone().map(|allocation| allocation.first.plus(used)));
             used += request.count;
         }
     }
@@ -203,11 +245,14 @@ mod tests {
     }
 
     impl TimestampSource for GatedSource {
-        fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
+        fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
             Box::pin(async move {
                 self.sizes.lock().push(count);
                 let _open = self.gate.lock().await;
-                Ok(Timestamp(1 + self.next.fetch_add(count, Ordering::Relaxed)))
+                Ok(Allocation {
+                    first: Timestamp(1 + self.next.fetch_add(count, Ordering::Relaxed)),
+                    lead_ms: 0,
+                })
             })
         }
     }

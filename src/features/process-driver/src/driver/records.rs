@@ -43,7 +43,7 @@ impl<E: ProcessEngine> Driver<E> {
             drop(stored);
             memory.wait_after(error).await?;
         };
-        E::observe_time(&self.clock, as_of);
+        self.clock.observe(as_of);
         let value = stored.as_ref().map(|row| codec::decode(row, "a schedule, batch operation or namespace"));
         Ok(LoadedRecord { value: value.transpose()?, key, stored, as_of, _memory: memory })
     }

@@ -61,7 +61,7 @@ impl<E: ProcessEngine> Driver<E> {
             return Err(Error::unavailable("a backup is being restored"));
         }
         let at = self.store().now().await?;
-        E::observe_time(&self.clock, at);
+        self.clock.observe(at);
         let mut rest = self.shard.keys.intersect(&saga_range());
         let first = self.store().next_page(&mut rest, at, 1).await?;
         let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());

@@ -121,7 +121,7 @@ impl<E: ProcessEngine> Driver<E> {
             }
         }
         let mut process = self.load(key, ReadAt::Latest).await?;
-        E::observe_time(&self.clock, process.as_of);
+        self.clock.observe(process.as_of);
         E::resume(&mut process.state, slot.as_ref().map(|before| &before.state), self.clock.now_ms());
         if let Some(before) = slot {
             self.timers.move_stored(key, before.index_entries.timer_ms, None);
@@ -189,7 +189,7 @@ impl<E: ProcessEngine> Driver<E> {
             self.own_writes.failed(key);
         }
         let commit_ts = committed?;
-        E::observe_time(&self.clock, commit_ts);
+        self.clock.observe(commit_ts);
         (process.stored_ts, process.as_of, process.checked_at) = (Some(commit_ts), commit_ts, checked_at);
         Ok(())
     }

@@ -218,7 +218,11 @@ impl Jobs {
 
     pub async fn lead_range(store: &Arc<TestStore>, keys: KeyRange) -> Arc<Self> {
         let caches = CacheBudget::new(&MemoryLimit::new(1 << 28));
-        let driver = Driver::new(EngineShard { store: store.clone(), keys }, EngineClock::new(false), caches);
+        let driver = Driver::new(
+            EngineShard { store: store.clone(), keys },
+            EngineClock::new(false, |_| NOW_MS),
+            caches,
+        );
         let jobs = driver.attach(Self { driver: driver.clone(), fired: Mutex::default() });
         tokio::spawn(driver.run());
         jobs.driver.ready().await;
@@ -324,9 +328,5 @@ impl ProcessEngine for Jobs {
 
     fn delete_expired(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { Ok(()) })
-    }
-
-    fn observe_time(clock: &EngineClock, _: Timestamp) {
-        clock.advance_to(NOW_MS);
     }
 }

@@ -32,7 +32,7 @@ fn put(ttl_ms: u64) -> Operation {
 }
 
 fn expire() -> Operation {
-    Operation::Expire { keys: vec![KEY, KEY] }
+    Operation::Expire { keys: vec![KEY, KEY], now_unix_ms: u64::MAX }
 }
 
 fn deleted(deleted_keys: u64) -> Option<Outcome> {

@@ -115,7 +115,8 @@ impl Sweep {
 async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Result<()> {
     keys.sort_unstable();
     let id = RequestId { seen_ts: member.timestamps.take(1).await?, unique: rand::random() };
-    match replica.execute(id, &Operation::Expire { keys }, Instant::now() + COMMAND_TIMEOUT).await? {
+    let operation = Operation::Expire { keys, now_unix_ms: member.timestamps.reached(id.seen_ts).unix_ms() };
+    match replica.execute(id, &operation, Instant::now() + COMMAND_TIMEOUT).await? {
         Outcome::Expired { deleted_keys } => {
             metrics::counter!("kvorum_expired_keys_total").increment(deleted_keys);
             Ok(())

@@ -88,7 +88,8 @@ async fn advance_safe_points(
             }
         };
         let now = member.timestamps.take(1).await?;
-        let idle = reclaim::idle_safe_point(&state, now, retention_ms).map(|point| (point, point));
+        let idle = reclaim::idle_safe_point(&state, member.timestamps.reached(now), retention_ms)
+            .map(|point| (point, point));
         let Some((safe_point, truncated)) = limits.or(idle) else { continue };
         let id = RequestId { seen_ts: now, unique: rand::random() };
         let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
@@ -127,8 +128,7 @@ async fn next_limits(
 /// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
 pub(crate) fn estimated_now(member: &Member) -> Timestamp {
     let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
-    let seen_ms = member.timestamps.newest_seen().ms() + member.timestamps.newest_age().map_or(0, as_ms);
-    clock.max(Timestamp::from_ms(seen_ms))
+    member.timestamps.cluster_time().map_or(clock, |time| time.max(clock))
 }
 
 pub fn gc_interval(changelog: ChangelogRetention) -> Duration {

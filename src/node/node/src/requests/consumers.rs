@@ -203,7 +203,9 @@ impl Consumers<'_> {
                 )));
             }
             match &open.sink {
-                Some(report) => ConsumerState::open_sink(old, &open, report, &ranges, now),
+                Some(report) => {
+                    ConsumerState::open_sink(old, &open, report, &ranges, now, self.records.reached(now))
+                }
                 None => Ok(ConsumerState::open(old, &open, &ranges, now)),
             }
         };
@@ -256,7 +258,7 @@ impl Consumers<'_> {
             |(name, consumer): (Bytes, ConsumerState)| consumer.to_proto(&String::from_utf8_lossy(&name));
         let mut records = consumers.into_iter().map(to_proto).collect::<Result<Vec<_>>>()?;
         if records.iter().any(|record| record.sink.is_some()) {
-            sinks::mark_unreachable(&mut records, self.records.now().await?);
+            sinks::mark_unreachable(&mut records, self.records.reached(self.records.now().await?));
         }
         Ok(records)
     }

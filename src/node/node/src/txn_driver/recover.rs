@@ -93,7 +93,7 @@ impl Recoveries {
         if led.is_empty() {
             return Ok(());
         }
-        let now = member.timestamps.take(1).await?;
+        let now = member.timestamps.reached(member.timestamps.take(1).await?);
         let before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
         for replica in led {
             // Don't let one unavailable replica block the other shards.

@@ -174,9 +174,9 @@ impl SequencerTask {
         let is_oracle_shard = self.group.id() == ShardId::SYSTEM;
         let unconfirmed = if is_oracle_shard { self.timestamps.take_unconfirmed(token, count) } else { None };
         // If this leader has been replaced, reads can already have timestamps from its successor.
-        let unconfirmed = unconfirmed.filter(|timestamps| timestamps.first > newest_read);
+        let unconfirmed = unconfirmed.filter(|timestamps| timestamps.first() > newest_read);
         let first = match &unconfirmed {
-            Some(timestamps) => timestamps.first,
+            Some(timestamps) => timestamps.first(),
             None => match self.timestamps.take(count).await {
                 Ok(first) => first,
                 Err(error) => return fail_all(callers, &error),

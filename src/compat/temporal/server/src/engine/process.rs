@@ -213,13 +213,4 @@ impl ProcessEngine for WorkflowEngine {
     fn may_skip_time(&self) -> bool {
         !self.waiters.is_empty() && self.queries.lock().is_empty()
     }
-
-    /// After the timestamp oracle changes leader, timestamps are a few seconds ahead of real time. The clock never
-    /// goes back, so it would stay ahead forever, and workers would see times in the future. It therefore prefers this
-    /// node's time, as long as this is only slightly earlier.
-    fn observe_time(clock: &EngineClock, ts: Timestamp) {
-        const MAX_LEAD_MS: u64 = 10_000;
-        let local_ms = kvorum_platform::unix_time().as_millis() as u64;
-        clock.advance_to(local_ms.clamp(ts.unix_ms().saturating_sub(MAX_LEAD_MS), ts.unix_ms()));
-    }
 }

@@ -16,6 +16,9 @@ impl WorkflowEngine {
     pub(super) async fn expire_partition(&self, partition: u8) -> ApiResult<()> {
         let all = KeyRange::prefix(saga_prefix(partition, WORKFLOW_LISTING));
         let at = self.store.now().await?;
+        self.clock.observe(at);
+        // In tests, the clock can have skipped ahead.
+        let now_ms = self.clock.now_ms().min(at.unix_ms());
         let mut rest = Some(all.clone());
         while let Some(rows) = self.store.next_page(&mut rest, at, 1).await? {
             let Some((key, _)) = rows.first() else { continue };
@@ -26,7 +29,7 @@ impl WorkflowEngine {
             let Some(settings) = ignore_not_found(self.router.namespace(namespace).await)? else { continue };
             let retention_ms = settings.retention_ms;
             let newest_expired =
-                listing_start(partition, namespace, true, at.unix_ms().saturating_sub(retention_ms));
+                listing_start(partition, namespace, true, now_ms.saturating_sub(retention_ms));
             self.expire_runs(namespace, retention_ms, KeyRange::new(newest_expired.freeze(), end)).await?;
         }
         Ok(())

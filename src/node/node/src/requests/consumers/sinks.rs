@@ -28,19 +28,21 @@ impl ConsumerState {
         )))
     }
 
+    /// `now` is a new timestamp. Leases are compared with `reached`, which can be earlier.
     pub(super) fn open_sink(
         old: Option<Self>,
         open: &v1::OpenConsumer,
         report: &v1::SinkReport,
         ranges: &[KeyRange],
         now: Timestamp,
+        reached: Timestamp,
     ) -> Result<Self> {
         let mut report = v1::SinkReport { replaced_until_ts: 0, ..report.clone() };
         if let Some(old) = &old
             && let Some(last) = old.sink_report()?
         {
             let is_retry = !open.opening.is_empty() && old.opening == open.opening;
-            let is_held = last.process != report.process && has_lease(&last, old.acknowledged, now);
+            let is_held = last.process != report.process && has_lease(&last, old.acknowledged, reached);
             if is_retry || (is_held && !open.reset) {
                 return Ok(old.clone());
             }
@@ -51,7 +53,7 @@ impl ConsumerState {
                 (report.snapshot_rows, report.dead_letters) = (last.snapshot_rows, last.dead_letters);
             }
         }
-        Self::open(old, open, ranges, now).with_report(&report, now)
+        Self::open(old, open, ranges, now).with_report(&report, reached)
     }
 
     /// Stores a report of the current epoch. The cursor only determines the lag, and moves back if the target was restored.
@@ -119,7 +121,7 @@ mod tests {
         let report =
             v1::SinkReport { process, lease_ms: 100, state: "starting".into(), ..Default::default() };
         let open = v1::OpenConsumer { reset, ..Default::default() };
-        ConsumerState::open_sink(old.cloned(), &open, &report, &[], at(ms)).unwrap()
+        ConsumerState::open_sink(old.cloned(), &open, &report, &[], at(ms), at(ms)).unwrap()
     }
 
     fn report(old: ConsumerState, sequence: u64, lease_ms: u32, ms: u64) -> ConsumerState {
