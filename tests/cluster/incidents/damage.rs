@@ -192,6 +192,32 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
     assert_lost_writes_are_saved(&cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_replica_that_was_replaced_while_its_node_was_down_keeps_the_only_copy_of_writes() {
+    let (mut cluster, forked) = with_fork().await;
+    eventually("the cluster replaces nodes that are down", async || {
+        let (code, text) =
+            command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8", "--grace=5s"]).await;
+        require(code == 0, text)
+    })
+    .await;
+    cluster.add_node_with(&[]).await;
+    cluster
+        .wait_placement("the replica is replaced", |nodes| {
+            nodes.len() == 4 && nodes[3].replicas == 1 && nodes[forked].replicas == 0
+        })
+        .await;
+
+    cluster.restart(forked);
+    let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;
+    assert!(message.contains("doesn't have it"), "{message}");
+    assert!(cluster.terminate(forked).await.success());
+    let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
+    runbook::run(&cluster, "forked#Save the lost writes", &[("DATA", &*data)]).await;
+    assert_lost_writes_are_saved(&cluster).await;
+}
+
 async fn assert_lost_writes_are_saved(cluster: &Cluster) {
     let mut salvage = Process::new(cluster.dir.path(), "salvage");
     salvage.start();

@@ -46,6 +46,31 @@ async fn a_replica_with_wrong_data_is_replaced() {
     assert_eq!(rows.len(), 4, "{rows:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn replicas_that_differ_without_a_majority_are_reported() {
+    let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_COMPARE_INTERVAL", "1s")]).await;
+    let client = cluster.client().await;
+    for key in ["a", "b"] {
+        client.put(key, "value").await.expect("written");
+    }
+    cluster.assert_equal_replicas().await;
+    for (damaged, key) in [(1, b"a"), (2, b"b")] {
+        assert!(cluster.terminate(damaged).await.success());
+        delete_row(&cluster.nodes[damaged].data.join("store"), keyspace::user_key(key));
+    }
+    cluster.restart(1);
+    cluster.restart(2);
+
+    eventually("the leader reports the difference", async || {
+        let leader = &cluster.nodes[cluster.system_leader().await];
+        let problems = leader.status().await.map_err(|error| error.to_string())?.problems;
+        let is_reported = problems.iter().any(|problem| problem.kind == "replicas_differ");
+        is_reported.then_some(()).ok_or_else(|| format!("{problems:?}"))
+    })
+    .await;
+}
+
 /// Deletes the newest version of a key from the store of a node that isn't running.
 fn delete_row(store: &std::path::Path, key: Bytes) {
     let engine = RocksEngine::open(store, &RocksOptions::default()).expect("no other process uses it");

@@ -52,6 +52,8 @@ problem_kinds! {
     Forked = "forked", NotReady, "forked";
     /// Stored data can't be read, or differs from that of the other replicas.
     CorruptData = "corrupt_data", NotReady, "corrupt-data";
+    /// The replicas of a shard differ, and no majority shows which is right. The shard's leader reports this.
+    ReplicasDiffer = "replicas_differ", Warning, "corrupt-data";
     /// A replica has stopped after an internal error.
     ReplicaStopped = "replica_stopped", NotReady, "stalled";
     /// A write to the disk has been running for seconds.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_multiraft::{Group, NewShard, Vote};
+use kvorum_multiraft::{Group, NewShard, RemovalVote};
 use kvorum_node::member::Member;
 use kvorum_node::oracle_client::OracleClient;
 use kvorum_pacing::Backoff;
@@ -140,7 +140,7 @@ impl ReplicaManager {
     pub async fn remove(
         self: &Arc<Self>,
         shard: ShardId,
-        is_removed: impl Fn() -> BoxFuture<'static, Result<Option<Vote>>> + Send + Sync,
+        is_removed: impl Fn() -> BoxFuture<'static, Result<Option<RemovalVote>>> + Send + Sync,
     ) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
         let find = || self.member.multiraft().all_groups().into_iter().find(|group| group.id() == shard);

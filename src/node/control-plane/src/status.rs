@@ -26,6 +26,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     problems.extend(kvorum_node::requests::backup::unfinished_restore(member));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));
+    problems.extend(crate::placement::comparison::problem(member));
     problems.extend(addresses::problem(member));
     problems.extend(foreign_cluster::problem(member));
     problems.extend(member.clocks.problems());

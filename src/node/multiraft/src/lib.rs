@@ -91,7 +91,7 @@ mod types;
 
 pub use confirmation::LeaderReply;
 pub use group::Group;
-pub use health::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
+pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};
 pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
 pub use kvorum_raft_log::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
@@ -99,7 +99,7 @@ pub use leadership::{LeaderToken, Leadership, ReadIndex};
 pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
 pub use log::writer::LogWriter;
-pub use membership::GroupMembers;
+pub use membership::{GroupMembers, RemovalVote};
 pub use multiraft::{MultiRaft, MultiRaftConfig};
 pub use net::identity_conflicts::{DuplicateNode, ForeignCallers, IdentityConflicts, process_id};
 pub use net::peers::AddressBook;

@@ -44,6 +44,15 @@ impl GroupMembers {
     }
 }
 
+/// A leader's confirmation that a node is not a member of its group.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub struct RemovalVote {
+    pub(crate) vote: Vote,
+    /// With `lineage`, this shows the removed node whether the group has all of its writes.
+    pub(crate) last_applied: Option<crate::LogId>,
+    pub(crate) lineage: crate::Lineage,
+}
+
 impl Group {
     pub fn members(&self) -> GroupMembers {
         let metrics = self.core().metrics();
@@ -66,7 +75,7 @@ impl Group {
     ///
     /// The errors of [`ensure_leader`](Self::ensure_leader), because only the leader knows the current
     /// members.
-    pub async fn removal_vote(&self, node: NodeId) -> Result<Option<Vote>> {
+    pub async fn removal_vote(&self, node: NodeId) -> Result<Option<RemovalVote>> {
         self.ensure_leader().await?;
         let applied = self.replica().applied();
         let is_applied = applied.membership.membership().get_node(&node).is_some();
@@ -77,7 +86,10 @@ impl Group {
             (next, *state.vote_ref())
         });
         let (is_next, vote) = state.await.map_err(|error| self.stopped(error))?;
-        Ok((!is_next && !is_applied).then_some(vote))
+        if is_next || is_applied {
+            return Ok(None);
+        }
+        Ok(Some(RemovalVote { vote, last_applied: applied.last_log_id, lineage: applied.lineage.clone() }))
     }
 
     /// Returns how many log entries a node still lacks. Returns `u64::MAX` if the node has not confirmed any

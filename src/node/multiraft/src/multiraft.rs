@@ -337,28 +337,28 @@ impl MultiRaft {
     /// # Errors
     ///
     /// `Invalid` if this node has no replica of the shard. The errors of `is_removed`, in which case the
-    /// replica is kept. Errors of the engine.
+    /// replica is kept. `Unavailable` if the replica has the only copy of a committed entry. Errors of the engine.
     pub async fn remove_replica(
         &self,
         shard: ShardId,
-        is_removed: impl Fn() -> BoxFuture<'static, Result<Option<Vote>>> + Send + Sync,
+        is_removed: impl Fn() -> BoxFuture<'static, Result<Option<crate::RemovalVote>>> + Send + Sync,
     ) -> Result<bool> {
         let _one_at_a_time = self.create_lock.lock().await;
         let group = self
             .registry
             .group(shard)
             .ok_or_else(|| Error::invalid(format!("this node has no replica of shard {shard}")))?;
-        if is_removed().await?.is_none() {
-            return Ok(false);
-        }
+        let committed = group.last_committed();
+        let Some(removal) = is_removed().await? else { return Ok(false) };
+        group.check_removal(committed, &removal)?;
         group.stop().await;
         let removed = is_removed().await;
-        let Ok(Some(vote)) = removed else {
+        let Ok(Some(removal)) = removed else {
             self.registry.remove(shard);
             self.reopen(shard).await;
             return removed.map(|_| false);
         };
-        let vote = bootstrap::newer_vote(Some(vote), group.core().log.state.lock().vote);
+        let vote = bootstrap::newer_vote(Some(removal.vote), group.core().log.state.lock().vote);
         group.replica().close();
         self.begin_removal(shard, vote).await.inspect_err(|error| self.env.writer.fail(error))?;
         self.registry.remove(shard);

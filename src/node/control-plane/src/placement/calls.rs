@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
 use super::load::ShardLoad;
-use kvorum_multiraft::{CopyProgress, Vote};
+use kvorum_multiraft::{CopyProgress, RemovalVote};
 use kvorum_node::candidates::{CallTimeout, Candidates};
 use kvorum_node::member::Member;
 use kvorum_placement::{FailedChange, PlacementAction};
@@ -25,7 +25,8 @@ pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> = PeerCall::new(Call
 /// Sends a [`PlacementCommand`] to the leader of a shard.
 pub const COMMAND: PeerCall<PlacementCommand, ()> = PeerCall::new(CallKind::PlacementCommand);
 /// Asks the leader of a shard whether a node was removed from the shard's group.
-pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<Vote>> = PeerCall::new(CallKind::RemovalVote);
+pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<RemovalVote>> =
+    PeerCall::new(CallKind::RemovalVote);
 /// Tells a node that its replica of a shard was probably removed from the group.
 pub const REMOVED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Removed);
 /// Returns the state of the placement. Only the leader of the system shard can answer.
@@ -198,7 +199,7 @@ pub struct ComparedRecords {
 /// # Errors
 ///
 /// `Unavailable` or `Moved` if the leader can't be found.
-pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<Vote>> {
+pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<RemovalVote>> {
     let own = member.record.id;
     let nodes = member.multiraft().peers().ids();
     Candidates { nodes, limit: CallTimeout::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }

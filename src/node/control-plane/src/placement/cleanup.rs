@@ -6,7 +6,7 @@
 use futures::future::BoxFuture;
 
 use super::{Placement, calls, merge};
-use kvorum_multiraft::Vote;
+use kvorum_multiraft::RemovalVote;
 use kvorum_platform::task;
 use kvorum_types::{Error, Result, ShardId};
 
@@ -38,7 +38,7 @@ impl Placement {
         let Some(running) = self.cleanups.try_lock(shard) else { return };
         let (member, manager) = (self.member.clone(), self.manager.clone());
         task::spawn(async move {
-            let is_removed = || -> BoxFuture<'static, Result<Option<Vote>>> {
+            let is_removed = || -> BoxFuture<'static, Result<Option<RemovalVote>>> {
                 let member = member.clone();
                 Box::pin(async move { calls::ask_removal_vote(&member, shard).await })
             };

@@ -23,6 +23,7 @@ use futures::future::try_join_all;
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use super::calls::{self, ComparedRecords};
+use kvorum_health::{Problem, ProblemKind};
 use kvorum_node::member::Member;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
@@ -134,10 +135,12 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
 }
 
 /// Marks the replicas that differ from the majority in `range`, and returns whether there are any. Without a majority,
-/// it only logs an error.
+/// the leader reports a [`problem`] instead.
 async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> Result<bool> {
     let shard = replica.group().id();
-    let Some(mut nodes) = diverged(&checksums(member, replica, range).await?) else {
+    let first = diverged(&checksums(member, replica, range).await?);
+    record_dispute(replica, range, first.is_none());
+    let Some(mut nodes) = first else {
         tracing::error!(%shard, "the replicas differ, but there is no majority with the same data");
         return Ok(false);
     };
@@ -152,6 +155,29 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
         calls::DIVERGED.send(member.multiraft(), node, &shard, MARK_TIMEOUT).await?;
     }
     Ok(!nodes.is_empty())
+}
+
+fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
+    let state = replica.group().state();
+    let mut disputed = replica.disputed_ranges.lock();
+    let in_shard = disputed.iter().filter_map(|range| range.intersect(&state.descriptor.range));
+    *disputed = in_shard.flat_map(|range| range.without([compared])).collect();
+    if is_disputed {
+        disputed.push(compared.clone());
+    }
+}
+
+/// Returns a problem if this node leads a shard whose replicas differ without a majority.
+pub fn problem(member: &Member) -> Option<Problem> {
+    let is_disputed =
+        |replica: &Arc<Replica>| !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok();
+    let shard = member.replicas().all().into_iter().find(is_disputed)?.group().id();
+    let message = format!(
+        "the replicas of shard {shard} differ, and no majority has the same data, so reads can be wrong"
+    );
+    let fix =
+        "compare the replicas with `kvorum checksum`, keep all data directories, and follow the runbook";
+    Some(Problem::new(ProblemKind::ReplicasDiffer, message, fix).of_shard(shard))
 }
 
 /// Returns the nodes whose checksum differs from that of the majority, or `None` if there is no majority.

@@ -18,7 +18,7 @@ mod calls;
 mod changes;
 mod cleanup;
 mod cluster_report;
-mod comparison;
+pub(crate) mod comparison;
 mod driver;
 mod leaderless;
 mod load;

@@ -7,12 +7,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 
 use super::damage::{DamageKind, NodeDamage};
-use crate::{Group, LogId, TypeConfig};
+use crate::{AppliedRecord, Group, LogId, RemovalVote, TypeConfig, Vote};
 use kvorum_raft_log::LogChange;
 use kvorum_types::{Error, Result};
 
 /// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
-fn contradict(a: &LogId, b: &LogId) -> bool {
+pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
     (a.index <= b.index && a.leader_id > b.leader_id) || (a.index >= b.index && a.leader_id < b.leader_id)
 }
 
@@ -36,7 +36,7 @@ impl Group {
     pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<()> {
         self.env.check_quarantine()?;
         let core = self.core();
-        let committed = core.replica.applied().last_log_id.max(core.committed_at_start);
+        let committed = self.last_committed();
         // A former leader may lack committed entries. Raft rejects its requests.
         if core.log.state.lock().vote.is_some_and(|vote| request.vote.leader_id < vote.leader_id) {
             return Ok(());
@@ -59,6 +59,58 @@ impl Group {
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
         self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
         self.env.disk_budget.admit(&request.entries, leader_commit)
+    }
+
+    /// Checks a snapshot before it replaces the rows of this replica.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the snapshot would undo a committed entry. The node is then quarantined.
+    pub(crate) fn check_snapshot(&self, sender: Vote, snapshot: &AppliedRecord) -> Result<()> {
+        self.env.check_quarantine()?;
+        // Raft rejects the snapshot of a former leader.
+        if self.core().log.state.lock().vote.is_some_and(|vote| sender.leader_id < vote.leader_id) {
+            return Ok(());
+        }
+        match (self.last_committed(), snapshot.last_log_id) {
+            (Some(own), Some(last)) if snapshot.lineage.excludes(own, last) => {
+                Err(self.report_fork(own, sender))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the group has all entries of this replica, before the replica is deleted. `committed` is the result
+    /// of [`last_committed`](Self::last_committed) before the leader was asked.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the leader lacks a committed entry. The node is then quarantined.
+    pub(crate) fn check_removal(&self, committed: Option<LogId>, leader: &RemovalVote) -> Result<()> {
+        if let Some(own) = committed
+            && leader
+                .last_applied
+                .is_none_or(|last| own.index > last.index || leader.lineage.excludes(own, last))
+        {
+            return Err(self.report_fork(own, leader.vote));
+        }
+        Ok(())
+    }
+
+    /// Returns the last entry of this replica that is known to be committed.
+    pub(crate) fn last_committed(&self) -> Option<LogId> {
+        let core = self.core();
+        core.replica.applied().last_log_id.max(core.committed_at_start)
+    }
+
+    fn report_fork(&self, committed: LogId, leader: Vote) -> Error {
+        let evidence = format!(
+            "it has committed entry {committed} of shard {}, but the leader, node {}, doesn't have it",
+            self.id(),
+            leader.leader_id.node_id
+        );
+        self.quarantine(DamageKind::Forked, evidence.clone());
+        Error::unavailable(evidence)
     }
 
     /// Whether the log has another entry at the index of `probed`, and has not applied it.

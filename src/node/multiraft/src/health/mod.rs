@@ -11,6 +11,7 @@
 mod damage;
 mod guard;
 mod heartbeat;
+mod lineage;
 mod node;
 mod progress;
 mod replica;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 pub(super) use damage::DamageState;
 pub use damage::{DamageKind, NodeDamage};
 pub(super) use heartbeat::LivenessTable;
+pub use lineage::Lineage;
 pub(super) use progress::GroupProgress;
 pub use replica::ReplicaOutage;
 pub(super) use rollback_detector::RollbackDetector;

@@ -190,6 +190,7 @@ impl SnapshotCall {
     /// Returns openraft's encoded response.
     async fn install(self, vote: Vote, ranges: Vec<SnapshotRange>) -> Result<Vec<u8>, Status> {
         let Self { group, applied, lock } = self;
+        group.check_snapshot(vote, &applied).map_err(aborted)?;
         let core = group.core();
         // The reply to an earlier call may have been lost. openraft then only checks the vote.
         let (mut received, _space) = if applied.last_log_id <= core.replica.applied().last_log_id {

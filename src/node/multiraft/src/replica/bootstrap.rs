@@ -75,6 +75,7 @@ pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
         last_log_id: Some(seed),
         membership: StoredMembership::new(Some(seed), Membership::new_with_defaults(vec![voters], [])),
         state: Arc::new(state),
+        lineage: crate::Lineage::default(),
     };
     records::put(batch, group, RecordKind::Replica, &ReplicaRecord { is_first_on_node: true });
     applied.put(batch);

@@ -6,6 +6,7 @@ use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
 use super::snapshot_ranges::SnapshotRange;
+use crate::Lineage;
 use crate::keys::{self, RecordKind};
 use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId};
 use kvorum_shard::{self as shard, AppliedEntry, ShardState};
@@ -27,6 +28,7 @@ pub struct AppliedRecord {
     pub last_log_id: Option<LogId>,
     pub membership: StoredMembership,
     pub state: Arc<ShardState>,
+    pub lineage: Lineage,
 }
 
 /// The last entry in the newest snapshot.
@@ -51,6 +53,7 @@ impl AppliedRecord {
             last_log_id: None,
             membership: StoredMembership::default(),
             state: Arc::new(ShardState::new(descriptor)),
+            lineage: Lineage::default(),
         }
     }
 
@@ -72,6 +75,7 @@ impl AppliedRecord {
         entry: LogEntry,
     ) -> Result<AppliedEntry> {
         self.last_log_id = Some(entry.log_id);
+        self.lineage.push(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Ok(AppliedEntry::default()),
             EntryPayload::Normal(payload) => {

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 use super::*;
 use crate::replica::bootstrap::begin_removal;
-use crate::{GroupMembers, Vote};
+use crate::{GroupMembers, RemovalVote};
 use kvorum_platform::task;
 use kvorum_storage::engine::{Engine, Family, MemoryEngine};
 use kvorum_types::{Direction, ErrorKind, Result};
@@ -71,7 +71,7 @@ fn voters(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(node).collect()
 }
 
-fn is_removed(leader: &Arc<Group>, id: u64) -> BoxFuture<'static, Result<Option<Vote>>> {
+fn is_removed(leader: &Arc<Group>, id: u64) -> BoxFuture<'static, Result<Option<RemovalVote>>> {
     let leader = Arc::clone(leader);
     Box::pin(async move { leader.removal_vote(node(id)).await })
 }
