@@ -12,7 +12,7 @@ if len(sys.argv) != 2 or sys.prefix == sys.base_prefix:
     sys.exit(__doc__)
 library = Path(sys.argv[1]).resolve() / "libkvorum_python.so"
 if not library.exists():
-    sys.exit(f"{library} does not exist: run `cargo build --workspace --lib` or scripts/test")
+    sys.exit(f"{library} does not exist: run `cargo build --workspace --lib` or scripts/test --all")
 
 sources = Path(__file__).resolve().parent.parent / "kvorum"
 installed = Path(sysconfig.get_path("platlib")) / "kvorum"
