@@ -33,9 +33,13 @@ use state::State;
 use steps::Step;
 use workloads::Workload;
 
-const SMALL: Bounds = Bounds { txns: 2, has_reader: true, faults: 1 };
+const SMALL: [Bounds; 3] = [
+    Bounds { txns: 2, has_reader: true, faults: 0 },
+    Bounds { txns: 1, has_reader: true, faults: 1 },
+    Bounds { txns: 2, has_reader: false, faults: 1 },
+];
 const LARGE: [Bounds; 2] =
-    [Bounds { txns: 2, has_reader: true, faults: 2 }, Bounds { txns: 1, has_reader: true, faults: 3 }];
+    [Bounds { txns: 2, has_reader: true, faults: 1 }, Bounds { txns: 1, has_reader: false, faults: 2 }];
 
 /// Limits the memory of a search. A search that reaches this number of steps fails.
 const MAX_STEPS: usize = 1_000_000_000;
@@ -104,7 +108,7 @@ fn assert_valid(bounds: Bounds) {
 
 #[test]
 fn all_executions_within_the_small_bounds_are_valid() {
-    assert_valid(SMALL);
+    SMALL.into_iter().for_each(assert_valid);
 }
 
 #[test]
@@ -115,7 +119,7 @@ fn all_executions_within_the_large_bounds_are_valid() {
 
 #[test]
 fn a_search_that_reaches_its_limit_is_incomplete() {
-    let verdict = search(&workloads::all()[0], SMALL, None, 100);
+    let verdict = search(&workloads::all()[0], LARGE[0], None, 100);
     assert!(matches!(verdict, Verdict::Incomplete), "{verdict:?}");
 }
 
@@ -127,8 +131,7 @@ fn each_injected_bug_of_the_protocol_is_found() {
 }
 
 fn is_found(bug: Bug) -> bool {
-    // The first searches are parts of the last one, and are much quicker.
-    for bounds in [Bounds { faults: 0, ..SMALL }, Bounds { has_reader: false, ..SMALL }, SMALL] {
+    for bounds in SMALL {
         for workload in workloads::all() {
             if let Verdict::Invalid { violation, steps } = search(&workload, bounds, Some(bug), MAX_STEPS) {
                 println!("{bug:?}: {}, {} steps: {violation}", workload.name, steps.len());

@@ -21,7 +21,7 @@ pub struct State {
     /// Sorted by fingerprint, so that the order in which they began makes no difference.
     pub tasks: Vec<Hashed<Task>>,
     pub reader: Option<Hashed<Reader>>,
-    acknowledgements: Vec<Acknowledgement>,
+    pub acknowledgements: Vec<Acknowledgement>,
     pub violation: Option<String>,
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kvorum_client::Client;
-use kvorum_client::saga::{Saga, SagaStart, Step};
+use kvorum_client::{Client, SagaStart};
+use kvorum_definitions::saga::{Saga, Step};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{ChangePlacementRequest, NodeState, SetNodeState};
 use kvorum_types::Expiry;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use crate::clock::EngineClock;
 use crate::queues::{QueueRate, TaskOffer};
 use crate::store::StoredRows;
 use crate::task_index::{ProcessRows, ProcessTimer, ReadyTask};

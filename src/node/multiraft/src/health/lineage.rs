@@ -55,7 +55,9 @@ mod tests {
     fn exactly_the_entries_of_other_leaders_are_excluded() {
         let log = [id(1, 1), id(1, 2), id(3, 3), id(4, 4), id(4, 5)];
         let mut lineage = Lineage::default();
-        log.into_iter().for_each(|entry| lineage.push(entry));
+        for entry in log {
+            lineage.push(entry);
+        }
         for term in 1..=5 {
             for entry in (1..=5).map(|index| id(term, index)) {
                 assert_eq!(lineage.excludes(entry, log[4]), !log.contains(&entry), "{entry}");

@@ -15,8 +15,8 @@ use super::transition::ready_task;
 use crate::calls::{DispatchedTask, ShardCall};
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::{
-    CachePolicy, EngineClock, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
-    TaskOffer, WorkMemory,
+    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask, TaskOffer,
+    WorkMemory,
 };
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition};
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
