@@ -16,7 +16,9 @@ use std::process::Command;
 use bytes::Bytes;
 use kvorum::ErrorKind;
 use kvorum::client::ScanOptions;
+use kvorum_protocol::v1::BackupRow;
 use kvorum_test_support::seeded;
+use kvorum_types::codec::keyspace::RESTORE_PROGRESS;
 use tokio::sync::SemaphorePermit;
 
 use super::{command, require};
@@ -41,9 +43,24 @@ use FileDamage::*;
 const DAMAGES: [FileDamage; 8] =
     [Missing, Empty, Truncated, FlippedBit, FlippedLastBit, OlderCopy, Unreadable, ReadOnly];
 
+/// What the first node was doing when it stopped.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Activity {
+    Serving,
+    /// It has crashed at this marker during its rebuild, which includes the copy of a replica.
+    Rebuilding(&'static str),
+    /// Its cluster has the record of an unfinished restore.
+    Restoring,
+    /// It supports a newer cluster version than the other nodes.
+    Upgrading,
+}
+
+const NEWER_VERSION: (&str, &str) = ("KVORUM_MAX_CLUSTER_VERSION", "2");
+
 /// A stopped cluster. The directories `intact-N` have its data, and `older` has earlier files of the first node.
 struct Fixture {
     cluster: Cluster,
+    activity: Activity,
     rows: BTreeMap<Bytes, Bytes>,
 }
 
@@ -54,13 +71,22 @@ enum StartOutcome {
     Refused(Option<i32>, String),
 }
 
+/// Returns all files and folders, except the contents of the old data that a rebuild has moved aside.
+fn paths_in(folder: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() && !path.ends_with("damaged") {
+            paths.extend(paths_in(&path));
+        }
+        paths.push(path);
+    }
+    paths
+}
+
 /// Returns a path for each kind of file and folder. Of numbered files, returns the largest one and the last one.
 fn kinds_in(root: &Path) -> BTreeMap<String, PathBuf> {
-    let entries = |folder: &str| {
-        fs::read_dir(root.join(folder)).expect("a folder").map(|entry| entry.expect("an entry"))
-    };
-    let mut paths =
-        Vec::from_iter(["", "log", "store"].into_iter().flat_map(entries).map(|entry| entry.path()));
+    let mut paths = paths_in(root);
     paths.sort();
     let mut kinds = BTreeMap::from([(".".to_owned(), PathBuf::new())]);
     let size = |path: &Path| fs::metadata(root.join(path)).expect("a file").len();
@@ -127,9 +153,13 @@ fn unprivileged() -> Command {
 }
 
 /// Starts a node, reads all of its rows, and kills it.
-async fn start(node: &mut Process, is_alone: bool) -> StartOutcome {
+async fn start(node: &mut Process, is_alone: bool, activity: Activity) -> StartOutcome {
     let log_bytes = node.log().len();
-    node.start_as(unprivileged());
+    let mut program = unprivileged();
+    if activity == Activity::Upgrading {
+        program.envs([NEWER_VERSION]);
+    }
+    node.start_as(program);
     let outcome = eventually("the node serves or refuses", async || {
         if let Some(status) = node.exit_status() {
             return Ok(StartOutcome::Refused(status.code(), node.log().split_off(log_bytes)));
@@ -144,6 +174,10 @@ async fn start(node: &mut Process, is_alone: bool) -> StartOutcome {
             ));
         }
         require(status.is_ready(), format!("{:?}", status.problems))?;
+        if activity == Activity::Restoring {
+            let is_reported = status.problems.iter().any(|problem| problem.kind == "restore_unfinished");
+            require(is_reported, "the node doesn't report the unfinished restore")?;
+        }
         if is_alone {
             let rows = connect_client([&node.grpc]).await.scan(ScanOptions::prefix("")).collect_rows().await;
             let rows = rows.map_err(|error| error.to_string())?.into_iter();
@@ -161,7 +195,7 @@ async fn start(node: &mut Process, is_alone: bool) -> StartOutcome {
 }
 
 impl Fixture {
-    async fn create(count: usize, permit: SemaphorePermit<'static>) -> Self {
+    async fn create(count: usize, activity: Activity, permit: SemaphorePermit<'static>) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let mut nodes = Vec::from_iter((1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))));
         let join = Vec::from_iter(nodes.iter().map(|node| node.grpc.clone()));
@@ -171,8 +205,11 @@ impl Fixture {
         }
         nodes[0].wait_state("waiting").await;
         let first_identity = fs::read(nodes[0].data.join("node.json")).expect("read");
-        let mut fixture =
-            Self { cluster: Cluster::bootstrap(nodes, dir, permit, 1).await, rows: BTreeMap::new() };
+        let mut fixture = Self {
+            cluster: Cluster::bootstrap(nodes, dir, permit, 1).await,
+            activity,
+            rows: BTreeMap::new(),
+        };
         fixture.cluster.set_max_moves(2).await;
         // Without --join, a node that has forgotten its cluster would create a new one.
         fixture.cluster.nodes[0].join.retain(|_| count > 1);
@@ -190,11 +227,43 @@ impl Fixture {
         fixture.cluster.terminate(0).await;
         fixture.cluster.restart(0);
         fixture.write("only-in-the-log").await;
+        fixture.begin_activity().await;
         fixture.cluster.nodes.iter_mut().for_each(Process::kill);
         for (at, node) in fixture.cluster.nodes.iter().enumerate() {
             node.copy_data(&fixture.path(&format!("intact-{at}")));
         }
         fixture
+    }
+
+    async fn begin_activity(&mut self) {
+        match self.activity {
+            Activity::Serving => {}
+            Activity::Rebuilding(marker) => {
+                let node = &mut self.cluster.nodes[0];
+                node.kill();
+                replace(&node.data.join("log"), None);
+                node.start_with(&[("KVORUM_FAILPOINT", marker)]);
+                let status =
+                    eventually("the node crashes", async || node.exit_status().ok_or_else(|| node.log()))
+                        .await;
+                assert_eq!(status.code(), None, "{}", node.log());
+            }
+            Activity::Restoring => {
+                let client = self.cluster.client().await;
+                let record = BackupRow {
+                    key: RESTORE_PROGRESS.into(),
+                    value: Some("{}".into()),
+                    ..BackupRow::default()
+                };
+                let now = client.timestamp().await.expect("a timestamp");
+                client.connection().write_for_restore(&[record], now, None).await.expect("written");
+            }
+            Activity::Upgrading => {
+                self.cluster.terminate(0).await;
+                self.cluster.nodes[0].start_with(&[NEWER_VERSION]);
+                self.write("after-the-upgrade").await;
+            }
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -222,7 +291,7 @@ impl Fixture {
     /// Returns the refusal, or `None` if the node has served all rows.
     async fn refusal(&mut self) -> Result<Option<(Option<i32>, String)>, String> {
         let is_alone = self.cluster.nodes.len() == 1;
-        match start(&mut self.cluster.nodes[0], is_alone).await {
+        match start(&mut self.cluster.nodes[0], is_alone, self.activity).await {
             StartOutcome::Served(rows) => {
                 require(rows == self.rows, "the node has served wrong data").map(|()| None)
             }
@@ -294,7 +363,9 @@ impl Fixture {
         )
         .await;
         require(code == 0, &plan)?;
-        let StartOutcome::Served(rows) = start(&mut saved, true).await else { return Err(saved.log()) };
+        let StartOutcome::Served(rows) = start(&mut saved, true, Activity::Serving).await else {
+            return Err(saved.log());
+        };
         let flushed = rows.keys().filter(|key| key.starts_with(b"flushed")).count();
         require(rows.iter().all(|(key, value)| self.rows.get(key) == Some(value)), "wrong rows were saved")?;
         require(
@@ -305,10 +376,23 @@ impl Fixture {
     }
 }
 
+fn is_most_dangerous(kind: &str, damage: FileDamage) -> bool {
+    matches!(
+        (kind, damage),
+        ("store/CURRENT", Missing)
+            | ("store/MANIFEST-", Truncated)
+            | ("largest log/.log" | "largest store/.sst", FlippedBit)
+            | ("log/.log", FlippedLastBit)
+            | ("node.json", OlderCopy)
+            | (".", ReadOnly)
+    )
+}
+
 /// Divides the selected cases among several clusters, which mostly wait.
-async fn try_cases(nodes: usize, clusters: usize, selects: fn(&str, FileDamage) -> bool) {
+async fn try_cases(nodes: usize, clusters: usize, activity: Activity, selects: fn(&str, FileDamage) -> bool) {
     let mut permit = share_machine().await;
-    let created = (0..clusters).map(|_| Fixture::create(nodes, permit.split(0).expect("an empty permit")));
+    let created =
+        (0..clusters).map(|_| Fixture::create(nodes, activity, permit.split(0).expect("an empty permit")));
     let fixtures = futures::future::join_all(created).await;
     let kinds = kinds_in(&fixtures[0].path("intact-0"));
     let cases = kinds.keys().flat_map(|kind| DAMAGES.map(|damage| (kind, damage)));
@@ -318,7 +402,7 @@ async fn try_cases(nodes: usize, clusters: usize, selects: fn(&str, FileDamage) 
         let mut results = Vec::new();
         while let Some((kind, damage)) = next() {
             let result = fixture.try_case(kind, damage).await;
-            println!("{kind}, {damage:?}: {result:?}");
+            println!("{activity:?}, {kind}, {damage:?}: {result:?}");
             results.push(result.is_ok());
         }
         results
@@ -330,28 +414,54 @@ async fn try_cases(nodes: usize, clusters: usize, selects: fn(&str, FileDamage) 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn a_single_node_keeps_its_data_after_the_most_dangerous_damage() {
-    try_cases(1, 1, |kind, damage| {
-        matches!(
-            (kind, damage),
-            ("store/CURRENT", Missing)
-                | ("store/MANIFEST-", Truncated)
-                | ("largest log/.log" | "largest store/.sst", FlippedBit)
-                | ("log/.log", FlippedLastBit)
-                | ("node.json", OlderCopy)
-                | (".", ReadOnly)
-        )
+    try_cases(1, 1, Activity::Serving, is_most_dangerous).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn every_damage_of_every_file_on_a_single_node() {
+    try_cases(1, 4, Activity::Serving, |_, _| true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn every_damage_of_every_file_on_one_of_three_nodes() {
+    try_cases(3, 6, Activity::Serving, |_, _| true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn a_copy_that_has_lost_a_staged_table_is_not_installed() {
+    try_cases(3, 1, Activity::Rebuilding("snapshot_staged"), |kind, damage| {
+        kind.ends_with("/current.sst") && damage == Missing
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
-async fn every_damage_of_every_file_on_a_single_node() {
-    try_cases(1, 4, |_, _| true).await;
+async fn every_damage_of_the_staged_files_during_a_copy() {
+    // The files of the other families are handled like that of `current`.
+    let selects = |kind: &str, _| {
+        kind.contains("staging") && (kind.ends_with("/current.sst") || !kind.ends_with(".sst"))
+    };
+    for marker in ["snapshot_staged", "staged_label_removed"] {
+        try_cases(3, 4, Activity::Rebuilding(marker), selects).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
-async fn every_damage_of_every_file_on_one_of_three_nodes() {
-    try_cases(3, 6, |_, _| true).await;
+async fn every_damage_of_the_records_during_a_rebuild() {
+    let selects = |kind: &str, _| kind == "damaged" || kind.ends_with(".json");
+    for marker in ["damaged_data_moved:2", "empty_replica_stored"] {
+        try_cases(3, 4, Activity::Rebuilding(marker), selects).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn the_most_dangerous_damage_during_a_restore_and_an_upgrade() {
+    try_cases(1, 2, Activity::Restoring, is_most_dangerous).await;
+    try_cases(3, 3, Activity::Upgrading, is_most_dangerous).await;
 }
