@@ -1,8 +1,8 @@
-//! Clocks that can be changed for each node. libfaketime shifts the wall clock, and [`ClockLag`] hides pauses.
+//! Clocks that can be changed for each node. libfaketime shifts the wall clock, and [`ClockLag`] sets the speed of all clocks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use super::clock_lag::ClockLag;
 use super::tools::{HarnessError, IoContext, Result, run};
@@ -24,6 +24,13 @@ impl FakeClock {
         let clock = Self { library, file: directory.join(format!("{number}.clock")), lag };
         clock.set(0)?;
         Ok(clock)
+    }
+
+    /// Restores the true speed and the true wall time.
+    pub fn reset(&self) -> Result<()> {
+        self.set(0)?;
+        self.lag.set_speed(100)?;
+        self.lag.correct_wall_clock()
     }
 
     /// Returns the environment variables that make a process use this clock.
@@ -86,7 +93,7 @@ fn show(library: &Path, home: &Path) -> Result<String> {
     let clock = FakeClock::new(library.to_owned(), home, 0)?;
     // The result is correct only if both libraries work.
     clock.set(2 * PROBE_OFFSET_S * 1000)?;
-    clock.lag.hide(Duration::from_secs(PROBE_OFFSET_S.unsigned_abs()))?;
+    clock.lag.shift_wall_clock(-PROBE_OFFSET_S * 1_000_000_000)?;
     let settings = clock.environment().into_iter().map(|(name, value)| format!("{name}={value}"));
     let command: Vec<String> = settings.chain(["date".into(), "+%s".into()]).collect();
     run("env", &command.iter().map(String::as_str).collect::<Vec<_>>())

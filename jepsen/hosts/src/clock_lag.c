@@ -1,5 +1,4 @@
-/* A preloaded library that sets the clocks of a process back by the time for which its machine was paused.
- * See clock_lag.rs. */
+/* A preloaded library that changes the speed of all clocks of a process. See clock_lag.rs. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -14,11 +13,20 @@
 #include <unistd.h>
 
 #define NS_PER_S 1000000000
+#define MAX_PERIODS 65536
+
+/* From the true monotonic time `begin_ns` on, the clocks run at this speed. */
+struct period {
+  int64_t begin_ns;
+  int64_t first_lag_ns;
+  int64_t speed_percent;
+};
 
 /* The contents of the file that CLOCK_LAG_FILE names. */
 struct lags {
-  int64_t monotonic_ns;
-  int64_t wall_ns;
+  int64_t wall_correction_ns;
+  int64_t count;
+  struct period periods[MAX_PERIODS];
 };
 
 static const volatile struct lags *lags(void) {
@@ -33,19 +41,27 @@ static const volatile struct lags *lags(void) {
   return mapped;
 }
 
-static int64_t lag_ns(clockid_t clock) {
-  switch (clock) {
-    case CLOCK_MONOTONIC:
-    case CLOCK_MONOTONIC_COARSE:
-    case CLOCK_MONOTONIC_RAW:
-    case CLOCK_BOOTTIME:
-      return lags()->monotonic_ns;
-    case CLOCK_REALTIME:
-    case CLOCK_REALTIME_COARSE:
-      return lags()->wall_ns;
-    default:
-      return 0;
+static int true_time(clockid_t clock, struct timespec *time) {
+  static int (*_Atomic next)(clockid_t, struct timespec *);
+  if (next == NULL) next = dlsym(RTLD_NEXT, "clock_gettime");
+  return next(clock, time);
+}
+
+static int64_t lag_ns_at(struct timespec monotonic) {
+  int64_t now_ns = (int64_t)monotonic.tv_sec * NS_PER_S + monotonic.tv_nsec;
+  for (int64_t i = lags()->count - 1; i >= 0; i--) {
+    struct period period = lags()->periods[i];
+    if (period.begin_ns <= now_ns) {
+      return period.first_lag_ns + (now_ns - period.begin_ns) * (100 - period.speed_percent) / 100;
+    }
   }
+  return 0;
+}
+
+static int64_t lag_ns(void) {
+  struct timespec now;
+  if (true_time(CLOCK_MONOTONIC, &now) != 0) abort();
+  return lag_ns_at(now);
 }
 
 static struct timespec shifted(struct timespec time, int64_t by_ns) {
@@ -60,20 +76,25 @@ static struct timespec shifted(struct timespec time, int64_t by_ns) {
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
-  static int (*_Atomic next)(clockid_t, struct timespec *);
-  if (next == NULL) next = dlsym(RTLD_NEXT, "clock_gettime");
-
-  /* A pause between the two readings would make the clock jump. */
-  int64_t lag;
-  do {
-    lag = lag_ns(clock);
-    if (next(clock, time) != 0) return -1;
-  } while (lag != lag_ns(clock));
-  *time = shifted(*time, -lag);
+  if (true_time(clock, time) != 0) return -1;
+  switch (clock) {
+    case CLOCK_MONOTONIC:
+    case CLOCK_MONOTONIC_COARSE:
+      *time = shifted(*time, -lag_ns_at(*time));
+      break;
+    case CLOCK_MONOTONIC_RAW:
+    case CLOCK_BOOTTIME:
+      *time = shifted(*time, -lag_ns());
+      break;
+    case CLOCK_REALTIME:
+    case CLOCK_REALTIME_COARSE:
+      *time = shifted(*time, lags()->wall_correction_ns - lag_ns());
+      break;
+  }
   return 0;
 }
 
-/* Rust's standard library passes absolute deadlines to the kernel, whose clock has not stopped. */
+/* Rust's standard library passes absolute deadlines to the kernel, whose clock has the true time. */
 long syscall(long number, ...) {
   static long (*_Atomic next)(long, ...);
   if (next == NULL) next = dlsym(RTLD_NEXT, "syscall");
@@ -87,7 +108,7 @@ long syscall(long number, ...) {
   struct timespec deadline;
   int operation = (int)arguments[1] & ~FUTEX_PRIVATE_FLAG;
   if (number == SYS_futex && operation == FUTEX_WAIT_BITSET && arguments[3] != 0) {
-    deadline = shifted(*(struct timespec *)arguments[3], lag_ns(CLOCK_MONOTONIC));
+    deadline = shifted(*(struct timespec *)arguments[3], lag_ns());
     arguments[3] = (long)&deadline;
   }
   return next(number, arguments[0], arguments[1], arguments[2], arguments[3], arguments[4], arguments[5]);

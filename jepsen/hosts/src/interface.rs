@@ -61,10 +61,10 @@ pub trait ClusterHosts: Send + Sync {
     /// Suspends a node with SIGSTOP until [`resume`](Self::resume).
     fn pause(&self, node: usize) -> Result<()>;
 
-    /// Stops all clocks of a paused node until it continues, so that it can't notice the pause.
-    fn stop_clocks(&self, node: usize) -> Result<()>;
+    /// Sets the speed of all clocks of a node. The true speed is 100, and 0 stops them.
+    fn set_clock_speed(&self, node: usize, percent: u32) -> Result<()>;
 
-    /// Advances a node's wall clock by the time that it has missed because of [`stop_clocks`](Self::stop_clocks).
+    /// Removes the error of a node's wall clock that [`set_clock_speed`](Self::set_clock_speed) has caused.
     fn correct_wall_clock(&self, node: usize) -> Result<()>;
 
     /// Reverts one call of [`pause`](Self::pause). The node continues if no other fault suspends it.

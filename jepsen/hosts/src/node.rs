@@ -54,8 +54,6 @@ struct NodeState {
     down: u32,
     /// The number of active faults that suspend the process.
     paused: u32,
-    /// Set while the clocks of the paused process stand still.
-    stopped_clocks: Option<StoppedClocks>,
     /// The number of active faults that keep the disk full.
     full: u32,
     has_no_power: bool,
@@ -66,11 +64,6 @@ struct NodeState {
     /// due.
     start_at: Option<Instant>,
     crashes: Vec<Crash>,
-}
-
-struct StoppedClocks {
-    process_id: u32,
-    since: Instant,
 }
 
 impl NodeState {
@@ -232,33 +225,13 @@ impl NodeHarness {
         self.state.lock().process.as_ref().ok_or_else(|| self.was_down())?.wait_stopped(SUSPEND_TIMEOUT)
     }
 
-    /// Stops the clocks of a paused process until it is resumed.
-    pub(super) fn stop_clocks(&self) -> Result<()> {
-        self.clock()?;
-        let mut state = self.state.lock();
-        let process = state.process.as_ref().ok_or_else(|| self.was_down())?;
-        process.wait_stopped(SUSPEND_TIMEOUT)?;
-        let stopped = StoppedClocks { process_id: process.id(), since: Instant::now() };
-        state.stopped_clocks.get_or_insert(stopped);
-        Ok(())
-    }
-
     pub(super) fn resume(&self) -> Result<()> {
         let mut state = self.state.lock();
         state.paused = state.paused.saturating_sub(1);
-        if state.paused > 0 {
-            return Ok(());
+        match &state.process {
+            Some(process) if state.paused == 0 => process.resume(),
+            _ => Ok(()),
         }
-        let stopped_clocks = state.stopped_clocks.take();
-        let Some(process) = &state.process else { return Ok(()) };
-
-        // Another fault may have replaced the paused process by one that is running.
-        if let Some(stopped) = stopped_clocks
-            && stopped.process_id == process.id()
-        {
-            self.clock()?.lag.hide(stopped.since.elapsed())?;
-        }
-        process.resume()
     }
 
     pub(super) fn clock(&self) -> Result<&FakeClock> {
@@ -311,7 +284,6 @@ impl NodeHarness {
     pub(super) fn heal(&self) -> Result<()> {
         let mut state = self.state.lock();
         (state.down, state.paused) = (0, 0);
-        state.stopped_clocks = None;
         self.disk.thaw();
         let power_restored =
             if std::mem::take(&mut state.has_no_power) { self.disk.restore_power(0) } else { Ok(()) };
@@ -319,8 +291,7 @@ impl NodeHarness {
             0 => Ok(()),
             _ => self.free_space(&mut state),
         };
-        let set =
-            self.clock.as_ref().map_or(Ok(()), |clock| clock.set(0).and(clock.lag.correct_wall_clock()));
+        let set = self.clock.as_ref().map_or(Ok(()), FakeClock::reset);
         // An error means that the process has just exited. The next call of `restart_crashed` detects this.
         let _ = state.process.as_ref().map(HostProcess::resume);
         let started = self.start_if_due(&mut state);

@@ -164,8 +164,8 @@ impl ClusterHosts for RealHosts {
         self.nodes[node].pause()
     }
 
-    fn stop_clocks(&self, node: usize) -> Result<()> {
-        self.nodes[node].stop_clocks()
+    fn set_clock_speed(&self, node: usize, percent: u32) -> Result<()> {
+        self.nodes[node].clock()?.lag.set_speed(percent)
     }
 
     fn correct_wall_clock(&self, node: usize) -> Result<()> {

@@ -27,11 +27,11 @@ impl Simulator for WorldHooks {
         let time_slice = TIME_SLICE.get();
         world::with(|world| {
             let machine = world.current();
-            let boot = Duration::from_millis(BOOT_TIME_MS.saturating_add_signed(machine.wall_offset_ms));
+            let boot = Duration::from_millis(
+                BOOT_TIME_MS.saturating_add_signed(machine.wall_offset_ms + machine.wall_correction_ms),
+            );
             SystemTime::UNIX_EPOCH
-                + (boot + machine.suspended_for - machine.wall_lag
-                    + time_slice.monotonic
-                    + time_slice.elapsed())
+                + (boot + machine.suspended_for + time_slice.monotonic + time_slice.elapsed())
         })
     }
 

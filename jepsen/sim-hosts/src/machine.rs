@@ -166,14 +166,15 @@ impl Machine {
         self.with(|state| state.mode = MachineMode::Suspended);
     }
 
-    /// Stops the process and all its clocks, as a hypervisor does.
-    pub fn pause_with_clocks(self) {
-        self.with(|state| state.mode = MachineMode::PausedWithClocks);
+    /// Sets the speed of all clocks, in addition to their drift. The true speed is 100. With 0, the process stops
+    /// together with its clocks, as under a hypervisor.
+    pub fn set_clock_speed(self, percent: u32) {
+        self.with(|state| state.gain_percent = i64::from(percent) - 100);
     }
 
-    /// Advances the wall clock by the time that it has missed in [`pause_with_clocks`](Self::pause_with_clocks).
+    /// Removes the error of the wall clock that [`set_clock_speed`](Self::set_clock_speed) has caused.
     pub fn correct_wall_clock(self) {
-        self.with(|state| state.wall_lag = std::time::Duration::ZERO);
+        self.with(|state| state.wall_correction_ms = -state.gained_ns / 1_000_000);
     }
 
     pub fn resume(self) {

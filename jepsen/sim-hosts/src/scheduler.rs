@@ -143,17 +143,15 @@ fn run_machine(machine: usize, slot: &mut Option<ProcessRuntime>, now: Duration,
 fn advance_clocks(state: &mut MachineState, now: Duration, tick: Duration) -> Duration {
     if state.mode == MachineMode::Suspended {
         state.suspended_for += tick;
-    } else if state.mode == MachineMode::PausedWithClocks {
-        state.suspended_for += tick;
-        state.wall_lag += tick;
     } else {
+        state.gained_ns += state.gain_percent * tick.as_nanos() as i64 / 100;
         state.skew_ns += state.drift_ppm * tick.as_millis() as i64;
         if let Some(max_ns) = state.max_skew_ns {
             state.skew_ns = state.skew_ns.clamp(-max_ns, max_ns);
         }
     }
     let true_ms = (UPTIME + now - state.suspended_for).as_millis() as u64;
-    Duration::from_millis(true_ms.saturating_add_signed(state.skew_ns / 1_000_000))
+    Duration::from_millis(true_ms.saturating_add_signed((state.skew_ns + state.gained_ns) / 1_000_000))
 }
 
 struct ProcessRuntime {

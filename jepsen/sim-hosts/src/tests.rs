@@ -116,7 +116,7 @@ async fn clocks_pause_and_drift() {
         (doubled, [9, 9, 9]),
         (Machine::pause, [2, 5, 5]),
         (Machine::suspend, [2, 2, 5]),
-        (Machine::pause_with_clocks, [2, 2, 2]),
+        (|machine| machine.set_clock_speed(0), [2, 2, 2]),
     ] {
         let (machine, readings) = (Machine::add(), Rc::new(RefCell::new(Vec::new())));
         let recorded = readings.clone();
@@ -130,6 +130,7 @@ async fn clocks_pause_and_drift() {
         fault(machine);
         sleep(3 * SECOND).await;
         machine.resume();
+        machine.set_clock_speed(100);
         sleep(SECOND).await;
         let readings = readings.take();
         let (first, last) = (readings[0], readings[readings.len() - 1]);

@@ -32,7 +32,6 @@ pub enum MachineMode {
     Running,
     Paused,
     Suspended,
-    PausedWithClocks,
 }
 
 /// A crash at the `remaining`-th next marker with this name, or without a name at any effect.
@@ -67,8 +66,11 @@ pub struct MachineState {
     pub skew_ns: i64,
     /// How long the monotonic clock has stood still.
     pub suspended_for: Duration,
-    /// How long the wall clock has stood still since it was last corrected.
-    pub wall_lag: Duration,
+    /// How much faster the clocks run at present, apart from their drift.
+    pub gain_percent: i64,
+    /// How far the monotonic clock is ahead because of `gain_percent`.
+    pub gained_ns: i64,
+    pub wall_correction_ms: i64,
     pub wall_offset_ms: i64,
     pub work: BTreeMap<&'static str, u64>,
 }

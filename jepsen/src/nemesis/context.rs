@@ -23,7 +23,7 @@ pub struct FaultContext {
     pub cluster: Arc<TestCluster>,
     /// The history, which also contains the faults.
     pub recorder: Arc<Recorder>,
-    pub clock_stops: Arc<super::ClockStops>,
+    pub clock_faults: Arc<super::ClockFaults>,
     /// Returns a key in a shard that currently coordinates transactions of the workload. The key includes its
     /// keyspace prefix.
     pub fault_target: Arc<dyn Fn() -> Bytes + Send + Sync>,

@@ -9,9 +9,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
-use super::{
-    Nemesis, Requirement, incidents, lease_gap, partitions, pause_machine, replicas, rolling_restart,
-};
+use super::{Nemesis, Requirement, clocks, incidents, lease_gap, partitions, replicas, rolling_restart};
 use crate::hosts::{AnyHosts, HarnessError, Partition, Result};
 
 /// A fault that was injected or attempted.
@@ -53,10 +51,7 @@ pub async fn inject(
         if tokio::time::Instant::now() >= end {
             break;
         }
-        if stops_clocks_unnoticed(&fault, &schedule) {
-            let now = tokio::time::Instant::now();
-            context.clock_stops.record(now..now + Duration::from_millis(fault.length_ms));
-        }
+        record_clock_fault(&fault, &schedule, &context);
         if fault.nemesis.runs_alone() {
             injected.push(inject_one(id, &fault, &context).await);
             start += (begin + Duration::from_millis(fault.length_ms)).elapsed();
@@ -70,6 +65,19 @@ pub async fn inject(
     injected
 }
 
+fn record_clock_fault(fault: &PlannedFault, schedule: &[PlannedFault], context: &FaultContext) {
+    /// The time that a real node takes to return to the true speed.
+    const RECOVERY_MS: u64 = 100;
+
+    let now = tokio::time::Instant::now();
+    let period = now..now + Duration::from_millis(fault.length_ms + RECOVERY_MS);
+    if stops_clocks_unnoticed(fault, schedule) {
+        context.clock_faults.record_stop(period);
+    } else if let FaultAction::ClockSpeed { percent, .. } = fault.action {
+        context.clock_faults.record_fast(period, percent);
+    }
+}
+
 fn stops_clocks_unnoticed(fault: &PlannedFault, schedule: &[PlannedFault]) -> bool {
     let changes_clocks_meanwhile = |other: &PlannedFault| {
         other.nemesis.requirement() == Requirement::Clocks
@@ -78,10 +86,7 @@ fn stops_clocks_unnoticed(fault: &PlannedFault, schedule: &[PlannedFault]) -> bo
     };
     match &fault.action {
         FaultAction::PauseMachine { .. } => true,
-        // These can keep a paused machine from continuing.
-        FaultAction::Pause(_) | FaultAction::TargetLeader { fault: LeaderFault::Pause, .. } => schedule
-            .iter()
-            .any(|other| other.nemesis == Nemesis::PauseMachine && changes_clocks_meanwhile(other)),
+        FaultAction::ClockSpeed { percent, .. } => *percent < 100,
         // A node detects a suspension by its wall clock.
         _ => fault.nemesis == Nemesis::Suspend && schedule.iter().any(changes_clocks_meanwhile),
     }
@@ -177,7 +182,7 @@ async fn act(
         FaultAction::PauseMachine { role, has_late_links } => {
             let node = find_leader(context, *role, until).await?;
             *what = format!("paused with all clocks: {}", NodeList(&[node]));
-            let pause = pause_machine::inject(node, context, until);
+            let pause = clocks::pause_machine(node, context, until);
             if !has_late_links {
                 return pause.await;
             }
@@ -185,6 +190,18 @@ async fn act(
             let isolation = cut_off(context, id, partitions::alone(node, context.cluster.len()), until);
             let (paused, isolated) = tokio::join!(pause, isolation);
             paused.and(isolated)
+        }
+        FaultAction::ClockSpeed { role, percent, is_cut_off } => {
+            let node = find_leader(context, *role, until).await?;
+            *what = format!("clocks run at {percent} % of their speed: {}", NodeList(&[node]));
+            let change = clocks::change_speed(node, *percent, context, until);
+            if !is_cut_off {
+                return change.await;
+            }
+            what.push_str(", which is cut off");
+            let isolation = cut_off(context, id, partitions::alone(node, context.cluster.len()), until);
+            let (changed, isolated) = tokio::join!(change, isolation);
+            changed.and(isolated)
         }
         FaultAction::LeaseGap { choice } => lease_gap::inject(id, *choice, context, until, what).await,
         FaultAction::MoveReplicas { seed } => replicas::move_randomly(*seed, context, until, what).await,

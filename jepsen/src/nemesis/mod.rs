@@ -3,13 +3,13 @@
 //! [`schedule()`] determines all faults of a run from its seed before the run starts, and [`inject()`]
 //! injects them. If a fault targets a leader, the affected node is only known when the fault is injected.
 
-mod clock_stops;
+mod clock_faults;
+mod clocks;
 mod context;
 mod incidents;
 mod inject;
 mod lease_gap;
 mod partitions;
-mod pause_machine;
 mod replicas;
 mod rolling_restart;
 mod schedule;
@@ -21,7 +21,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use clock_stops::ClockStops;
+pub use clock_faults::ClockFaults;
 pub use context::{FaultContext, FaultSimulator, NodeList, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
@@ -92,6 +92,8 @@ pub enum Nemesis {
     StopWhenReady,
     /// Pauses a leader together with all its clocks, as a hypervisor does.
     PauseMachine,
+    /// Stops all clocks of a running leader, or lets them run up to ten times as fast.
+    ClockSpeed,
     // Only in the simulation. `about` describes these faults.
     CrashAtStep,
     CrashAnywhere,
@@ -138,7 +140,7 @@ impl Nemesis {
     ];
 
     /// The faults of real and simulated clusters.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -169,6 +171,7 @@ impl Nemesis {
         Self::Restore,
         Self::StopWhenReady,
         Self::PauseMachine,
+        Self::ClockSpeed,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -210,6 +213,7 @@ impl Nemesis {
             Self::TimeLeap => "time-leap",
             Self::Suspend => "suspend",
             Self::PauseMachine => "pause-machine",
+            Self::ClockSpeed => "clock-speed",
             Self::DiskErrors => "disk-errors",
             Self::StopWhenReady => "stop-when-ready",
             Self::NarrowLinks => "narrow-links",
@@ -238,6 +242,9 @@ impl Nemesis {
             }
             Self::LeaseGap => "isolate a leader, and restart the follower that has just replied to it",
             Self::PauseMachine => "pause a leader and all its clocks; its links may return a second late",
+            Self::ClockSpeed => {
+                "let the clocks of a leader run at 0 to 1000 % of their speed, and maybe cut it off"
+            }
             Self::Power => "cut the power of some or all nodes; unsynced data is lost",
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
             Self::Wipe => "kill a node and delete its data; it joins the cluster as a new node",
@@ -280,9 +287,11 @@ impl Nemesis {
             Self::KillMajority | Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore => {
                 Requirement::Nothing
             }
-            Self::ClockJump | Self::ClockStrobe | Self::ClockAtStart | Self::PauseMachine => {
-                Requirement::Clocks
-            }
+            Self::ClockJump
+            | Self::ClockStrobe
+            | Self::ClockAtStart
+            | Self::PauseMachine
+            | Self::ClockSpeed => Requirement::Clocks,
             Self::DiskSlow | Self::DiskFull => Requirement::Disks,
             Self::Power => Requirement::Power,
             // These faults also work without network namespaces: they then kill or pause the leader instead
@@ -352,7 +361,7 @@ impl FromStr for Nemesis {
 pub const GROUPS: [(&str, &str); 6] = [
     ("none", "no faults"),
     ("partition", "all kinds of partitions"),
-    ("clock", "clock-jump, clock-strobe and clock-at-start"),
+    ("clock", "clock-jump, clock-strobe, clock-at-start and clock-speed"),
     ("disk", "disk-slow and disk-full"),
     ("target", "target-system-leader and target-coordinator"),
     ("all", "all faults that are available on this machine"),
@@ -423,7 +432,7 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [16, 19, 28, 30]);
+        assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 29, 31]);
     }
 
     #[test]
@@ -431,12 +440,18 @@ mod tests {
         assert_eq!(parse("none").unwrap(), []);
         assert_eq!(
             parse("clock,kill").unwrap(),
-            [Nemesis::Kill, Nemesis::ClockJump, Nemesis::ClockStrobe, Nemesis::ClockAtStart]
+            [
+                Nemesis::Kill,
+                Nemesis::ClockJump,
+                Nemesis::ClockStrobe,
+                Nemesis::ClockAtStart,
+                Nemesis::ClockSpeed
+            ]
         );
         assert_eq!(parse("partition").unwrap().len(), 5);
         assert_eq!(parse("all, pause").unwrap(), Nemesis::ALL);
         assert_eq!(parse("disk,-disk-full").unwrap(), [Nemesis::DiskSlow]);
-        assert_eq!(parse("-clock,all").unwrap().len(), Nemesis::ALL.len() - 3);
+        assert_eq!(parse("-clock,all").unwrap().len(), Nemesis::ALL.len() - 4);
         assert_eq!(named("all,power, kill,clock").unwrap(), [Nemesis::Kill, Nemesis::Power]);
         assert_eq!(named("all,-power,power").unwrap(), []);
         assert!(parse("kill,earthquake").is_err() && parse("all,-earthquake").is_err());

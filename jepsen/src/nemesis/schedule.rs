@@ -66,6 +66,12 @@ pub enum FaultAction {
         role: LeaderRole,
         has_late_links: bool,
     },
+    /// Runs the fault [`Nemesis::ClockSpeed`].
+    ClockSpeed {
+        role: LeaderRole,
+        percent: u32,
+        is_cut_off: bool,
+    },
     /// Runs the fault [`Nemesis::LeaseGap`]. `choice` determines which follower restarts.
     LeaseGap {
         choice: u64,
@@ -172,7 +178,7 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
         let Some(nemesis) = unused_kinds.pop() else { break };
         let length_ms = match nemesis {
             Nemesis::LeaseGap => LEASE_GAP_MS,
-            Nemesis::PauseMachine => PAUSE_MACHINE_MS,
+            Nemesis::PauseMachine | Nemesis::ClockSpeed => PAUSE_MACHINE_MS,
             Nemesis::Wipe | Nemesis::Decommission | Nemesis::RollingRestart => WAITING_FAULT_MS,
             Nemesis::KillMajority => KILL_MAJORITY_MS,
             _ if nemesis.runs_alone() => WAITING_FAULT_MS,
@@ -181,11 +187,14 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
             _ => rng.random_range(FAULT_MS.0..=FAULT_MS.1),
         };
         let action = action(nemesis, params, &mut rng);
-        // Two equally wrong clocks would be a majority, whose time the cluster adopts.
-        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100)
-            && nemesis != Nemesis::ClockAtStart
-            && !nemesis.runs_alone();
+        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100) && !nemesis.runs_alone();
         let pause_ms = rng.random_range(PAUSE_MS.0..=PAUSE_MS.1);
+        // Two equally wrong clocks would be a majority, and therefore the cluster's true time.
+        if nemesis == Nemesis::ClockAtStart
+            && let Some(previous) = faults.iter().rfind(|fault| fault.nemesis == nemesis)
+        {
+            begin_ms = begin_ms.max(previous.begin_ms + previous.length_ms + PAUSE_MS.0);
+        }
         if begin_ms + length_ms > params.length_ms {
             break;
         }
@@ -239,6 +248,15 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::PauseMachine => FaultAction::PauseMachine {
             role: role(rng),
             has_late_links: rng.random_ratio(3, 4) && params.can_isolate,
+        },
+        Nemesis::ClockSpeed => FaultAction::ClockSpeed {
+            role: role(rng),
+            percent: match rng.random_range(0..3) {
+                0 => 0,
+                1 => rng.random_range(1..100),
+                _ => rng.random_range(101..=1000),
+            },
+            is_cut_off: rng.random() && params.can_isolate,
         },
         Nemesis::LeaseGap => FaultAction::LeaseGap { choice: rng.random() },
         // Usually cut the power of all nodes. If only one node lost data, it would recover the data from the

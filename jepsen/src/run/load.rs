@@ -16,7 +16,7 @@ use super::{RunProgress, left};
 use crate::check::Anomaly;
 use crate::history::{Op, OpType, Recorder};
 use crate::hosts::{HarnessError, Result, TestCluster};
-use crate::nemesis::ClockStops;
+use crate::nemesis::ClockFaults;
 use crate::report::Parameters;
 use crate::workload::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
 
@@ -53,7 +53,7 @@ struct LoadShared {
     pace: Duration,
     next_slot: Mutex<Instant>,
     corruption: Corruption,
-    clock_stops: Arc<ClockStops>,
+    clock_faults: Arc<ClockFaults>,
 }
 
 /// A client. It uses a new process number after each request with an unknown outcome.
@@ -92,13 +92,13 @@ impl ClientLoad {
             pace: Duration::from_secs(1) / parameters.rate.max(1),
             next_slot: Mutex::new(Instant::now()),
             corruption: Corruption::default(),
-            clock_stops: Arc::default(),
+            clock_faults: Arc::default(),
         };
         Self { inner: Arc::new(inner) }
     }
 
-    pub(super) fn clock_stops(&self) -> Arc<ClockStops> {
-        Arc::clone(&self.inner.clock_stops)
+    pub(super) fn clock_faults(&self) -> Arc<ClockFaults> {
+        Arc::clone(&self.inner.clock_faults)
     }
 
     pub(super) fn corruption(&self) -> Vec<Anomaly> {
@@ -302,16 +302,19 @@ impl LoadClient {
         let level = self.level;
         let invoke = Op {
             key: request.key.clone(),
-            staleness_ms: level.staleness_ms(request, &self.inner.clock_stops),
+            staleness_ms: level.staleness_ms(request, &self.inner.clock_faults),
             node: Some(format!("n{}", self.node + 1)),
             ..Op::invoke(self.process, request.f, request.value.clone())
         };
         let began = self.inner.recorder.record(invoke.clone()).map_err(unwritten)?;
+        let invoked_at = tokio::time::Instant::now();
         let performed = self.inner.workload.perform(&client, request, level);
         let outcome = match tokio::time::timeout(self.inner.deadline + GRACE, performed).await {
             Ok(outcome) => outcome,
             Err(_) => RequestOutcome::abandoned(request, "no response long after the deadline"),
         };
+        let clock_gain = self.inner.clock_faults.gain(invoked_at..tokio::time::Instant::now());
+        let outcome = self.inner.workload.with_clock_gain(request, outcome, clock_gain);
         let ended = self.inner.recorder.record(outcome.clone().complete(&invoke)).map_err(unwritten)?;
         self.inner.corruption.note(request, &outcome, [began, ended]);
         if let (RequestOutcome::Ok(_, Some(at)), false) = (&outcome, request.is_read_only()) {

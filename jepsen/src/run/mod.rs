@@ -245,7 +245,7 @@ impl TestRun {
         let mut observations = Observations::default();
         let began_ts = cluster.client(0, BOOTSTRAP_TIMEOUT).await?.timestamp().await?;
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
-        let readiness = ReadinessMonitor::new(recorder.began());
+        let readiness = ReadinessMonitor::new(recorder.began(), load.clock_faults());
         let ran = tokio::select! {
             ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations) => ran,
             never = monitor.watch(&cluster, setup.monitor_interval) => match never {},
@@ -321,7 +321,7 @@ impl TestRun {
             cluster: Arc::clone(cluster),
             recorder: Arc::clone(recorder),
             fault_target: Arc::new(move || hot.fault_target()),
-            clock_stops: load.clock_stops(),
+            clock_faults: load.clock_faults(),
             wipe_lock: Arc::default(),
             simulator: setup.simulator.clone(),
         };

@@ -13,6 +13,7 @@
 //! have had no CPU time to send probes and to receive their replies.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -29,6 +30,7 @@ use tonic::transport::Channel;
 
 use crate::check::Anomaly;
 use crate::hosts::{TestCluster, shard_contains};
+use crate::nemesis::ClockFaults;
 
 pub const FALSE_READINESS: &str = "false-readiness";
 
@@ -44,12 +46,13 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct ReadinessMonitor {
     /// The start of the history.
     began: Instant,
+    clock_faults: Arc<ClockFaults>,
     found: Mutex<Vec<Anomaly>>,
 }
 
 impl ReadinessMonitor {
-    pub fn new(began: Instant) -> Self {
-        Self { began, found: Mutex::default() }
+    pub fn new(began: Instant, clock_faults: Arc<ClockFaults>) -> Self {
+        Self { began, clock_faults, found: Mutex::default() }
     }
 
     /// Probes the nodes until the future is dropped. Reports each node at most once. `pause` is the time to wait
@@ -66,7 +69,7 @@ impl ReadinessMonitor {
     async fn watch_node(&self, cluster: &TestCluster, node: usize, pause: Duration) -> Infallible {
         loop {
             let from_s = self.began.elapsed().as_secs_f64();
-            if let Some(failures) = check(cluster, node, pause).await {
+            if let Some(failures) = check(cluster, node, pause, &self.clock_faults).await {
                 let (number, to_s) = (node + 1, self.began.elapsed().as_secs_f64());
                 let text = format!(
                     "node {number} was ready from {from_s:.1} s to {to_s:.1} s, but could not serve: {failures}"
@@ -81,7 +84,12 @@ impl ReadinessMonitor {
 
 /// Checks one claim of a node. If the claim is false, returns up to three probes that have not succeeded, and their
 /// errors.
-async fn check(cluster: &TestCluster, node: usize, pause: Duration) -> Option<String> {
+async fn check(
+    cluster: &TestCluster,
+    node: usize,
+    pause: Duration,
+    clock_faults: &ClockFaults,
+) -> Option<String> {
     let status = cluster.status(node).await?;
     let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
     let endpoint = Connector::endpoint(&cluster.address(node)).ok()?;
@@ -97,6 +105,8 @@ async fn check(cluster: &TestCluster, node: usize, pause: Duration) -> Option<St
         loop {
             sleep(STATUS_INTERVAL).await;
             let (sent, status) = (Instant::now(), cluster.status(node).await);
+            // A node notices that others are silent only as its own clock advances.
+            claim.limit = clock_faults.true_age(LIMIT, tokio::time::Instant::now());
             if let Some(outcome) = claim.observe(sent, status.as_ref(), Instant::now()) {
                 return outcome;
             }
@@ -158,6 +168,7 @@ struct ReadinessClaim {
     keys: Vec<Bytes>,
     since: Instant,
     confirmed: Instant,
+    limit: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -175,7 +186,7 @@ impl ReadinessClaim {
             (key[0] == keyspace::USER && shard_contains(shard, &key)).then_some(key)
         };
         let keys = voting_shards(status).filter_map(key_in).collect();
-        status.is_ready().then_some(Self { keys, since: now, confirmed: now })
+        status.is_ready().then_some(Self { keys, since: now, confirmed: now, limit: LIMIT })
     }
 
     /// Adds the reply to a request for the node's status. Returns `None` while the claim is undecided.
@@ -193,7 +204,7 @@ impl ReadinessClaim {
             return Some(ClaimOutcome::Interrupted);
         }
         self.confirmed = received;
-        (sent - self.since > LIMIT).then_some(ClaimOutcome::False)
+        (sent - self.since > self.limit).then_some(ClaimOutcome::False)
     }
 }
 

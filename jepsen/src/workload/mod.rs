@@ -116,6 +116,16 @@ pub trait Workload: Send + Sync {
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest;
 
+    /// Shortens the promises about time in an outcome, because a node's clock may have gained `gain` during the request.
+    fn with_clock_gain(
+        &self,
+        _request: &WorkloadRequest,
+        outcome: RequestOutcome,
+        _gain: std::time::Duration,
+    ) -> RequestOutcome {
+        outcome
+    }
+
     /// Adds the timestamp of the client's last commit, `own_commit`, to a request that needs it. Returns all
     /// other requests unchanged.
     fn with_last_commit(&self, request: WorkloadRequest, own_commit: Option<u64>) -> WorkloadRequest {

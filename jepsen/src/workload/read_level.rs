@@ -12,7 +12,7 @@ use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadRequest;
-use crate::nemesis::ClockStops;
+use crate::nemesis::ClockFaults;
 
 /// The maximum staleness of bounded reads.
 const STALENESS_MS: u64 = 1_500;
@@ -68,13 +68,13 @@ impl WorkloadReadLevel {
     }
 
     /// Returns the maximum staleness of a request. Returns `None` for writes and linearizable reads.
-    pub fn staleness_ms(self, request: &WorkloadRequest, clock_stops: &ClockStops) -> Option<u64> {
+    pub fn staleness_ms(self, request: &WorkloadRequest, clock_faults: &ClockFaults) -> Option<u64> {
         let staleness_ms = match self {
             Self::LinearizableLeader | Self::LinearizableBalanced => return None,
             Self::Snapshot => SNAPSHOT_STALENESS_MS,
             Self::Bounded => {
                 let bound = Duration::from_millis(STALENESS_MS);
-                clock_stops.true_age(bound, tokio::time::Instant::now()).as_millis() as u64
+                clock_faults.true_age(bound, tokio::time::Instant::now()).as_millis() as u64
             }
         };
         request.is_read_only().then_some(staleness_ms)

@@ -18,7 +18,7 @@ use crate::hosts::{MachineLink, SimulatedHosts};
 use crate::machines::client_machines;
 
 const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
-/// The checkers of promises about time, such as the age of bounded reads, don't account for a drift.
+/// With this drift, even the promises about time are checked without any allowance. `clock-speed` has all other speeds.
 const MAX_DRIFT: f64 = 0.07;
 /// Two clocks then differ by less than the 5 s at which a node reports a problem. Later faults wait for a healthy cluster.
 const MAX_DRIFT_MS: u32 = 2_200;

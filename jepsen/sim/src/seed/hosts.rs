@@ -206,8 +206,9 @@ impl ClusterHosts for SimulatedHosts {
         self.change(node, |state| state.paused += 1)
     }
 
-    fn stop_clocks(&self, node: usize) -> Result<()> {
-        self.running(node).map(Machine::pause_with_clocks)
+    fn set_clock_speed(&self, node: usize, percent: u32) -> Result<()> {
+        self.machines[node].set_clock_speed(percent);
+        Ok(())
     }
 
     fn correct_wall_clock(&self, node: usize) -> Result<()> {

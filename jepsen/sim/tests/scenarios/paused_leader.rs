@@ -31,12 +31,12 @@ async fn pause_leader<T>(
         }
     };
 
-    leader.pause_with_clocks();
+    leader.set_clock_speed(0);
     set_links(true);
     sleep(4 * SECOND).await;
     write.await;
 
-    leader.resume();
+    leader.set_clock_speed(100);
     let restore_links = async {
         sleep(SECOND).await;
         set_links(false);

@@ -46,9 +46,20 @@ fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_an_idle_shard_ne
             assert_eq!(round_trips(async || client.get("a").await).await, 1, "a get at the {role}");
         }
 
-        sleep(20 * SECOND).await;
         assert!(vote_queries() > 0);
-        sleep(10 * SECOND).await;
-        assert_eq!(vote_queries(), 0);
+
+        // Background tasks, such as garbage collection, wake the shard from time to time.
+        let hibernates = || cluster.probes().iter().all(|probe| probe.status.replicas[0].hibernating);
+        let mut hibernated_s = 0;
+        for _ in 0..60 {
+            let has_hibernated = hibernates();
+            sleep(SECOND).await;
+            let queries = vote_queries();
+            if has_hibernated && hibernates() {
+                assert_eq!(queries, 0);
+                hibernated_s += 1;
+            }
+        }
+        assert!(hibernated_s >= 20, "the shard has hibernated for only {hibernated_s} s");
     });
 }

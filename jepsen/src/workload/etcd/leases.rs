@@ -59,6 +59,12 @@ pub async fn lease(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     Ok(observed([("keys", found.sum()), ("guaranteed-ms", left_ms)]))
 }
 
+/// Shortens the guarantee in a result of [`lease`].
+pub fn with_clock_gain(result: &OpValue, gain: Duration) -> RequestOutcome {
+    let left_ms = result.field("guaranteed-ms") - gain.as_millis() as i64;
+    observed([("keys", result.field("keys")), ("guaranteed-ms", left_ms)])
+}
+
 /// Succeeds when no key has a lease any more.
 pub async fn wait_until_expired(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     let zero = Bytes::from_static(&[0]);

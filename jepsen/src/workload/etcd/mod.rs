@@ -106,6 +106,18 @@ async fn register(nodes: &EtcdNodes, key: &str, value: &OpValue) -> Result<Reque
 }
 
 impl Workload for EtcdWorkload {
+    fn with_clock_gain(
+        &self,
+        request: &WorkloadRequest,
+        outcome: RequestOutcome,
+        gain: std::time::Duration,
+    ) -> RequestOutcome {
+        match (request.f, outcome) {
+            (Function::Lease, RequestOutcome::Ok(value, _)) => leases::with_clock_gain(&value, gain),
+            (_, outcome) => outcome,
+        }
+    }
+
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<(), HarnessError> {
         self.nodes.get_or_init(|| {
             (EtcdNodes::new(&cluster.etcd_addresses(), deadline), ItemKeys::new(cluster.split_keys()))
