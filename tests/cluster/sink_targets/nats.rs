@@ -105,7 +105,7 @@ async fn put_many(source: &Source, count: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nats-server: run scripts/test --all"]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicates() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -126,7 +126,7 @@ async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicate
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nats-server: run scripts/test --all"]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -146,7 +146,7 @@ async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nats-server: run scripts/test --all"]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -163,7 +163,7 @@ async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nats-server: run scripts/test --all"]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
     for servers in [1, 3] {
         let (source, mut nats) = (Source::start().await, Nats::start(servers, "").await);
@@ -318,7 +318,7 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
 
 /// An atomic batch would be refused for its size, and for its known ids. NATS 2.9 ignores the setting.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nats-server: run scripts/test --all"]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids() {
     for servers in [1, 3] {
         let (source, nats) = (Source::start().await, Nats::start(servers, "").await);

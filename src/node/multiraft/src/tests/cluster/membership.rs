@@ -28,6 +28,7 @@ impl Cluster {
                 let Some(group) = self.multiraft(node(*id)).group(SHARD) else { continue };
                 if let Some(token) = group.leadership().token()
                     && group.ensure_leader().await.is_ok()
+                    && group.reaches_majority().await
                 {
                     found = Some((group, token));
                     return true;

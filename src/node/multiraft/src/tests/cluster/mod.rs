@@ -187,6 +187,7 @@ impl Cluster {
                 }
                 if let Leadership::Leading(token) = group.leadership()
                     && group.ensure_leader().await.is_ok_and(|point| point.token == token)
+                    && group.reaches_majority().await
                 {
                     found = Some((group, token));
                     return true;
