@@ -106,7 +106,7 @@ fn the_first_histories_are_strictly_serializable() {
 
 #[test]
 #[ignore = "slow: run scripts/test --full"]
-fn histories_are_strictly_serializable() {
+fn all_histories_are_strictly_serializable() {
     check_seeds(SEEDS);
 }
 

@@ -69,6 +69,8 @@ pub fn apply(
     now_ms: u64,
     event: SagaEvent,
 ) -> Result<(SagaState, SagaChange), TransitionError> {
+    // A transaction starts a saga at its timestamp, which can be a few seconds ahead of the clock.
+    let now_ms = now_ms.max(state.created_ms);
     let mut machine = SagaMachine { state: state.clone(), definition, now_ms, change: SagaChange::default() };
     machine.handle(event)?;
     Ok(machine.finish())

@@ -56,9 +56,10 @@ pub fn split(
     if bugs::on(Bug::SplitForgetsLocks) {
         counts = TxnCounts::default();
     }
-    let locks_before = state.counts.locks;
+    // Overlapping range locks of one transaction can have become equal, so count them again.
+    let locks_before = count(state.counts, overlay, &state.descriptor.range)?.locks;
     state.counts = count(state.counts, overlay, &kept)?;
-    assert!(state.counts.locks + counts.locks >= locks_before, "rule R10: a split keeps all locks");
+    assert_eq!(state.counts.locks + counts.locks, locks_before, "rule R10: a split keeps all locks");
     if state.counts.has_locked_ranges() {
         let beyond =
             lock::find(lock::scan(overlay, &kept, Direction::Forward), |held| held.range().contains(at))?;

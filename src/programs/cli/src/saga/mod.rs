@@ -375,7 +375,10 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
     let from_unix_ms = match args.since {
         None => 0,
         Some(since) => {
-            let now_ms = client.timestamp().await?.unix_ms();
+            // After an election, timestamps are ahead of the times of sagas for a few seconds.
+            let latest_ms = client.timestamp().await?.unix_ms();
+            let local_ms = kvorum_platform::unix_time().as_millis() as u64;
+            let now_ms = local_ms.clamp(latest_ms - kvorum_oracle::CEILING_AHEAD_MS, latest_ms);
             now_ms.saturating_sub(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
         }
     };

@@ -90,7 +90,8 @@ impl ConsumerState {
 }
 
 fn has_lease(report: &v1::SinkReport, reported: Timestamp, now: Timestamp) -> bool {
-    now < lease_end(report, reported)
+    // The timestamp of a release can be ahead of `now`.
+    report.lease_ms > 0 && now < lease_end(report, reported)
 }
 
 fn lease_end(report: &v1::SinkReport, reported: Timestamp) -> Timestamp {
@@ -156,9 +157,12 @@ mod tests {
         assert_eq!(report(held.clone(), 1, 100, 60), held, "a delayed report is ignored");
         assert_eq!(open(Some(&held), 2, false, 149), held);
         let released = report(held.clone(), 3, 0, 60);
-        for (old, reset, ms, checkpoint) in
-            [(&held, false, 150, "2"), (&released, false, 60, "3"), (&held, true, 60, "")]
-        {
+        for (old, reset, ms, checkpoint) in [
+            (&held, false, 150, "2"),
+            (&released, false, 60, "3"),
+            (&released, false, 55, "3"),
+            (&held, true, 60, ""),
+        ] {
             let new = open(Some(old), 2, reset, ms);
             let report = new.sink_report().unwrap().unwrap();
             assert_eq!((report.process, report.checkpoint), (2, Bytes::from(checkpoint)));
