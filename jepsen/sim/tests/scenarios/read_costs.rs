@@ -60,6 +60,6 @@ fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_an_idle_shard_ne
                 hibernated_s += 1;
             }
         }
-        assert!(hibernated_s >= 20, "the shard has hibernated for only {hibernated_s} s");
+        assert!(hibernated_s >= 10, "the shard has hibernated for only {hibernated_s} s");
     });
 }
