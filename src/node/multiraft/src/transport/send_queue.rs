@@ -285,7 +285,7 @@ mod tests {
             }
         }
         assert!(received == large);
-        assert_eq!(rounds[..4], [64, 128, 256, 512], "the KiB that were sent without a receipt");
+        assert_eq!(rounds[..4], [32, 64, 128, 256], "the KiB that were sent without a receipt");
         drop(send_queue);
         assert!(messages.next(|| false).await.is_none());
     }
