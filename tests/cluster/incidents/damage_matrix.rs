@@ -316,8 +316,11 @@ impl Fixture {
         }
         self.cluster.nodes[1..].iter_mut().for_each(Process::start);
         let refusals = [self.refusal().await, self.refusal().await, self.refusal().await];
-        if is_access && path.exists() {
-            set_mode(&path, 0o755);
+        if is_access {
+            // The node may have renamed the file or folder.
+            let repaired =
+                Command::new("chmod").args(["-R", "u+rwX"]).arg(&self.cluster.nodes[0].data).status();
+            assert!(repaired.expect("chmod runs").success());
         }
         let Some((code, message)) = refusals.into_iter().collect::<Result<Vec<_>, _>>()?.pop().flatten()
         else {

@@ -49,6 +49,7 @@ fn names(dir: &Path) -> Result<Vec<StagedName>> {
 
 /// Removes the unfinished sets, and the labels of damaged sets. Returns the highest number of the finished sets, or 0 if there are none.
 pub(super) fn recover(dir: &Path) -> Result<u64> {
+    check_permissions(dir)?;
     let names = names(dir)?;
     for path in names.iter().filter(|name| name.ends_with(UNFINISHED)).map(|name| dir.join(name)) {
         if_found("remove", &path, std::fs::remove_dir_all(&path))?;
@@ -59,6 +60,17 @@ pub(super) fn recover(dir: &Path) -> Result<u64> {
         }
     }
     Ok(names.iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap_or(0))
+}
+
+/// Without this check, a node would start, and then never receive a replica.
+fn check_permissions(dir: &Path) -> Result<()> {
+    // `recover` removes the probe. Other errors, such as a full disk, must not prevent a start.
+    match std::fs::create_dir(dir.join(format!("probe{UNFINISHED}"))) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(io_error("write to", dir, &error))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// A set without a label is received again.

@@ -92,7 +92,8 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
         .and_then(|identity| identity.membership);
     if member.map_or_else(|| file_system().contains(&old), |member| member.node_id == record.old_id) {
         move_data(config, &old).map_err(|error| {
-            Error::unavailable(format!("can't move the old data to {}: {error}", old.display()))
+            let message = format!("can't move the old data to {}: {error}", old.display());
+            store::with_advice(&config.data_dir, Error::unavailable(message))
         })?;
     }
     identity::write_atomically(&config.data_dir, FILE_NAME, &RebuildRecord { has_moved_data: true, ..record })
@@ -184,7 +185,7 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             let (data_dir, member) = (config.data_dir.clone(), member.clone());
             let finished = task::spawn_blocking(move || finish(&data_dir, &member)).await;
             if let Err(error) = finished.map_err(io::Error::other).flatten() {
-                tracing::warn!(%error, "can't delete the damaged data after a rebuild; retrying");
+                tracing::warn!(%error, "can't finish the rebuild; retrying");
             }
         }
         let Some(damage) = member.multiraft().damage() else { continue };
@@ -355,8 +356,12 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
         if !member.multiraft().peers().is_removed(record.old_id) {
             return Ok(());
         }
-        if file_system().contains(&data_dir.join(OLD_DATA)) {
-            file_system().remove_dir_all(&data_dir.join(OLD_DATA))?;
+        // The node has all of its data again, so old files must not keep it from becoming ready.
+        let old = data_dir.join(OLD_DATA);
+        if file_system().contains(&old)
+            && let Err(error) = file_system().remove_dir_all(&old)
+        {
+            tracing::warn!(path = %old.display(), %error, "can't delete the damaged data after a rebuild: delete it yourself");
         }
         file_system().remove_file(&data_dir.join(FILE_NAME))?;
         tracing::info!(node = %record.old_id, "all replicas of the old node have been replaced");
