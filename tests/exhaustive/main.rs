@@ -33,13 +33,13 @@ use state::State;
 use steps::Step;
 use workloads::Workload;
 
-const SMALL: [Bounds; 3] = [
+const SMALL: [Bounds; 4] = [
     Bounds { txns: 2, has_reader: true, faults: 0 },
     Bounds { txns: 1, has_reader: true, faults: 1 },
     Bounds { txns: 2, has_reader: false, faults: 1 },
+    Bounds { txns: 1, has_reader: false, faults: 2 },
 ];
-const LARGE: [Bounds; 2] =
-    [Bounds { txns: 2, has_reader: true, faults: 1 }, Bounds { txns: 1, has_reader: false, faults: 2 }];
+const LARGE: Bounds = Bounds { txns: 2, has_reader: true, faults: 1 };
 
 /// Limits the memory of a search. A search that reaches this number of steps fails.
 const MAX_STEPS: usize = 1_000_000_000;
@@ -114,12 +114,12 @@ fn all_executions_within_the_small_bounds_are_valid() {
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn all_executions_within_the_large_bounds_are_valid() {
-    LARGE.into_iter().for_each(assert_valid);
+    assert_valid(LARGE);
 }
 
 #[test]
 fn a_search_that_reaches_its_limit_is_incomplete() {
-    let verdict = search(&workloads::all()[0], LARGE[0], None, 100);
+    let verdict = search(&workloads::all()[0], LARGE, None, 100);
     assert!(matches!(verdict, Verdict::Incomplete), "{verdict:?}");
 }
 

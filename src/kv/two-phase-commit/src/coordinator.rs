@@ -145,7 +145,12 @@ impl Coordinator {
             Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) => self.on_prepared(call, prepare_ts, actions),
             // The transaction was committed by `CommitPrimary`, by another coordinator or by a recovery.
             Outcome::Txn(TxnOutcome::Committed { commit_ts }) => {
-                self.completion.set_lock_spans(self.lock_spans());
+                let mut spans = self.lock_spans();
+                if self.participants.last_call != Some(call) {
+                    // After a split, the other coordinator may have locked keys of our last part (rule R7).
+                    spans.extend(self.participants.last.as_ref().and_then(TxnPart::span));
+                }
+                self.completion.set_lock_spans(spans);
                 self.completion.on_committed(commit_ts, actions);
             }
             Outcome::Txn(TxnOutcome::Aborted { reason }) => {
