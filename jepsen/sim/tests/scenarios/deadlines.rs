@@ -1,4 +1,4 @@
-//! With correct clocks, no deadline ends early. A new timestamp oracle begins at the old ceiling, which is seconds ahead.
+//! Keys, leases and the timers of sagas don't end early. A new timestamp oracle begins at the old ceiling, which is seconds ahead.
 
 use std::time::Duration;
 
@@ -45,13 +45,14 @@ async fn assert_lasts_the_period(what: &str, wait: impl Future) {
     assert!(took >= PERIOD && took < 2 * PERIOD + SECOND, "{what} has ended after {took:?}");
 }
 
-/// Starts each kind of deadline, and calls `replace` with the oracle's node shortly before they are due.
+/// Starts four kinds of deadlines, and calls `replace` with the oracle's node shortly before they are due.
 async fn check_deadlines(replace: impl AsyncFn(&Scenario, usize)) {
     let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
     let client = cluster.client().await.with_deadline(60 * SECOND);
     let oracle = cluster.nodes_with_role(b"", "leader")[0];
     let replace_oracle = async {
-        sleep(3 * SECOND).await;
+        // The ceiling is at least 2.5 s ahead, so the first timestamp of the new oracle is past the deadlines.
+        sleep(PERIOD - SECOND * 12 / 5).await;
         replace(&cluster, oracle).await;
         sleep(4 * SECOND).await;
         assert_ne!(cluster.nodes_with_role(b"", "leader"), [oracle]);
