@@ -333,7 +333,8 @@ impl Writer {
     }
 
     async fn add(&self) {
-        let (history, key) = (&self.shared.counter_history, counter_key(seeded::random_range(0..COUNTERS)));
+        let history = &self.shared.counter_history;
+        let key = counter_key(seeded::random_range(0..COUNTERS));
         // An addition returns the sum, so it is also a read.
         let read = Call::read(history, &key);
         let call = Call::invoke(history, &key, Function::Add, OpValue::Int(1));

@@ -70,7 +70,8 @@ async fn transfer_until(client: Client, worker: u64, stop: Arc<AtomicBool>, outc
     while !stop.load(Ordering::Relaxed) {
         let id = worker * 1_000_000 + count;
         count += 1;
-        let (from, to) = (seeded::random_range(0..ACCOUNTS), seeded::random_range(0..ACCOUNTS));
+        let from = seeded::random_range(0..ACCOUNTS);
+        let to = seeded::random_range(0..ACCOUNTS);
         if from == to {
             continue;
         }

@@ -104,7 +104,8 @@ impl AccountLoad {
 async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
     let mut transfers = 0;
     while !stop.load(Ordering::Relaxed) {
-        let (from, to) = (seeded::random_range(0..ACCOUNTS), seeded::random_range(0..ACCOUNTS));
+        let from = seeded::random_range(0..ACCOUNTS);
+        let to = seeded::random_range(0..ACCOUNTS);
         let amount = seeded::random_range(1..10);
         let moved = client.transact(async |txn| {
             txn.add(account(from), -amount)?;

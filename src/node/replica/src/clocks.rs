@@ -136,10 +136,9 @@ impl PeerClocks {
             .collect()
     }
 
-    /// Estimates the time in new timestamps. Returns the earliest possible time if the node has not received any.
+    /// Estimates the oracle's clock. Returns the earliest possible time if the node has received no timestamp.
     fn cluster_unix_ms(&self) -> u64 {
-        self.timestamps.newest_seen().unix_ms()
-            + self.timestamps.newest_age().unwrap_or_default().as_millis() as u64
+        self.timestamps.cluster_time().unwrap_or(kvorum_types::Timestamp::ZERO).unix_ms()
     }
 
     fn own_sample(&self) -> ClockSample {

@@ -150,8 +150,9 @@ async fn a_step_that_renews_a_timeout_reads_nothing_and_writes_only_the_head() {
 
 #[tokio::test]
 async fn each_transient_timer_is_returned_once_in_order_of_its_due_time() {
-    let (timers, store, clock) =
-        (Timers::default(), TestStore::default(), EngineClock::new(false, |_| NOW_MS));
+    let timers = Timers::default();
+    let store = TestStore::default();
+    let clock = EngineClock::new(false, |_| NOW_MS);
     for (name, hours) in [("b", Some(20)), ("a", Some(30)), ("c", Some(10)), ("c", Some(25)), ("b", None)] {
         timers.set(&key(name), hours.map(|hours| hours * HOUR_MS));
     }
@@ -165,8 +166,9 @@ async fn each_transient_timer_is_returned_once_in_order_of_its_due_time() {
 
 #[tokio::test]
 async fn a_jump_of_the_clock_ends_the_wait_for_a_timer() {
-    let (timers, store, clock) =
-        (Timers::default(), TestStore::default(), EngineClock::new(false, |_| NOW_MS));
+    let timers = Timers::default();
+    let store = TestStore::default();
+    let clock = EngineClock::new(false, |_| NOW_MS);
     timers.set(&key("a"), Some(HOUR_MS));
     let mut next = std::pin::pin!(timers.next_due(&store, &clock));
     assert!(next.as_mut().now_or_never().is_none());
@@ -177,8 +179,9 @@ async fn a_jump_of_the_clock_ends_the_wait_for_a_timer() {
 #[tokio::test]
 async fn retries_precede_an_older_stored_timer_only_if_there_are_many() {
     for (retries, first_letter) in [(1, b's'), (MANY_TRANSIENT, b'r')] {
-        let (timers, store, clock) =
-            (Timers::default(), TestStore::default(), EngineClock::new(false, |_| NOW_MS));
+        let timers = Timers::default();
+        let store = TestStore::default();
+        let clock = EngineClock::new(false, |_| NOW_MS);
         timers.move_stored(&key("stored"), None, Some(HOUR_MS));
         for number in 0..retries {
             timers.set_at_most(&key(&format!("retry {number}")), NOW_MS);

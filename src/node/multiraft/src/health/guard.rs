@@ -38,7 +38,7 @@ impl Group {
         let core = self.core();
         let committed = self.last_committed();
         // A former leader may lack committed entries. Raft rejects its requests.
-        if core.log.state.lock().vote.is_some_and(|vote| request.vote.leader_id < vote.leader_id) {
+        if self.is_former_leader(request.vote) {
             return Ok(());
         }
         let entries = request.entries.iter().map(|entry| &entry.log_id);
@@ -69,7 +69,7 @@ impl Group {
     pub(crate) fn check_snapshot(&self, sender: Vote, snapshot: &AppliedRecord) -> Result<()> {
         self.env.check_quarantine()?;
         // Raft rejects the snapshot of a former leader.
-        if self.core().log.state.lock().vote.is_some_and(|vote| sender.leader_id < vote.leader_id) {
+        if self.is_former_leader(sender) {
             return Ok(());
         }
         match (self.last_committed(), snapshot.last_log_id) {
@@ -101,6 +101,10 @@ impl Group {
     pub(crate) fn last_committed(&self) -> Option<LogId> {
         let core = self.core();
         core.replica.applied().last_log_id.max(core.committed_at_start)
+    }
+
+    fn is_former_leader(&self, sender: Vote) -> bool {
+        self.core().log.state.lock().vote.is_some_and(|vote| sender.leader_id < vote.leader_id)
     }
 
     fn report_fork(&self, committed: LogId, leader: Vote) -> Error {
