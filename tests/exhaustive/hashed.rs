@@ -1,4 +1,4 @@
-//! Sharing between states. Millions of states consist of a few thousand different shards and tasks.
+//! Sharing between states. Most states differ only in how they combine the same shards and tasks.
 
 use std::collections::HashMap;
 use std::fmt::Debug;

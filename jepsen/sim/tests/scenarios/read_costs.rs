@@ -24,7 +24,7 @@ async fn round_trips<T>(request: impl AsyncFn() -> kvorum_client::Result<T>) -> 
 }
 
 #[test]
-fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_an_idle_shard_needs_no_query() {
+fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_shard_needs_no_query() {
     run_with_tick(SECOND / 500, || async {
         let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
         for from in &cluster.machines {

@@ -9,7 +9,7 @@ pub const CEILING_AHEAD_MS: u64 = 5000;
 pub const RAISE_WHEN_LEFT_MS: u64 = 2500;
 /// A new ceiling is at least this many milliseconds above the last allocated timestamp. This matters if the
 /// timestamps are ahead of the clock, which can happen because each new leader starts at the old ceiling. The
-/// value is less than a change of the leader takes, so that many changes in a row don't move the time ahead.
+/// value is small, because each new leader can move the time ahead by this much.
 const MIN_RAISE_MS: u64 = 4;
 /// The highest possible ceiling. The oracle never allocates [`Timestamp::MAX`].
 const MAX_CEILING: Timestamp = Timestamp::MAX.prev();

@@ -1,5 +1,5 @@
 //! Which leader wrote each part of a log. A replica can therefore notice a fork even if the other replicas have
-//! deleted the entries at which the logs differ.
+//! deleted the entries at which the logs differ. Kafka's leader epochs (KIP-101) serve the same purpose.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

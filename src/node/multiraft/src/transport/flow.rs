@@ -19,7 +19,7 @@ use super::frame::FrameKind;
 use kvorum_protocol::internal::v1::Frame;
 use kvorum_types::{Error, Result};
 
-/// The window of an idle connection. With twice as much, heartbeats time out on a link with 2 Mbit/s.
+/// The window of an idle connection. With twice as much, a commit of 1 MiB misses its deadline at 2 Mbit/s.
 const MIN_WINDOW_BYTES: u64 = 32 * 1024;
 /// The minimum distance between two receipts, and the minimum size of a piece that is not the last one.
 pub const RECEIPT_BYTES: u64 = 16 * 1024;
