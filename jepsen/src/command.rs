@@ -31,6 +31,9 @@ struct Args {
     /// with --all: all]
     #[arg(long, value_name = "NAME,...", allow_hyphen_values = true)]
     nemesis: Option<String>,
+    /// Require progress during permanent faults outside a healthy majority; short for --nemesis permanent-fault
+    #[arg(long, conflicts_with_all = ["nemesis", "bugs"])]
+    liveness: bool,
     /// Duration of the workload in seconds
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
@@ -94,6 +97,7 @@ const EXAMPLES: &str = "Examples:
   kvorum-jepsen --list
   kvorum-jepsen --workload register --nemesis kill --seconds 20
   kvorum-jepsen --workload append --nemesis partition,kill --nodes 5 --seed 7 --out run-7
+  kvorum-jepsen --workload bank --liveness
   kvorum-jepsen --all --seconds 60
   kvorum-jepsen --upgrade-from old/kvorum --workload bank --nemesis kill
   kvorum-jepsen --bugs
@@ -353,7 +357,12 @@ fn plan(
     seed: u64,
     directory: PathBuf,
 ) -> Result<TestRun> {
-    let names = args.nemesis.as_deref().unwrap_or(if args.all { "all" } else { "none" });
+    let names = match &args.nemesis {
+        Some(names) => names,
+        None if args.liveness => Nemesis::PermanentFault.name(),
+        None if args.all => "all",
+        None => "none",
+    };
     let find = |program: &Path, option: &str| {
         std::fs::canonicalize(program).map_err(|source| HarnessError::Io {
             what: format!("server {} (build it, or specify another one with {option})", program.display()),

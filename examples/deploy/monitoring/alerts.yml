@@ -49,6 +49,15 @@ groups:
           summary: "Node {{ $labels.instance }} can't reach another node"
           description: "The other node is down, or the network between them has failed."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/node-down.md
+      - alert: KvorumLinkDown
+        expr: kvorum_problems{kind="link_down"} > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} reaches another node only through a relay"
+          description: "Repair the network between the two nodes."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/link-down.md
       - alert: KvorumNoQuorum
         expr: kvorum_problems{kind="no_quorum"} > 0
         for: 1m
@@ -134,13 +143,22 @@ groups:
           summary: "The disk of {{ $labels.instance }} will soon be full"
           description: "Add space, or delete keys."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/disk-full.md
+      - alert: KvorumReducedRedundancy
+        expr: kvorum_problems{kind="reduced_redundancy"} > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} writes without a replica whose disk is full"
+          description: "Add space on the full node, or replace it."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/disk-full.md
       - alert: KvorumDiskFull
         expr: kvorum_problems{kind="disk_full"} > 0
         labels:
           severity: critical
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: "Writes that need space are refused. Add space, or delete keys."
+          description: "Writes that need this node are refused. Add space, or delete keys."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/disk-full.md
       - alert: KvorumClockSkew
         expr: kvorum_problems{kind="clock_skew"} > 0

@@ -201,6 +201,34 @@ tests:
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/stalled.md
   - interval: 1m
     input_series:
+      - series: kvorum_problems{instance="db1", kind="link_down"}
+        values: 0x20 1x60
+    alert_rule_test:
+      - {alertname: KvorumLinkDown, eval_time: 21m}
+      - alertname: KvorumLinkDown
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, kind: link_down}
+            exp_annotations:
+              summary: Node db1 reaches another node only through a relay
+              description: Repair the network between the two nodes.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/link-down.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_problems{instance="db1", kind="reduced_redundancy"}
+        values: 0x20 1x60
+    alert_rule_test:
+      - {alertname: KvorumReducedRedundancy, eval_time: 21m}
+      - alertname: KvorumReducedRedundancy
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, kind: reduced_redundancy}
+            exp_annotations:
+              summary: Node db1 writes without a replica whose disk is full
+              description: Add space on the full node, or replace it.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/disk-full.md
+  - interval: 1m
+    input_series:
       - series: kvorum_problems{instance="db1", kind="disk_low"}
         values: 0x20 1x60
     alert_rule_test:
@@ -225,7 +253,7 @@ tests:
           - exp_labels: {severity: critical, instance: db1, kind: disk_full}
             exp_annotations:
               summary: The disk of db1 is full
-              description: Writes that need space are refused. Add space, or delete keys.
+              description: Writes that need this node are refused. Add space, or delete keys.
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/disk-full.md
   - interval: 1m
     input_series:

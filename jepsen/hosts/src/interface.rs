@@ -16,6 +16,15 @@ pub enum BackupCommand {
     Restore,
 }
 
+/// A fault of a disk that doesn't report any error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskFault {
+    StoreHangs,
+    LogHangs,
+    /// Each operation takes seconds.
+    Crawls,
+}
+
 /// Damage that was done to the stored rows of a node.
 pub struct RowDamage {
     pub description: String,
@@ -95,6 +104,15 @@ pub trait ClusterHosts: Send + Sync {
     fn freeze_disk(&self, node: usize) -> Result<()>;
 
     fn thaw_disk(&self, node: usize);
+
+    /// Starts a fault of a node's disk, or ends it with `None`. On a real disk, each of them blocks all writes.
+    fn set_disk_fault(&self, node: usize, fault: Option<DiskFault>) -> Result<()> {
+        if fault.is_some() {
+            return self.freeze_disk(node);
+        }
+        self.thaw_disk(node);
+        Ok(())
+    }
 
     /// Ends all faults.
     fn heal(&self) -> Result<()>;

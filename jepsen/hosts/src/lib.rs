@@ -36,7 +36,7 @@ pub use capabilities::{Availability, Capabilities};
 pub use cleanup::clean_up_dead_runs;
 pub use compare::ReplicaComparison;
 pub use disk::DiskKind;
-pub use interface::{AnyHosts, BackupCommand, ClusterHosts, RowDamage};
+pub use interface::{AnyHosts, BackupCommand, ClusterHosts, DiskFault, RowDamage};
 pub use network::Partition;
 pub use node::Crash;
 pub use placement::ReplicaMove;

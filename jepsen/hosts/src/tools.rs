@@ -25,6 +25,9 @@ pub enum HarnessError {
     /// A fault was injected, and the cluster has not recovered from it. This is a defect of the store.
     #[error("{0}")]
     NotRecovered(String),
+    /// A healthy majority has made no progress during a fault. This is a defect of the store.
+    #[error("{0}")]
+    NoProgress(String),
     #[error("{0}")]
     Other(String),
 }

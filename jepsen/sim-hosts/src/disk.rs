@@ -20,8 +20,9 @@ pub const DISK_BYTES: u64 = 16 << 30;
 pub struct DiskBehavior {
     /// The longest time that a write of the log or other blocking work takes.
     pub max_latency: Duration,
-    /// Blocking work doesn't complete.
-    pub is_stalled: bool,
+    /// Blocking work doesn't complete, except for writes to the Raft log.
+    pub is_store_stalled: bool,
+    pub is_log_stalled: bool,
     /// The share of writes and syncs that fail.
     pub error_ratio: f64,
     /// Another program has taken the space that was free.
@@ -36,7 +37,8 @@ impl Default for DiskBehavior {
     fn default() -> Self {
         Self {
             max_latency: Duration::from_millis(2),
-            is_stalled: false,
+            is_store_stalled: false,
+            is_log_stalled: false,
             error_ratio: 0.0,
             is_full: false,
             write_back_bytes: 64 * 1024,

@@ -19,6 +19,7 @@ use crate::disk::{DiskBehavior, DiskInode};
 use crate::stored_rows::{NumberedRows, bounds};
 use crate::world;
 use kvorum_platform::reached;
+use kvorum_platform::thread::DelayCause;
 use kvorum_storage::engine::{
     CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, ReadTier, RowIter, SharedEngine,
     StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
@@ -87,11 +88,11 @@ impl SimulatedEngine {
     async fn write_back(self: Arc<Self>) -> Result<()> {
         let (batch, size_bytes) = (self.rows.lock().last_batch, self.buffered_bytes.swap(0, Relaxed));
         reached("write_back_frozen");
-        world::disk_delay().await;
+        world::disk_delay(DelayCause::Disk).await;
         self.is_writing_back.store(false, Relaxed);
         self.flush_through(batch, size_bytes)?;
         if rand::random_bool(COMPACTION_RATIO) {
-            world::disk_delay().await;
+            world::disk_delay(DelayCause::Disk).await;
             self.compact_families(&Family::ALL)?;
         }
         Ok(())

@@ -27,9 +27,9 @@ impl Simulator for WorldHooks {
         let time_slice = TIME_SLICE.get();
         world::with(|world| {
             let machine = world.current();
-            let boot = Duration::from_millis(
-                BOOT_TIME_MS.saturating_add_signed(machine.wall_offset_ms + machine.wall_correction_ms),
-            );
+            let boot = Duration::from_millis(BOOT_TIME_MS.saturating_add_signed(
+                machine.wall_offset_ms + machine.wall_correction_ms - machine.stepped_ns / 1_000_000,
+            ));
             SystemTime::UNIX_EPOCH
                 + (boot + machine.suspended_for + time_slice.monotonic + time_slice.elapsed())
         })
@@ -65,7 +65,7 @@ impl Simulator for WorldHooks {
 
     fn delay(&self, cause: DelayCause) -> BoxFuture<'static, ()> {
         match cause {
-            DelayCause::Disk => Box::pin(world::disk_delay()),
+            DelayCause::Disk | DelayCause::Log => Box::pin(world::disk_delay(cause)),
             DelayCause::Scheduler => Box::pin(world::random_delay(Duration::from_millis(1))),
         }
     }

@@ -186,14 +186,14 @@ impl Machine {
         self.with(|state| state.wall_offset_ms = offset_ms);
     }
 
-    /// Stops the drift when the clocks are this far ahead or behind.
-    pub fn limit_drift_ms(self, max_ms: u32) {
-        self.with(|state| state.max_skew_ns = Some(i64::from(max_ms) * 1_000_000));
+    /// Removes the drift of the wall clock whenever it exceeds `step_ms`. The monotonic clock keeps its drift.
+    pub fn step_wall_clock_at(self, step_ms: u32) {
+        self.with(|state| state.wall_step_ns = Some(i64::from(step_ms) * 1_000_000));
     }
 
-    /// Returns how far the clocks are ahead because of their speed.
-    pub fn drift_ms(self) -> i64 {
-        self.with(|state| state.skew_ns / 1_000_000)
+    /// Returns how far the wall clock is ahead because of its speed.
+    pub fn wall_drift_ms(self) -> i64 {
+        self.with(|state| (state.skew_ns - state.stepped_ns) / 1_000_000)
     }
 
     /// Sets the speed of all clocks and timers. The true speed is 1.

@@ -146,8 +146,8 @@ fn advance_clocks(state: &mut MachineState, now: Duration, tick: Duration) -> Du
     } else {
         state.gained_ns += state.gain_percent * tick.as_nanos() as i64 / 100;
         state.skew_ns += state.drift_ppm * tick.as_millis() as i64;
-        if let Some(max_ns) = state.max_skew_ns {
-            state.skew_ns = state.skew_ns.clamp(-max_ns, max_ns);
+        if state.wall_step_ns.is_some_and(|step_ns| (state.skew_ns - state.stepped_ns).abs() > step_ns) {
+            state.stepped_ns = state.skew_ns;
         }
     }
     let true_ms = (UPTIME + now - state.suspended_for).as_millis() as u64;

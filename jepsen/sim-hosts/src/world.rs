@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::disk::MachineDisk;
 use crate::network::TcpNetwork;
-use kvorum_platform::thread::LocalJob;
+use kvorum_platform::thread::{DelayCause, LocalJob};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CrashKind {
@@ -61,7 +61,10 @@ pub struct MachineState {
     pub past_crashes: Vec<String>,
     /// The nanoseconds that the clocks gain in each millisecond.
     pub drift_ppm: i64,
-    pub max_skew_ns: Option<i64>,
+    /// The wall clock is set whenever its drift exceeds this.
+    pub wall_step_ns: Option<i64>,
+    /// The part of `skew_ns` that has been removed from the wall clock.
+    pub stepped_ns: i64,
     /// How far the monotonic clock is ahead of the true time.
     pub skew_ns: i64,
     /// How long the monotonic clock has stood still.
@@ -214,10 +217,12 @@ impl SimulatedWorld {
 }
 
 /// Waits for the disk of the current machine.
-pub async fn disk_delay() {
+pub async fn disk_delay(cause: DelayCause) {
     let behavior = || with(|world| world.current().disk.behavior);
     random_delay(behavior().max_latency).await;
-    while behavior().is_stalled {
+    let is_stalled =
+        || if cause == DelayCause::Log { behavior().is_log_stalled } else { behavior().is_store_stalled };
+    while is_stalled() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     if with(|world| world.effect("blocking work", &[])).is_err() {

@@ -44,6 +44,7 @@ pub struct ExtremeSettings {
     /// How long a node must be down before its replicas are replaced.
     pub grace_ms: Option<u64>,
     pub changelog_bytes: Option<u64>,
+    pub changelog_retention_s: Option<u64>,
     pub compare_interval_ms: Option<u64>,
     pub max_requests: Option<u64>,
     pub command_read_rows: Option<u64>,
@@ -68,6 +69,7 @@ impl ExtremeSettings {
             grace_ms: maybe(20, &[5000]),
             // The other workloads need all changes for their checks.
             changelog_bytes: maybe(50, &[1024]).filter(|_| workload.survives_restore()),
+            changelog_retention_s: None,
             compare_interval_ms: maybe(20, &[5000]),
             max_requests: maybe(10, &[16]),
             command_read_rows: maybe(20, &[1, 4]),
@@ -189,10 +191,11 @@ impl SeedPlan {
             parameters.nemeses = parse_faults(names)?;
             self.adds_crashes = false;
         }
-        // A leap expires leases early, and deletes changes that some workloads need.
-        parameters
-            .nemeses
-            .retain(|kind| *kind != Nemesis::TimeLeap || parameters.workload.survives_restore());
+        if overrides.liveness {
+            parameters.nemeses = vec![Nemesis::PermanentFault];
+            self.adds_crashes = false;
+        }
+        self.settings.changelog_retention_s = self.run.changelog_retention().map(|time| time.as_secs());
         Ok(())
     }
 
@@ -210,6 +213,7 @@ impl SeedPlan {
             "ChangesPastLocks" => ("none", 2, 50, 4),
             "IndexWatermarkAhead" => ("none", 1, 100, 2),
             "IndexIgnoresCheckpoint" => ("lease-gap", 8, 60, 2),
+            "NoRelay" | "StalledLeaderStays" => (case.nemeses, 9, 2, 2),
             "MergeWithoutFreeze" => (case.nemeses, 9, 20, 2),
             _ => (case.nemeses, 9, case.rate / 8, case.shards),
         };

@@ -18,6 +18,10 @@ pub struct SeedOverrides {
     /// Use these kinds of faults instead of the seed's
     #[arg(long, value_name = "NAME,...")]
     pub nemesis: Option<String>,
+    /// Require progress during permanent faults outside a healthy majority; short for --nemesis permanent-fault
+    #[arg(long, conflicts_with = "nemesis")]
+    #[serde(default)]
+    pub liveness: bool,
     /// Use this number of nodes instead of the seed's
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=9))]
     pub nodes: Option<u8>,
@@ -48,6 +52,7 @@ impl fmt::Display for SeedRequest {
         let options = [
             self.overrides.workload.map(|workload| format!(" --workload {workload}")),
             self.overrides.nemesis.as_ref().map(|names| format!(" --nemesis {names}")),
+            self.overrides.liveness.then(|| " --liveness".to_owned()),
             self.overrides.seconds.map(|seconds| format!(" --seconds {seconds}")),
             self.overrides.rate.map(|rate| format!(" --rate {rate}")),
             self.overrides.nodes.map(|nodes| format!(" --nodes {nodes}")),

@@ -2,8 +2,11 @@
 //!
 //! A node measures three promises with its own clock: the age of a bounded read, the time to live of a lease, and how
 //! soon it reports that it isn't ready. Their checks allow for these periods. No other check does.
+//!
+//! If most clocks are far ahead, their time is the true one for the cluster, and all its deadlines end early.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,6 +16,7 @@ use tokio::time::Instant;
 pub struct ClockFaults {
     stops: Mutex<Vec<Range<Instant>>>,
     fast_periods: Mutex<Vec<FastPeriod>>,
+    has_leapt: AtomicBool,
 }
 
 struct FastPeriod {
@@ -25,8 +29,22 @@ impl ClockFaults {
         self.fast_periods.lock().push(FastPeriod { period, speed_percent });
     }
 
+    pub(super) fn record_leap(&self) {
+        self.has_leapt.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether most clocks have been far ahead. The cluster can adopt their time at any later moment.
+    pub fn has_leapt(&self) -> bool {
+        self.has_leapt.load(Ordering::Relaxed)
+    }
+
     /// Returns the most that a clock can have gained within `period`.
     pub fn gain(&self, period: Range<Instant>) -> Duration {
+        /// More than any fault adds to a clock.
+        const MAX_LEAP: Duration = Duration::from_hours(500 * 24);
+        if self.has_leapt() {
+            return MAX_LEAP;
+        }
         let gain_of = |fast: &FastPeriod| {
             let overlap = fast
                 .period

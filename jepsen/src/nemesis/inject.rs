@@ -1,6 +1,5 @@
 //! Injection of faults, each at its scheduled time.
 
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -8,6 +7,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
+use super::partitions::PacketList;
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
 use super::{Nemesis, Requirement, clocks, incidents, lease_gap, partitions, replicas, rolling_restart};
 use crate::hosts::{AnyHosts, HarnessError, Partition, Result};
@@ -27,6 +27,9 @@ pub struct InjectedFault {
     /// What was still wrong with the cluster when it should have recovered from the fault.
     #[serde(default)]
     pub not_recovered: Option<String>,
+    /// Which client of the healthy majority has made no progress during the fault.
+    #[serde(default)]
+    pub no_progress: Option<String>,
 }
 
 /// Injects the faults of a schedule, and returns them in the order of their start. Times in the schedule
@@ -42,7 +45,8 @@ pub async fn inject(
     let mut start = tokio::time::Instant::now();
     let end = start + length;
     let (mut running, mut injected) = (JoinSet::new(), Vec::new());
-    for (id, fault) in (1..).zip(schedule.clone()) {
+    let mut faults = (1..).zip(schedule.clone()).peekable();
+    while let Some((id, fault)) = faults.next() {
         let begin = start + Duration::from_millis(fault.begin_ms);
         sleep_until(begin.min(end)).await;
         if fault.nemesis.runs_alone() {
@@ -53,7 +57,19 @@ pub async fn inject(
         }
         record_clock_fault(&fault, &schedule, &context);
         if fault.nemesis.runs_alone() {
-            injected.push(inject_one(id, &fault, &context).await);
+            let begins_meanwhile = |(_, next): &(u64, PlannedFault)| {
+                fault.nemesis.admits(next.nemesis) && next.begin_ms < fault.begin_ms + fault.length_ms
+            };
+            let clock_fault = faults.next_if(begins_meanwhile);
+            let disturb_clocks = async {
+                let (id, next) = clock_fault?;
+                sleep(Duration::from_millis(next.begin_ms - fault.begin_ms)).await;
+                record_clock_fault(&next, &schedule, &context);
+                Some(inject_one(id, &next, &context).await)
+            };
+            let (alone, of_clocks) = tokio::join!(inject_one(id, &fault, &context), disturb_clocks);
+            injected.push(alone);
+            injected.extend(of_clocks);
             start += (begin + Duration::from_millis(fault.length_ms)).elapsed();
         } else {
             let context = context.clone();
@@ -71,11 +87,27 @@ fn record_clock_fault(fault: &PlannedFault, schedule: &[PlannedFault], context: 
 
     let now = tokio::time::Instant::now();
     let period = now..now + Duration::from_millis(fault.length_ms + RECOVERY_MS);
+    if advances_most_clocks(fault, schedule) {
+        context.clock_faults.record_leap();
+    }
     if stops_clocks_unnoticed(fault, schedule) {
         context.clock_faults.record_stop(period);
     } else if let FaultAction::ClockSpeed { percent, .. } = fault.action {
         context.clock_faults.record_fast(period, percent);
     }
+}
+
+/// Returns whether a majority of the clocks can be far ahead, so that their time becomes that of the cluster.
+fn advances_most_clocks(fault: &PlannedFault, schedule: &[PlannedFault]) -> bool {
+    let node_ahead = |fault: &PlannedFault| match fault.action {
+        FaultAction::ClockAtStart { node, offset_ms, .. } if offset_ms > 0 => Some(node),
+        _ => None,
+    };
+    let is_second_node = |earlier: &PlannedFault| {
+        (earlier.begin_ms..=earlier.begin_ms + earlier.length_ms).contains(&fault.begin_ms)
+            && node_ahead(earlier).zip(node_ahead(fault)).is_some_and(|(first, second)| first != second)
+    };
+    fault.nemesis == Nemesis::TimeLeap || schedule.iter().any(is_second_node)
 }
 
 fn stops_clocks_unnoticed(fault: &PlannedFault, schedule: &[PlannedFault]) -> bool {
@@ -106,19 +138,22 @@ async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> In
         Ok(()) => record("stop", &what),
         Err(error) => record("stop", format!("{what} (failed: {error})").trim_start()),
     };
-    let (error, not_recovered) = match acted.and(started).and(stopped) {
-        Ok(()) => (None, None),
-        Err(HarnessError::NotRecovered(problem)) => (None, Some(problem)),
-        Err(error) => (Some(error.to_string()), None),
-    };
-    InjectedFault {
+    let mut injected = InjectedFault {
         nemesis: fault.nemesis,
         what,
         begin_ns: begin.duration_since(context.recorder.began()).as_nanos() as u64,
         end_ns: context.recorder.began().elapsed().as_nanos() as u64,
-        error,
-        not_recovered,
+        error: None,
+        not_recovered: None,
+        no_progress: None,
+    };
+    match acted.and(started).and(stopped) {
+        Ok(()) => {}
+        Err(HarnessError::NotRecovered(problem)) => injected.not_recovered = Some(problem),
+        Err(HarnessError::NoProgress(problem)) => injected.no_progress = Some(problem),
+        Err(error) => injected.error = Some(error.to_string()),
     }
+    injected
 }
 
 async fn act(
@@ -227,6 +262,9 @@ async fn act(
         FaultAction::Restore => incidents::restore(context, until, what).await,
         FaultAction::StopWhenReady { first, is_wiped, second } => {
             super::stop_when_ready::inject((*first, *is_wiped), *second, context, until, what).await
+        }
+        FaultAction::Permanent { seed } => {
+            super::permanent_fault::inject(id, *seed, context, until, what).await
         }
         FaultAction::Simulated { seed } => {
             let is_real = || HarnessError::Other(format!("{} needs the simulation", fault.nemesis));
@@ -411,20 +449,6 @@ async fn each_result(
         blocking(context, move |cluster| act(&**cluster, node))
     });
     futures::future::join_all(all).await
-}
-
-/// Displays node pairs without a connection: `1-2` for both directions, `1→2` for one direction.
-struct PacketList<'a>(&'a Partition);
-
-impl fmt::Display for PacketList<'_> {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self.0.iter().filter_map(|(from, to)| match self.0.contains(&(*to, *from)) {
-            true if from < to => Some(format!("{}-{}", from + 1, to + 1)),
-            true => None,
-            false => Some(format!("{}→{}", from + 1, to + 1)),
-        });
-        out.write_str(&pairs.collect::<Vec<_>>().join(", "))
-    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod incidents;
 mod inject;
 mod lease_gap;
 mod partitions;
+mod permanent_fault;
 mod replicas;
 mod rolling_restart;
 mod schedule;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use clock_faults::ClockFaults;
 pub use context::{FaultContext, FaultSimulator, NodeList, had_no_target, no_target};
 pub use inject::{InjectedFault, inject};
+pub use permanent_fault::{NO_PROGRESS, is_liveness_probe};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
 pub use upgrade::RollingUpgrade;
 
@@ -94,6 +96,8 @@ pub enum Nemesis {
     PauseMachine,
     /// Stops all clocks of a running leader, or lets them run up to ten times as fast.
     ClockSpeed,
+    /// The liveness mode: requires progress during a fault outside a healthy majority.
+    PermanentFault,
     // Only in the simulation. `about` describes these faults.
     CrashAtStep,
     CrashAnywhere,
@@ -140,7 +144,7 @@ impl Nemesis {
     ];
 
     /// The faults of real and simulated clusters.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -172,6 +176,7 @@ impl Nemesis {
         Self::StopWhenReady,
         Self::PauseMachine,
         Self::ClockSpeed,
+        Self::PermanentFault,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -214,6 +219,7 @@ impl Nemesis {
             Self::Suspend => "suspend",
             Self::PauseMachine => "pause-machine",
             Self::ClockSpeed => "clock-speed",
+            Self::PermanentFault => "permanent-fault",
             Self::DiskErrors => "disk-errors",
             Self::StopWhenReady => "stop-when-ready",
             Self::NarrowLinks => "narrow-links",
@@ -244,6 +250,9 @@ impl Nemesis {
             Self::PauseMachine => "pause a leader and all its clocks; its links may return a second late",
             Self::ClockSpeed => {
                 "let the clocks of a leader run at 0 to 1000 % of their speed, and maybe cut it off"
+            }
+            Self::PermanentFault => {
+                "break a node, a disk or links until the healthy majority has shown progress"
             }
             Self::Power => "cut the power of some or all nodes; unsynced data is lost",
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
@@ -301,11 +310,24 @@ impl Nemesis {
         }
     }
 
-    /// Returns whether no other fault may be active at the same time. For example, a node with damaged data counts as
+    /// Returns whether the fault only changes the clocks of a running node.
+    pub const fn only_changes_clocks(self) -> bool {
+        matches!(self, Self::ClockJump | Self::ClockStrobe | Self::PauseMachine | Self::ClockSpeed)
+    }
+
+    /// Returns whether `next` may begin during this fault. The liveness mode needs a healthy majority by definition.
+    pub const fn admits(self, next: Self) -> bool {
+        !self.runs_alone() || (next.only_changes_clocks() && !matches!(self, Self::PermanentFault))
+    }
+
+    /// Returns whether the fault begins in a healthy cluster, and [admits](Self::admits) only faults of clocks. For example, a node with damaged data counts as
     /// failed until it has been rebuilt, and no store could keep its guarantees if a second node lost data, too.
     pub const fn runs_alone(self) -> bool {
         matches!(self, Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore)
-            || matches!(self, Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy)
+            || matches!(
+                self,
+                Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy | Self::PermanentFault
+            )
     }
 
     pub const fn min_nodes(self) -> usize {
@@ -317,6 +339,7 @@ impl Nemesis {
             | Self::ClockAtStart
             | Self::RollBack
             | Self::BitFlip
+            | Self::PermanentFault
             | Self::StopWhenReady => 3,
             Self::PartitionHalves | Self::PartitionLeader | Self::PartitionOneWay => 2,
             _ => 1,
@@ -432,7 +455,7 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 29, 31]);
+        assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 30, 32]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The packets that each kind of partition drops.
 
+use std::fmt;
+
 use crate::hosts::Partition;
 
 /// Drops all packets between two groups of nodes, in both directions.
@@ -45,6 +47,20 @@ pub fn ring(order: &[usize]) -> Partition {
 pub fn bridge(order: &[usize]) -> Partition {
     let middle = order.len() / 2;
     between(&order[..middle], &order[middle + 1..])
+}
+
+/// Displays node pairs without a connection: `1-2` for both directions, `1→2` for one direction.
+pub struct PacketList<'a>(pub &'a Partition);
+
+impl fmt::Display for PacketList<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.0.iter().filter_map(|(from, to)| match self.0.contains(&(*to, *from)) {
+            true if from < to => Some(format!("{}-{}", from + 1, to + 1)),
+            true => None,
+            false => Some(format!("{}→{}", from + 1, to + 1)),
+        });
+        out.write_str(&pairs.collect::<Vec<_>>().join(", "))
+    }
 }
 
 #[cfg(test)]

@@ -118,6 +118,10 @@ pub enum FaultAction {
         is_wiped: bool,
         second: usize,
     },
+    /// Runs the fault [`Nemesis::PermanentFault`]. `seed` determines what fails.
+    Permanent {
+        seed: u64,
+    },
     /// One of [`Nemesis::SIMULATED`]. `seed` determines the details.
     Simulated {
         seed: u64,
@@ -187,14 +191,9 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
             _ => rng.random_range(FAULT_MS.0..=FAULT_MS.1),
         };
         let action = action(nemesis, params, &mut rng);
-        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100) && !nemesis.runs_alone();
+        let admits_next = nemesis.admits(unused_kinds.last().copied().unwrap_or(nemesis));
+        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100) && admits_next;
         let pause_ms = rng.random_range(PAUSE_MS.0..=PAUSE_MS.1);
-        // Two equally wrong clocks would be a majority, and therefore the cluster's true time.
-        if nemesis == Nemesis::ClockAtStart
-            && let Some(previous) = faults.iter().rfind(|fault| fault.nemesis == nemesis)
-        {
-            begin_ms = begin_ms.max(previous.begin_ms + previous.length_ms + PAUSE_MS.0);
-        }
         if begin_ms + length_ms > params.length_ms {
             break;
         }
@@ -285,6 +284,7 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             is_wiped: rng.random(),
             second: order[1 % order.len()],
         },
+        Nemesis::PermanentFault => FaultAction::Permanent { seed: rng.random() },
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
         Nemesis::CrashAtStep

@@ -12,7 +12,7 @@ use super::context::{FaultContext, NodeList, blocking, no_target};
 use super::incidents::{RECOVERY_TIMEOUT, recover};
 use crate::hosts::{HarnessError, Result, TestCluster};
 
-/// An election takes two seconds, but may need several rounds.
+/// An election takes at most two seconds, but may need several rounds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Real machines can be busy.
 const REAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -71,12 +71,13 @@ async fn wait_until_ready(cluster: &TestCluster, until: Instant) -> bool {
 async fn stop_and_check(context: &FaultContext, node: usize) -> Result<()> {
     let timeout = if context.simulator.is_some() { ELECTION_TIMEOUT } else { REAL_ELECTION_TIMEOUT };
     blocking(context, move |cluster| cluster.kill(node)).await?;
-    let give_up_at = Instant::now() + timeout;
+    let killed = Instant::now();
     // Until then, a leader may not have noticed that it has lost its majority.
     sleep(Duration::from_millis(2500)).await;
     let mut result = Ok(());
     while !serves_all_keys(&context.cluster).await {
-        if Instant::now() >= give_up_at {
+        // While another node is paused together with its clocks, there may be no majority.
+        if killed.elapsed() >= context.clock_faults.true_age(timeout, Instant::now()) {
             result = Err(HarnessError::NotRecovered(format!(
                 "all nodes were ready, but without node {}, a shard has not served for {timeout:?}",
                 node + 1

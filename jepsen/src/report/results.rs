@@ -252,6 +252,7 @@ pub(crate) mod tests {
             end_ns: 1,
             error: error.map(str::to_owned),
             not_recovered: None,
+            no_progress: None,
         };
         results.faults = vec![fault(None), fault(None)];
         assert_eq!(results.count_faults(), "2 faults");

@@ -1,7 +1,7 @@
 //! Bugs that can be injected into the server, and the runs that must find them.
 //!
 //! These runs prove that the tests are able to find bugs. A development build of the server has the
-//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Three bugs have no
+//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Five bugs have no
 //! such effect, so the monitors must find them. Other findings, such as replicas that differ, do
 //! not count. Control runs use the same server without a bug, and must be valid.
 
@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use super::monitor::{self, CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA};
 use super::readiness::FALSE_READINESS;
+use crate::nemesis::NO_PROGRESS;
 use crate::report::RunResults;
 use crate::workload::WorkloadKind;
 
@@ -119,7 +120,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_CASES: [BugCase; 19] = [
+pub const BUG_CASES: [BugCase; 21] = [
     BugCase {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -300,6 +301,26 @@ pub const BUG_CASES: [BugCase; 19] = [
         workload: WorkloadKind::Register,
         nemeses: "kill-majority",
         shown_by: &[FALSE_READINESS],
+        ..DEFAULT
+    },
+    BugCase {
+        bug: "NoRelay",
+        about: "a node doesn't use a third node if its link to another one is cut",
+        workload: WorkloadKind::Register,
+        nemeses: "permanent-fault",
+        seconds: 90,
+        rate: 40,
+        shown_by: &[NO_PROGRESS],
+        ..DEFAULT
+    },
+    BugCase {
+        bug: "StalledLeaderStays",
+        about: "a leader whose disk hangs keeps its leadership",
+        workload: WorkloadKind::Register,
+        nemeses: "permanent-fault",
+        seconds: 90,
+        rate: 40,
+        shown_by: &[NO_PROGRESS],
         ..DEFAULT
     },
 ];

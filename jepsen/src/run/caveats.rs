@@ -79,6 +79,7 @@ mod tests {
             end_ns: 1,
             error: error.map(str::to_owned),
             not_recovered: None,
+            no_progress: None,
         }
     }
 

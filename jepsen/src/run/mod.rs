@@ -13,12 +13,13 @@ mod load;
 mod monitor;
 mod progress;
 mod readiness;
+mod result_files;
 mod subscribers;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::BufWriter;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -35,15 +36,17 @@ use crate::nemesis::{
     self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement, RollingUpgrade,
     ScheduleParams,
 };
-use crate::report::{CrashReport, FORMAT, Parameters, RunResults, html, latencies};
+use crate::report::{CrashReport, FORMAT, Parameters, RunResults, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
 
 pub use checking::{check, check_again, exit_code, read};
 pub use progress::RunProgress;
+pub use result_files::write;
 
 use load::ClientLoad;
 use monitor::ReplicaMonitor;
 use readiness::ReadinessMonitor;
+use result_files::write_results;
 use subscribers::Subscribers;
 
 /// How long the nodes may take to bootstrap a cluster, even on a busy machine.
@@ -245,10 +248,11 @@ impl TestRun {
         let mut observations = Observations::default();
         let began_ts = cluster.client(0, BOOTSTRAP_TIMEOUT).await?.timestamp().await?;
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
-        let readiness = ReadinessMonitor::new(recorder.began(), load.clock_faults());
+        let clock_faults = load.clock_faults();
+        let readiness = ReadinessMonitor::new(recorder.began(), Arc::clone(&clock_faults));
         let ran = tokio::select! {
             ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations) => ran,
-            never = monitor.watch(&cluster, setup.monitor_interval) => match never {},
+            never = monitor.watch(&cluster, setup.monitor_interval, &clock_faults) => match never {},
             never = readiness.watch(&cluster, setup.probe_pause) => match never {},
         };
         observations.findings.extend(monitor.findings().chain(readiness.findings()));
@@ -509,19 +513,31 @@ impl TestRun {
 
     fn settings(&self) -> ClusterSettings {
         let needs = |need: Requirement| self.kinds().iter().any(|kind| kind.requirement() == need);
+        let breaks_disks = self.kinds().contains(&Nemesis::PermanentFault) && self.capabilities.disks.is_ok();
+        let mut environment = self.parameters.environment.clone();
+        if let Some(time) = self.changelog_retention() {
+            environment.push(("KVORUM_CHANGELOG_RETENTION".to_owned(), format!("{}s", time.as_secs())));
+        }
         ClusterSettings {
             server: self.parameters.upgrade_from.as_ref().unwrap_or(&self.parameters.server).clone(),
-            environment: self.parameters.environment.clone(),
+            environment,
             nodes: self.parameters.nodes,
             directory: self.directory.clone(),
             namespaces: self.capabilities.namespaces.is_ok(),
-            disk: match (needs(Requirement::Power), needs(Requirement::Disks)) {
+            disk: match (needs(Requirement::Power), needs(Requirement::Disks) || breaks_disks) {
                 (true, _) => DiskKind::Power { mebibytes: DISK_MEBIBYTES },
                 (false, true) => DiskKind::Small { mebibytes: DISK_MEBIBYTES },
                 (false, false) => DiskKind::Directory,
             },
             clocks: if needs(Requirement::Clocks) { self.capabilities.clocks.clone().ok() } else { None },
         }
+    }
+
+    /// Returns a longer retention if the checker needs all changes, although the cluster's time may leap ahead.
+    pub fn changelog_retention(&self) -> Option<Duration> {
+        let may_leap =
+            self.kinds().iter().any(|kind| matches!(kind, Nemesis::ClockAtStart | Nemesis::TimeLeap));
+        (may_leap && !self.parameters.workload.survives_restore()).then_some(Duration::from_hours(1000 * 24))
     }
 
     /// Returns the requested faults that are available.
@@ -551,34 +567,17 @@ impl TestRun {
     }
 }
 
-/// Writes the results and the report of a run to a directory.
-pub fn write(directory: &Path, results: &RunResults, history: &History) -> Result<()> {
-    write_results(directory, results)?;
-    checking::export_registers(directory, results.parameters.workload, history)?;
-    put(&directory.join("report.html"), &html::page(results, history))
-}
-
-fn write_results(directory: &Path, results: &RunResults) -> Result<()> {
-    let json =
-        serde_json::to_string_pretty(results).map_err(|error| HarnessError::Other(error.to_string()))?;
-    put(&directory.join("results.json"), &(json + "\n"))
-}
-
-fn put(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text)
-        .map_err(|source| HarnessError::Io { what: format!("write {}", path.display()), source })
-}
-
 /// Returns the result for a history that could not be checked.
 fn unchecked(why: String) -> CheckResult {
     CheckResult { valid: Validity::Unknown, notes: vec![why], anomalies: Vec::new(), stats: BTreeMap::new() }
 }
 
 fn failed_recovery(fault: &InjectedFault) -> Option<Anomaly> {
-    Some(finding(
-        "not-recovered",
-        format!("{} ({}): {}", fault.nemesis, fault.what, fault.not_recovered.as_ref()?),
-    ))
+    let (name, problem) = match &fault.no_progress {
+        Some(problem) => (nemesis::NO_PROGRESS, problem),
+        None => ("not-recovered", fault.not_recovered.as_ref()?),
+    };
+    Some(finding(name, format!("{} ({}): {problem}", fault.nemesis, fault.what)))
 }
 
 /// Returns an anomaly that was not found in the history.

@@ -4,7 +4,7 @@
 //!   writes at timestamps that have already been read.
 //! - `voter-without-data`: a new replica has become a voter before it received its data. The shard then
 //!   tolerates one failure fewer than it should.
-//! - `cluster-time-ahead`: the cluster has adopted the time of a wrong clock. Timers would fire early.
+//! - `cluster-time-ahead`: the cluster has adopted the time of a minority of wrong clocks. Timers would fire early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -17,13 +17,14 @@ use kvorum_types::Timestamp;
 use super::readiness::FALSE_READINESS;
 use crate::check::Anomaly;
 use crate::hosts::TestCluster;
+use crate::nemesis::{ClockFaults, NO_PROGRESS};
 
 pub const CLOSED_TIMESTAMP_LOST: &str = "closed-timestamp-lost";
 pub const VOTER_WITHOUT_DATA: &str = "voter-without-data";
 const CLUSTER_TIME_AHEAD: &str = "cluster-time-ahead";
 /// All anomalies that the monitors report.
-pub const ANOMALIES: [&str; 4] =
-    [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA, CLUSTER_TIME_AHEAD, FALSE_READINESS];
+pub const ANOMALIES: [&str; 5] =
+    [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA, CLUSTER_TIME_AHEAD, FALSE_READINESS, NO_PROGRESS];
 
 /// More than `clock-jump` adds to the clocks of a majority, and less than `clock-at-start` adds to a single clock.
 const MAX_TIME_AHEAD: Duration = Duration::from_secs(3600);
@@ -60,12 +61,19 @@ impl ReplicaMonitor {
     }
 
     /// Takes samples until the future is dropped.
-    pub async fn watch(&mut self, cluster: &TestCluster, interval: Duration) -> Infallible {
+    pub async fn watch(
+        &mut self,
+        cluster: &TestCluster,
+        interval: Duration,
+        clock_faults: &ClockFaults,
+    ) -> Infallible {
         let began = Instant::now();
         loop {
             let sample = cluster.statuses().await;
             self.observe(&sample);
-            self.check_time(&sample, began.elapsed());
+            if !clock_faults.has_leapt() {
+                self.check_time(&sample, began.elapsed());
+            }
             tokio::time::sleep(interval).await;
         }
     }

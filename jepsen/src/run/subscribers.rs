@@ -21,6 +21,7 @@ use super::corruption::Corruption;
 use crate::check::Anomaly;
 use crate::history::{Function, Op, OpValue, RecordedEvent, Recorder};
 use crate::hosts::{HarnessError, Result, TestCluster};
+use crate::nemesis::is_liveness_probe;
 use crate::report::Parameters;
 use crate::workload::{RequestOutcome, SubscriberSpec, Workload, WorkloadRequest, recorded_event};
 
@@ -280,6 +281,9 @@ impl SubscriberTask {
                     return (events, if is_over { StopReason::Expired } else { StopReason::Full });
                 }
             };
+            if delivery.as_ref().is_ok_and(|delivery| is_liveness_probe(&delivery.event)) {
+                continue;
+            }
             let recorded =
                 |delivery: Delivery| Ok((recorded_event(&*self.shared.workload, &delivery.event)?, delivery));
             let (event, delivery) = match delivery.and_then(recorded) {

@@ -18,6 +18,8 @@ use crate::support::{Cluster, Process, WITH_ETCD, WITH_TEMPORAL, eventually, sha
 use crate::workflows::TemporalConnection;
 
 const DISK_MIB: u64 = 192;
+/// A node with this setting regards every disk as full.
+const FULL_DISK: (&str, &str) = ("KVORUM_MIN_FREE_DISK_MIB", "1000000000");
 
 /// An ext4 file system on a loop device.
 struct SmallDisk {
@@ -248,8 +250,28 @@ async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn writes_continue_without_a_full_node_and_the_lost_redundancy_is_reported() {
+    let mut cluster = Cluster::start(3, 1).await;
+    cluster.terminate(2).await;
+    cluster.nodes[2].start_with(&[FULL_DISK]);
+    wait_for_problem(&cluster.nodes[2], ProblemKind::DiskFull).await;
+    let leader = cluster.leader_of(b"key").await;
+    let message = wait_for_problem(&cluster.nodes[leader], ProblemKind::ReducedRedundancy).await;
+    assert!(message.contains("node 3"), "{message}");
+    let client = cluster.client().await;
+    for number in 0..8 {
+        write_mib(&client, number, 64 * 1024).await.expect("a majority has space");
+    }
+
+    cluster.kill(2);
+    cluster.restart(2);
+    wait_until_healthy(&cluster.nodes).await;
+    cluster.assert_equal_replicas().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
-async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
+async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
     let mut cluster = Cluster::start_with(3, 2, &[WITH_ETCD, WITH_TEMPORAL]).await;
     let client = cluster.client().await;
     let lease = eventually("a lease is granted", async || {
@@ -265,8 +287,11 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     }
     let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
     temporal.try_start("before").await.expect("started");
-    cluster.terminate(2).await;
-    cluster.nodes[2].start_with(&[("KVORUM_MIN_FREE_DISK_MIB", "1000000000")]);
+    for at in [1, 2] {
+        cluster.terminate(at).await;
+        cluster.nodes[at].start_with(&[FULL_DISK]);
+        wait_for_problem(&cluster.nodes[at], ProblemKind::DiskFull).await;
+    }
     for node in &cluster.nodes {
         wait_for_problem(node, ProblemKind::DiskFull).await;
     }
@@ -286,7 +311,7 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     ];
     for (at, refusal) in refusals.into_iter().enumerate() {
         assert!(
-            refusal.as_ref().is_err_and(|error| error.disk_full && error.message.contains("node 3")),
+            refusal.as_ref().is_err_and(|error| error.disk_full && error.message.contains("of node")),
             "{at}: {refusal:?}"
         );
     }
@@ -312,11 +337,13 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     })
     .await;
 
-    cluster.kill(2);
-    eventually("a stopped node blocks no writes", async || {
+    cluster.kill(1);
+    cluster.restart(1);
+    eventually("a majority with space accepts writes", async || {
         client.put("a", "3").await.map_err(|error| error.message)
     })
     .await;
+    cluster.kill(2);
     cluster.restart(2);
     wait_until_healthy(&cluster.nodes).await;
     temporal.try_start("during").await.expect("started");

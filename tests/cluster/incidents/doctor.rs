@@ -19,7 +19,7 @@ async fn the_commands_that_doctor_prints_fix_the_problems() {
     }
     eventually("doctor finds nothing", async || {
         let (code, text) = command(node, &["doctor"]).await;
-        require(code == 0 && text == "found no problems (nodes: 3, shards: 1)\n", text)
+        require(code == 0 && text == "found no problems (nodes: 3, shards: 1, written and read: 1)\n", text)
     })
     .await;
 

@@ -3,12 +3,14 @@
 mod addresses;
 mod alerts;
 mod backups;
+mod blocking_calls;
 mod clocks;
 mod copies;
 mod damage;
 mod damage_matrix;
 mod disk_full;
 mod doctor;
+mod failover;
 mod foreign_cluster;
 mod majority_lost;
 mod metrics;

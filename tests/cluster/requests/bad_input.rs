@@ -468,7 +468,7 @@ async fn the_channel_between_nodes_rejects_other_processes() {
             "another election timeout",
             Some(Hello { election_max_ms: 7, ..stranger.clone() }),
             Code::FailedPrecondition,
-            "election_max",
+            "--election-timeout",
         ),
         ("a wiped node", Some(stranger.clone()), Code::PermissionDenied, "wiped"),
         (

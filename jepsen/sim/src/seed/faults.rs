@@ -20,12 +20,10 @@ use crate::machines::client_machines;
 const CRASH_KINDS: [CrashKind; 2] = [CrashKind::Kill, CrashKind::PowerCut];
 /// With this drift, even the promises about time are checked without any allowance. `clock-speed` has all other speeds.
 const MAX_DRIFT: f64 = 0.07;
-/// Two clocks then differ by less than the 5 s at which a node reports a problem. Later faults wait for a healthy cluster.
-const MAX_DRIFT_MS: u32 = 2_200;
+/// Like a time service, a machine sets its wall clock when it is this wrong. `clock-jump` has larger errors.
+const WALL_CLOCK_STEP_MS: u32 = 2_200;
 /// Longer than old versions are kept.
 const LEAP_MS: i64 = 11 * 60_000;
-/// The run would be invalid if the cluster's time were an hour ahead.
-const MAX_LEAPS: i64 = 3;
 
 impl FaultSimulator for SimulatedHosts {
     fn inject(&self, kind: Nemesis, seed: u64, until: Instant) -> BoxFuture<'_, Result<String>> {
@@ -41,7 +39,7 @@ impl FaultSimulator for SimulatedHosts {
                 Nemesis::LateRequests => Ok(fault.late_requests().await),
                 Nemesis::LostReplies => Ok(fault.lost_replies().await),
                 Nemesis::ClockDrift => Ok(fault.clock_drift().await),
-                Nemesis::TimeLeap => fault.time_leap(),
+                Nemesis::TimeLeap => Ok(fault.time_leap()),
                 Nemesis::Suspend => fault.suspend().await,
                 Nemesis::DiskErrors => Ok(fault.disk_errors().await),
                 Nemesis::NarrowLinks => Ok(fault.narrow_links().await),
@@ -187,26 +185,21 @@ impl RareFault<'_> {
         format!("replies lost and connections reset: {}", NodeList(&self.nodes))
     }
 
-    /// The clocks keep drifting up to `MAX_DRIFT_MS`, because a drift matters only together with later faults.
+    /// The clocks keep drifting, because a drift matters only together with later faults.
     async fn clock_drift(mut self) -> String {
         for node in &self.nodes {
-            self.hosts.machines[*node].limit_drift_ms(MAX_DRIFT_MS);
+            self.hosts.machines[*node].step_wall_clock_at(WALL_CLOCK_STEP_MS);
             self.hosts.machines[*node].set_clock_rate(1.0 + pick(&mut self.rng, &[-MAX_DRIFT, MAX_DRIFT]));
         }
         sleep_until(self.until).await;
         format!("clocks drift by {:.0} % from now on: {}", MAX_DRIFT * 100.0, NodeList(&self.nodes))
     }
 
-    fn time_leap(self) -> Result<String> {
-        let mut has_leapt = false;
+    fn time_leap(self) -> String {
         for node in 0..self.hosts.machines.len() {
-            self.hosts.update(node, |state| {
-                has_leapt = state.leap_ms < MAX_LEAPS * LEAP_MS;
-                state.leap_ms += LEAP_MS * i64::from(has_leapt);
-            });
+            self.hosts.update(node, |state| state.leap_ms += LEAP_MS);
         }
-        let what = format!("all wall clocks advanced by {} minutes", LEAP_MS / 60_000);
-        has_leapt.then_some(what).ok_or_else(|| no_target("the clocks are already far ahead"))
+        format!("all wall clocks advanced by {} minutes", LEAP_MS / 60_000)
     }
 
     async fn suspend(self) -> Result<String> {

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, RestoreOptions};
 use kvorum_client::Client;
-use kvorum_jepsen::hosts::{BackupCommand, ClusterHosts, Crash, HarnessError, Partition, Result, RowDamage};
+use kvorum_jepsen::hosts::{
+    BackupCommand, ClusterHosts, Crash, DiskFault, HarnessError, Partition, Result, RowDamage,
+};
 use kvorum_sim::plan::ExtremeSettings;
 use kvorum_sim_hosts::{CrashKind, DiskBehavior, DiskImage, LinkBehavior, Machine};
 use parking_lot::Mutex;
@@ -21,6 +23,7 @@ const TEMPORAL_PORT: u16 = 7233;
 const DISK_GRACE: Duration = Duration::from_secs(5);
 /// The delays before a crashed node is restarted: before an election, after an election, and after its locks have expired.
 const RESTART_DELAYS_MS: [u64; 4] = [0, 500, 2500, 6000];
+const CRAWL_LATENCY: Duration = Duration::from_secs(4);
 
 /// The direction from one machine to another.
 pub type MachineLink = (Machine, Machine);
@@ -46,6 +49,7 @@ pub struct SimulatedNode {
     full: u32,
     pub failing: u32,
     is_frozen: bool,
+    disk_fault: Option<DiskFault>,
     clock_offset_ms: i64,
     /// The sum of all permanent changes of the wall clock.
     pub leap_ms: i64,
@@ -86,11 +90,18 @@ impl SimulatedHosts {
         }
         change(&mut state);
         machine.set_clock_offset_ms(state.clock_offset_ms + state.leap_ms);
+        let healthy = settings::disk(&self.settings);
         machine.set_disk(DiskBehavior {
-            is_stalled: state.is_frozen,
+            is_store_stalled: state.is_frozen || state.disk_fault == Some(DiskFault::StoreHangs),
+            is_log_stalled: state.is_frozen || state.disk_fault == Some(DiskFault::LogHangs),
+            max_latency: if state.disk_fault == Some(DiskFault::Crawls) {
+                CRAWL_LATENCY
+            } else {
+                healthy.max_latency
+            },
             is_full: state.full > 0,
             error_ratio: if state.failing > 0 { 0.05 } else { 0.0 },
-            ..settings::disk(&self.settings)
+            ..healthy
         });
     }
 
@@ -257,13 +268,17 @@ impl ClusterHosts for SimulatedHosts {
         self.update(node, |state| state.is_frozen = false);
     }
 
+    fn set_disk_fault(&self, node: usize, fault: Option<DiskFault>) -> Result<()> {
+        self.change(node, |state| state.disk_fault = fault)
+    }
+
     /// No simulated fault can fail to end, so this only has to start the nodes that have crashed.
     fn heal(&self) -> Result<()> {
         for node in 0..self.nodes.len() {
             // All other faults end on their own.
             self.machines[node].set_clock_rate(1.0);
             self.machines[node].correct_wall_clock();
-            self.set_clock(node, -self.machines[node].drift_ms())?;
+            self.set_clock(node, -self.machines[node].wall_drift_ms())?;
             self.start_unless_down(node);
         }
         Ok(())

@@ -2,10 +2,14 @@
 
 mod cancellation;
 mod commit_costs;
+mod cut_links;
 mod deadlines;
+mod fairness;
 mod growth;
 mod narrow_links;
 mod paused_leader;
+mod progress;
 mod read_costs;
 mod readiness;
+mod sick_disks;
 mod support;

@@ -40,6 +40,7 @@ fn invalid() -> RunResults {
         end_ns: 2_000_000_000,
         error: None,
         not_recovered: None,
+        no_progress: None,
     });
     results.conclude();
     results

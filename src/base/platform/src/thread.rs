@@ -22,7 +22,10 @@ pub type LocalJob = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 /// The reason why simulated time passes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DelayCause {
+    /// Blocking work, which usually reads or writes the store.
     Disk,
+    /// A write to the Raft log.
+    Log,
     /// The result of one thread is passed to another.
     Scheduler,
 }
@@ -59,7 +62,7 @@ pub fn spawn_blocking_future<T: Send + 'static, F: Future<Output = T> + 'static>
     let (sender, result) = oneshot::channel();
     simulator.spawn_local(Box::new(move || {
         Box::pin(async move {
-            disk_delay().await;
+            simulator_delay(DelayCause::Disk).await;
             // The caller may no longer need the result.
             let _ = sender.send(create().await);
         })
@@ -69,9 +72,9 @@ pub fn spawn_blocking_future<T: Send + 'static, F: Future<Output = T> + 'static>
 
 /// Waits for a simulated disk, whose operations themselves take no time. Returns immediately in production.
 #[inline]
-pub async fn disk_delay() {
+pub async fn simulator_delay(cause: DelayCause) {
     if let Some(simulator) = simulator() {
-        simulator.delay(DelayCause::Disk).await;
+        simulator.delay(cause).await;
     }
 }
 
@@ -95,7 +98,7 @@ pub fn cpu_time() -> Duration {
 pub struct DedicatedThread(Option<std::thread::JoinHandle<()>>);
 
 impl DedicatedThread {
-    /// Starts the thread. `work` may only await [`ThreadInbox::recv`] and [`disk_delay`].
+    /// Starts the thread. `work` may only await [`ThreadInbox::recv`] and [`simulator_delay`].
     pub fn spawn(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         if simulator().is_some() {
             tokio::spawn(work.boxed());

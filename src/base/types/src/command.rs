@@ -118,8 +118,8 @@ pub enum Operation {
     DiscardHistory,
     /// Adds a write constraint, or advances its stage.
     SetConstraint(Box<WriteConstraint>),
-    /// Deletes those of the keys that have expired at the command's timestamp, unless a commit has locked them. Only the
-    /// shard's leader sends it.
+    /// Deletes those of the keys that have expired at the command's timestamp, unless a commit has locked them. It is
+    /// refused as `Locked` if all expired keys are locked. Only the shard's leader sends it.
     Expire {
         keys: Vec<Bytes>,
         /// Keys that expire later are kept, even if the command's timestamp is ahead of this time.

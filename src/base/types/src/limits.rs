@@ -58,7 +58,8 @@ pub const MAX_MESSAGE_BYTES: usize = MAX_BATCH_BYTES + 4 * 1024 * 1024;
 pub const PORTABLE_REPLY_BYTES: usize = 3 * 1024 * 1024;
 /// The maximum age of a request id, in milliseconds: the time between the timestamp in the id and the
 /// timestamp of the command's log entry. Commands with older ids are refused as `TooOld`, because retries can
-/// no longer be recognised (rule R7 in docs/architecture/rules.md).
+/// no longer be recognised (rule R7 in docs/architecture/rules.md). The timestamps of a new oracle are up to five
+/// seconds ahead, so an id can count as that much older than it is.
 pub const MAX_COMMAND_AGE_MS: u64 = 10 * 60 * 1000;
 /// The maximum deadline of a request, in milliseconds. Longer deadlines are shortened to this value.
 pub const MAX_DEADLINE_MS: u64 = 5 * 60 * 1000;

@@ -224,8 +224,8 @@ pub enum TxnCommand {
     /// Validates the part of a transaction that belongs to this shard, and locks its keys and ranges. If
     /// another transaction holds a conflicting lock, the command is refused as `Locked`, and can be repeated
     /// when the lock has been released. However, this transaction is aborted instead if the lock's owner is
-    /// younger, or is about to change data that this transaction has read. Transactions wait only for older
-    /// ones, so that they never wait for each other in a cycle.
+    /// younger and keeps the lock for more than a short time, or is about to change data that this transaction has
+    /// read. So transactions never wait for each other in a cycle for long.
     Prepare {
         /// The primary key, where the transaction record is stored.
         primary: Bytes,

@@ -1691,6 +1691,10 @@ pub struct LockRequest {
     /// arrives after the release. 0 disables this check.
     #[prost(uint32, tag = "7")]
     pub round: u32,
+    /// Locks these keys instead of only `key`, so that a scan of them can't conflict. The range must contain `key`. Only its
+    /// part in the shard of `key` is locked.
+    #[prost(message, optional, tag = "8")]
+    pub range: ::core::option::Option<KeyRange>,
 }
 /// Nested message and enum types in `LockRequest`.
 pub mod lock_request {

@@ -8,6 +8,7 @@
 
 pub mod calls;
 pub mod endpoints;
+mod leader_watch;
 pub mod observed_timestamp;
 mod polling;
 pub mod replica_reads;

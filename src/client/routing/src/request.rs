@@ -13,11 +13,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::AttemptDeadline;
 use crate::replica_reads::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
 pub use crate::retry::SendMode;
 use crate::retry::{AttemptFailure, RetryDecision, RetryState};
 use crate::router::{Destination, RequestTarget};
+use crate::{AttemptDeadline, leader_watch};
 use crate::{Connection, ConnectionState, LinkError};
 use kvorum_definitions::saga::TaskToken;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -155,7 +155,7 @@ impl ConnectionState {
             }
             let Some(chosen) = self.select_node(destination, read, &tried, salt.wrapping_add(tried.len()))
             else {
-                self.refresh_map();
+                self.refresh_map(None);
                 sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
                 continue;
             };
@@ -173,6 +173,19 @@ impl ConnectionState {
             let request = build(Some(header), target).map_err(|e| attempts.final_error(e))?;
             let limit = AttemptDeadline { soft: attempt_until, hard: until };
             let (hedged, result) = match (timed_read, &self.replicas.hedging) {
+                (None, _) if read.is_none() && leader_watch::is_short(&request) => {
+                    let call = self.call(target, request, limit);
+                    let replaced = async {
+                        sleep_until(now + leader_watch::FIRST_CHECK).await;
+                        Box::pin(self.wait_for_other_leader(destination, target, &tried)).await;
+                    };
+                    let result = tokio::select! {
+                        biased;
+                        result = call => result,
+                        () = replaced => Err(LinkError::Unknown("another node has become the leader".into())),
+                    };
+                    (None, result)
+                }
                 (None, _) => (None, self.call(target, request, limit).await),
                 (Some(_), None) => (None, self.call_tracked(target, request, limit).await),
                 (Some(reading), Some(budget)) => {
@@ -191,6 +204,7 @@ impl ConnectionState {
             };
             tracing::debug!(node = target.node.0, addr = &*target.addr, ?failure, "an attempt failed");
             write_limit = next_write_limit(write_limit, now.elapsed());
+            attempts.record_duration(now.elapsed());
             let is_overload = failure.error.overloaded;
             // An overloaded leader is still the leader. Searching for another one would only add load.
             if !is_overload || read.is_some() {
@@ -282,7 +296,7 @@ impl ConnectionState {
             if let Some((shard, _)) = &target.shard {
                 self.map.forget_leader(*shard, target.node);
             }
-            self.refresh_map();
+            self.refresh_map(Some(target));
         }
     }
 

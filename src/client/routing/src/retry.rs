@@ -75,11 +75,21 @@ pub struct RetryState<'a> {
     /// The reason why an attempt got no reply. If this is set, a write may have taken effect.
     no_reply: Option<String>,
     last: Option<Error>,
+    /// The time that must be left for another attempt.
+    min_retry_time: Duration,
 }
 
 impl<'a> RetryState<'a> {
     pub fn new(mode: SendMode<'a>) -> Self {
-        Self { mode, backoff: Backoff::REQUEST, hops: 0, renewals: 0, no_reply: None, last: None }
+        Self {
+            mode,
+            backoff: Backoff::REQUEST,
+            hops: 0,
+            renewals: 0,
+            no_reply: None,
+            last: None,
+            min_retry_time: MIN_RETRY_TIME,
+        }
     }
 
     pub fn is_commit(&self) -> bool {
@@ -89,7 +99,17 @@ impl<'a> RetryState<'a> {
     /// Returns whether there is enough time for another attempt. The first attempt is made even if only
     /// little time is left.
     pub fn has_time(&self, left: Duration) -> bool {
-        left >= if self.last.is_some() { MIN_RETRY_TIME } else { Duration::from_nanos(1) }
+        left >= if self.last.is_some() { self.min_retry_time } else { Duration::from_nanos(1) }
+    }
+
+    /// Records how long an attempt took. If the next attempt of a write were cut off by the deadline, its outcome would
+    /// be unknown, although all attempts so far have certainly done nothing.
+    pub fn record_duration(&mut self, duration: Duration) {
+        /// With this much time, a node can report that it has done nothing.
+        const AMPLE_RETRY_TIME: Duration = Duration::from_millis(250);
+        if !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_)) && self.no_reply.is_none() {
+            self.min_retry_time = self.min_retry_time.max(duration.min(AMPLE_RETRY_TIME));
+        }
     }
 
     /// Decides what to do after a failure. `jitter` is a random number from 0 to 1.

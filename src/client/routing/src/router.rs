@@ -104,6 +104,10 @@ impl ShardRouter {
         Ok(router)
     }
 
+    pub fn leader_of(&self, destination: Destination<'_>) -> Option<NodeId> {
+        self.locate(destination)?.leader
+    }
+
     pub fn nodes(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }

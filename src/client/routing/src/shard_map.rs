@@ -111,11 +111,16 @@ impl MapCache {
 
     /// Fetches the map. The first successful call chooses the cluster, unless the options specify it.
     pub async fn fetch(&self, until: Instant) -> Result<v1::GetMapReply> {
+        self.fetch_avoiding(None, until).await
+    }
+
+    /// Like [`fetch`](Self::fetch), but asks the node at the address `avoided` last.
+    async fn fetch_avoiding(&self, avoided: Option<&str>, until: Instant) -> Result<v1::GetMapReply> {
         if self.cluster.get().is_none() {
             let map = choose_cluster(self.dialer(), &self.endpoints, until).await?.map;
             return self.install(&map).map(|()| map);
         }
-        let map = self.fetch_from_any(until).await;
+        let map = self.fetch_from_any(avoided, until).await;
         let is_denied = map.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
         self.is_denied_everywhere.store(is_denied, Ordering::Relaxed);
         map
@@ -128,8 +133,10 @@ impl MapCache {
     }
 
     /// Requests the map from one node after the other until one of them provides it.
-    async fn fetch_from_any(&self, until: Instant) -> Result<v1::GetMapReply> {
-        let mut rest = self.candidates().into_iter().peekable();
+    async fn fetch_from_any(&self, avoided: Option<&str>, until: Instant) -> Result<v1::GetMapReply> {
+        let mut candidates = self.candidates();
+        candidates.sort_by_key(|addr| Some(&**addr) == avoided);
+        let mut rest = candidates.into_iter().peekable();
         let mut requests = FuturesUnordered::new();
         let mut failures = Vec::new();
         loop {
@@ -182,14 +189,17 @@ impl MapCache {
 }
 
 impl ConnectionState {
-    /// Refreshes the map in the background, unless a refresh is already running.
-    pub fn refresh_map(self: &Arc<Self>) {
+    /// Refreshes the map in the background, unless a refresh is already running. `suspect` is asked last.
+    pub fn refresh_map(self: &Arc<Self>, suspect: Option<&RequestTarget>) {
         if self.map.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
         let shared = Arc::clone(self);
+        let avoided = suspect.map(|target| Arc::clone(&target.addr));
         tokio::spawn(async move {
-            if let Err(error) = shared.map.fetch(Instant::now() + REFRESH_TIMEOUT).await {
+            if let Err(error) =
+                shared.map.fetch_avoiding(avoided.as_deref(), Instant::now() + REFRESH_TIMEOUT).await
+            {
                 tracing::debug!(%error, "the shard map could not be refreshed");
             }
             sleep(REFRESH_PAUSE).await;

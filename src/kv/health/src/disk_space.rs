@@ -4,7 +4,8 @@
 //! ```text
 //! spare space    on a disk of 100 GiB
 //! below 10 GiB   low: a warning
-//! below 2 GiB    full: writes that need space are refused; the rest is for deletions and compactions
+//! below 2 GiB    full: writes that need space are refused, unless the other replicas are a majority
+//! below 1 GiB    the node stores entries only for shards that need it; the rest is for deletions and compactions
 //! from 2.25 GiB  a full disk accepts writes again
 //! ```
 
@@ -72,6 +73,11 @@ impl DiskUsage {
     /// The disk is full below this spare space.
     pub fn limit_bytes(self) -> u64 {
         self.min_free_bytes.unwrap_or((self.total_bytes / 5).min(2048 * MIB))
+    }
+
+    /// Whether the node should leave all writes to the other replicas where possible.
+    pub fn is_exhausted(self) -> bool {
+        self.spare_bytes() < self.limit_bytes() / 2
     }
 
     /// A full disk accepts writes again from this spare space.

@@ -42,6 +42,8 @@ problem_kinds! {
     NotMember = "not_member", NotReady, "node-down";
     /// A node doesn't reply. The other nodes report this.
     NodeDown = "node_down", Warning, "node-down";
+    /// The node reaches another node only through a third one.
+    LinkDown = "link_down", Warning, "link-down";
     /// The node is not in contact with a leader of a shard that a majority follows.
     NoQuorum = "no_quorum", NotReady, "no-quorum";
     /// A replica lacks committed writes.
@@ -56,14 +58,16 @@ problem_kinds! {
     ReplicasDiffer = "replicas_differ", Warning, "corrupt-data";
     /// A replica has stopped after an internal error.
     ReplicaStopped = "replica_stopped", NotReady, "stalled";
-    /// A write to the disk has been running for seconds.
+    /// Operations on the disk hang, or are much slower than on the other nodes.
     SlowDisk = "slow_disk", NotReady, "stalled";
-    /// A write to the disk has been running for a minute.
+    /// A read from the disk, or a write to the Raft log, has been running for a minute.
     Stalled = "stalled", NotLive, "stalled";
     /// The disk will soon be full.
     DiskLow = "disk_low", Warning, "disk-full";
     /// Writes that need space are refused.
     DiskFull = "disk_full", NotReady, "disk-full";
+    /// Another node's disk is full, and writes continue without it.
+    ReducedRedundancy = "reduced_redundancy", Warning, "disk-full";
     /// The node's clock differs from those of the other nodes.
     ClockSkew = "clock_skew", NotReady, "clock-skew";
     /// The time in the cluster's timestamps differs from the clocks of most nodes.

@@ -188,11 +188,21 @@ pub struct ShardCommand {
     /// The validation of the command's ranges, after
     /// [`CommandResult::NeedsRangeValidation`](super::CommandResult::NeedsRangeValidation).
     pub validation: Option<Arc<RangeValidation>>,
+    /// Whether a transaction with locks in other shards may wait for a younger one, instead of being aborted. This can
+    /// cause a deadlock, so the caller must repeat the command without this flag after a short time (rule R9).
+    pub may_wait_for_younger: bool,
 }
 
 impl ShardCommand {
     /// Creates a command with the largest budget.
     pub fn new(id: RequestId, timestamp: Timestamp, operation: Operation) -> Self {
-        Self { id, timestamp, operation, budget: CommandBudget::LARGEST, validation: None }
+        Self {
+            id,
+            timestamp,
+            operation,
+            budget: CommandBudget::LARGEST,
+            validation: None,
+            may_wait_for_younger: false,
+        }
     }
 }

@@ -35,6 +35,8 @@ pub(super) struct CommandContext<'a, 'v> {
     /// The transaction whose locks the command ignores. Only set for a prepare: it can be a retry, and must
     /// not be blocked by the locks of its own transaction.
     pub ignore_locks_of: Option<TxnId>,
+    /// See [`ShardCommand::may_wait_for_younger`](crate::ShardCommand::may_wait_for_younger).
+    pub may_wait_for_younger: bool,
     pub meter: &'a CommandMeter<'v>,
     pub range_locks: &'a RangeLocks,
     /// The validation of the command's ranges. The evaluator has checked all writes since its first page.
@@ -78,6 +80,11 @@ impl CommandContext<'_, '_> {
         let age_ms = self.timestamp.ms().saturating_sub(self.id.seen_ts.ms());
         (age_ms > limits::MAX_COMMAND_AGE_MS || self.id.seen_ts < self.state.safe_point)
             .then_some(Refusal::TooOld { age_ms })
+    }
+
+    /// Returns whether the command's transaction may wait for `holder` while it has locks in other shards (rule R9).
+    pub fn may_wait_for(&self, holder: TxnId) -> bool {
+        holder < self.id || self.may_wait_for_younger
     }
 
     /// Stops the command if it has exceeded its budget for written rows.

@@ -291,6 +291,7 @@ impl BatchEvaluation<'_> {
             before_bytes: self.overlay.batch().encoded_bytes(),
             overlay: &mut self.overlay,
             ignore_locks_of: None,
+            may_wait_for_younger: command.may_wait_for_younger,
             meter: self.meter,
             range_locks,
             validation: validation.as_deref(),

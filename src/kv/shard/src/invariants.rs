@@ -37,7 +37,10 @@ fn check_txn_outcome(
 
     match (command, outcome) {
         (Prepare { .. } | CommitPrimary { .. }, Outcome::Refused(Refusal::Locked(lock))) => {
-            assert!(lock.txn < context.id, "rule R9: a transaction with locks waits only for older ones");
+            assert!(
+                context.may_wait_for(lock.txn),
+                "rule R9: a transaction with locks waits long only for older ones"
+            );
         }
         (WriteRollbackMarker { key }, Outcome::Txn(TxnOutcome::RollbackMarkerWritten)) => {
             let is_prevented = context.too_old().is_some() || record::own(context, key)?.is_some();

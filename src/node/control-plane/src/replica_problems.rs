@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage};
+use kvorum_storage::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{NodeId, ShardId};
 
-/// A node counts as stuck if one write to its disk takes this long.
+/// A node counts as stuck if one operation on its disk is this late.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
@@ -16,17 +17,11 @@ pub(crate) const WAIT_FIX: &str =
     "stop no other node until `kvorum status --watch` shows that this one is ready";
 const RESTART_FIX: &str = "check the disk and the log of the node, and then run `systemctl restart kvorum`";
 
-/// Returns one problem for each silent node, and at most one of each other kind. Omits [`MultiRaftHealth::damage`].
+/// Returns one problem for each silent or relayed node, and at most one of each other kind. Omits [`MultiRaftHealth::damage`].
 pub fn describe(health: &MultiRaftHealth) -> Vec<Problem> {
     let mut problems: Vec<Problem> = health.silent_nodes.iter().map(|node| node_down(*node)).collect();
-    problems.extend(health.slow_write.map(|time| {
-        let kind = if time >= STALLED_AFTER { ProblemKind::Stalled } else { ProblemKind::SlowDisk };
-        Problem::new(
-            kind,
-            format!("a write to the Raft log has been running for {} s", time.as_secs()),
-            RESTART_FIX,
-        )
-    }));
+    problems.extend(health.relays.iter().map(|(node, relay)| link_down(*node, *relay)));
+    problems.extend(health.slow_operation.map(slow_disk));
     // The damage is the only reason why the replicas of such a node have stopped.
     if health.damage.as_ref().is_some_and(|damage| damage.is_quarantined) {
         return problems;
@@ -56,6 +51,27 @@ pub fn node_down(node: NodeId) -> Problem {
         "start node {node} (`systemctl start kvorum`). If it is gone for good, run `kvorum cluster mark-lost {node}`"
     );
     Problem::new(ProblemKind::NodeDown, format!("node {node} doesn't reply"), fix)
+}
+
+fn link_down(node: NodeId, relay: NodeId) -> Problem {
+    let message = format!("the link to node {node} is down: messages go through node {relay}");
+    let fix = format!(
+        "check the network and the firewall between this node and node {node}. Don't stop node {relay} until then"
+    );
+    Problem::new(ProblemKind::LinkDown, message, fix)
+}
+
+fn slow_disk(operation: OverdueOperation) -> Problem {
+    // A restart doesn't help a store that waits for its compactions.
+    let may_be_compacting = matches!(operation.kind, DiskOperation::StoreWrite | DiskOperation::StoreSync);
+    let is_stalled = operation.delay >= STALLED_AFTER && !may_be_compacting;
+    let kind = if is_stalled { ProblemKind::Stalled } else { ProblemKind::SlowDisk };
+    let message = format!(
+        "the disk is too slow: {} is {:.1} s late",
+        operation.kind.name(),
+        operation.delay.as_secs_f64()
+    );
+    Problem::new(kind, message, RESTART_FIX)
 }
 
 fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
@@ -127,7 +143,10 @@ mod tests {
     #[test]
     fn a_slow_write_becomes_a_stall() {
         let health = |time_s| MultiRaftHealth {
-            slow_write: Some(Duration::from_secs(time_s)),
+            slow_operation: Some(OverdueOperation {
+                kind: DiskOperation::LogWrite,
+                delay: Duration::from_secs(time_s),
+            }),
             ..MultiRaftHealth::default()
         };
         assert_eq!(describe(&health(59))[0].kind, ProblemKind::SlowDisk);

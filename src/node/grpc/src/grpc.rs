@@ -8,7 +8,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::ServiceExt;
 
-use crate::relay;
+use crate::relay::{self, is_internal};
 use crate::services::peer::PeerService;
 use crate::services::{access, changelog, cluster, kv, standard};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
@@ -56,10 +56,6 @@ struct KvorumPort {
     peers: NodeServer<PeerService>,
 }
 
-fn is_internal(head: &CallHead) -> bool {
-    head.path().starts_with("/kvorum.internal.v1.Node/")
-}
-
 impl PortHandler for KvorumPort {
     fn node(&self, head: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
         // Replication has its own limits, and must never be refused or cancelled.
@@ -67,9 +63,9 @@ impl PortHandler for KvorumPort {
     }
 
     fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
-        if relay::is_needed(&self.core, &self.public, &head) {
+        if let Some(route) = relay::route_if_needed(&self.core, &self.public, &head) {
             return Box::pin(async move {
-                relay::relay(&self.core, &self.public, head, body)
+                relay::relay(&self.core, &self.public, route, head, body)
                     .await
                     .unwrap_or_else(tonic::Status::into_http)
             });

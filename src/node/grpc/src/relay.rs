@@ -1,4 +1,5 @@
-//! Passes a call on to the node that it [names](kvorum_protocol::relay), so that clients need to reach only one node.
+//! Passes a call on to the node that it [names](kvorum_protocol::relay), so that clients need to reach only one node, and
+//! nodes can reach each other across a cut link.
 //!
 //! Both nodes authenticate the caller and check the route. The messages are not decoded here, so only the named node
 //! checks the requests in them. A call is relayed at most once, on a connection of its own.
@@ -13,7 +14,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tower::ServiceExt;
 
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_gateway::{AccessPolicy, AdmittedCall, CallHead, GrpcApi, Rejection, admit};
+use kvorum_gateway::{AccessPolicy, AdmittedCall, CallHead, CallRoute, GrpcApi, Rejection, admit};
 use kvorum_memory::Purpose;
 use kvorum_protocol::relay::{CALLER_HEADER, NODE_HEADER, RELAYED_HEADER};
 use kvorum_protocol::{convert, validate};
@@ -27,13 +28,20 @@ const WINDOW_BYTES: u32 = 256 * 1024;
 /// The memory for the window and the buffers of a relayed call.
 const MEMORY_BYTES: usize = 1024 * 1024;
 
-/// Whether a call names a node other than this one. Calls without credentials are never relayed, because they would
-/// arrive with those of this node.
-pub fn is_needed(core: &NodeLifecycle, api: &GrpcApi, head: &CallHead) -> bool {
-    head.header(NODE_HEADER).is_some_and(|named| {
-        let is_own = core.membership().is_some_and(|own| parse(named) == Some((own.cluster_id, own.node_id)));
-        !is_own && api.method(head.path()).is_ok_and(|method| method.route.rule != AccessPolicy::Login)
-    })
+/// Whether a call belongs to the service between nodes.
+pub fn is_internal(head: &CallHead) -> bool {
+    head.path().starts_with("/kvorum.internal.v1.Node/")
+}
+
+/// Returns the route of a call that names a node other than this one. Calls without credentials are never relayed,
+/// because they would arrive with those of this node.
+pub fn route_if_needed(core: &NodeLifecycle, api: &GrpcApi, head: &CallHead) -> Option<CallRoute> {
+    let named = head.header(NODE_HEADER)?;
+    if core.membership().is_some_and(|own| parse(named) == Some((own.cluster_id, own.node_id))) {
+        return None;
+    }
+    let route = if is_internal(head) { CallRoute::NODES } else { api.method(head.path()).ok()?.route };
+    (route.rule != AccessPolicy::Login).then_some(route)
 }
 
 fn parse(named: &str) -> Option<(ClusterId, NodeId)> {
@@ -44,10 +52,10 @@ fn parse(named: &str) -> Option<(ClusterId, NodeId)> {
 pub async fn relay(
     core: &NodeLifecycle,
     api: &GrpcApi,
+    route: CallRoute,
     head: Box<CallHead>,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let route = api.method(head.path())?.route;
     let call = admit(&api.node, head, route).await.map_err(Rejection::into_status)?;
     forward(core, call, body).await.map_err(|error| convert::error_to_status(&error))
 }
@@ -66,10 +74,12 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
     if head.header(RELAYED_HEADER).is_some() {
         return Err(Error::unavailable(format!("node {own} runs at the address of node {node}")));
     }
-    let peer = member.multiraft().peers().get(node).filter(|_| member.multiraft().is_connected(node));
-    peer.map(|peer| peer.grpc_addr).ok_or_else(|| {
-        Error::unavailable(format!("node {own} has answered, but has no connection to node {node}"))
-    })
+    match member.multiraft().peers().get(node) {
+        Some(peer) if member.multiraft().is_connected_directly(node) => Ok(peer.grpc_addr),
+        _ => {
+            Err(Error::unavailable(format!("node {own} has answered, but has no connection to node {node}")))
+        }
+    }
 }
 
 async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result<Response<Body>> {

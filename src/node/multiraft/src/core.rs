@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::confirmation::vote_queries::VoteQueries;
 use super::disk_budget::DiskBudget;
+use super::failover::{DiskStall, FailureDetector};
 use super::health::LivenessTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
@@ -48,6 +49,8 @@ pub(super) struct Env {
     pub vote_queries: VoteQueries,
     pub hibernation: Hibernation,
     pub node_heartbeats: LivenessTable,
+    pub failures: FailureDetector,
+    pub disk_stall: parking_lot::Mutex<DiskStall>,
     pub rows: Arc<RowCoordination>,
     /// Notified when a replica was removed, so that its rows are deleted.
     pub replica_removed: tokio::sync::Notify,

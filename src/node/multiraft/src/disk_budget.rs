@@ -15,12 +15,24 @@ const SMALL_APPEND_BYTES: u64 = 64 * 1024;
 /// A refusal is reported for this long. The leader repeats its request sooner.
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
+/// How short of space a node is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum DiskPressure {
+    #[default]
+    Normal,
+    /// The node leads only the shards for which no other majority has space.
+    Full,
+    /// The node also stores entries only for these shards.
+    Exhausted,
+}
+
 /// The disk space that entries and snapshots from other nodes may use.
 #[derive(Default)]
 pub(super) struct DiskBudget(Mutex<BudgetState>);
 
 #[derive(Default)]
 struct BudgetState {
+    pressure: DiskPressure,
     /// The last measurement, less what has been accepted since. `None` if the space is unknown.
     left_bytes: Option<u64>,
     /// The space that is held for the installation of snapshots.
@@ -73,6 +85,14 @@ impl DiskBudget {
     pub fn set(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         let mut state = self.0.lock();
         (state.left_bytes, state.margin_bytes) = (available_bytes, margin_bytes);
+    }
+
+    pub fn pressure(&self) -> DiskPressure {
+        self.0.lock().pressure
+    }
+
+    pub fn set_pressure(&self, pressure: DiskPressure) {
+        self.0.lock().pressure = pressure;
     }
 
     pub fn missing_bytes(&self) -> u64 {

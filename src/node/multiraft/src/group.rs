@@ -18,14 +18,14 @@ use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::replica::state_machine::{ApplyProgress, ReplicaData};
-use super::{LeaderToken, Leadership, Payload, Proposal};
+use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
 use kvorum_platform::{ErasedBox, task};
 use kvorum_shard::ShardState;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
 
 /// Leadership can be transferred to a replica that lags by at most this many entries.
-const TRANSFER_LAG_ENTRIES: u64 = 1000;
+pub(crate) const TRANSFER_LAG_ENTRIES: u64 = 1000;
 /// The pause after the first election attempt in a new group. Each further pause is longer by the same
 /// amount.
 const FIRST_ELECTION_PAUSE: Duration = Duration::from_millis(20);
@@ -40,6 +40,9 @@ pub struct Group {
     pub(super) env: ErasedBox<Arc<Env>>,
     core: ErasedBox<RwLock<Arc<RaftCore>>>,
     leadership: watch::Sender<Leadership>,
+    leadership_sources: Mutex<LeadershipSources>,
+    /// The last leader that the failure detector has suspected.
+    pub(super) suspected_leader: Mutex<Option<LeaderId>>,
     /// Why the core last stopped, or empty if it never did.
     pub(super) fault: Mutex<String>,
     pub(super) restarts: AtomicU64,
@@ -54,6 +57,13 @@ pub struct Group {
     pub(super) ended: CancellationToken,
 }
 
+/// Determines the leadership that a replica publishes.
+struct LeadershipSources {
+    in_raft: Leadership,
+    /// A leader that gives way no longer acts as the leader, even if Raft is stuck and can't step down.
+    gives_way: bool,
+}
+
 impl Group {
     /// Starts the replica that is stored on disk. The caller must start its supervisor. The replica
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
@@ -65,6 +75,11 @@ impl Group {
             env: ErasedBox::new(env),
             core: ErasedBox::new(RwLock::new(core)),
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
+            leadership_sources: Mutex::new(LeadershipSources {
+                in_raft: Leadership::Following { leader: None },
+                gives_way: false,
+            }),
+            suspected_leader: Mutex::default(),
             fault: Mutex::new(String::new()),
             restarts: AtomicU64::new(0),
             activity: GroupActivity::new(),
@@ -100,11 +115,30 @@ impl Group {
         if let Leadership::Stopped { fault } = &leadership {
             fault.clone_into(&mut self.fault.lock());
         }
+        self.update_leadership(|sources| sources.in_raft = leadership);
+    }
+
+    pub(super) fn set_gives_way(&self, gives_way: bool) {
+        self.update_leadership(|sources| sources.gives_way = gives_way);
+    }
+
+    pub(super) fn gives_way(&self) -> bool {
+        self.leadership_sources.lock().gives_way
+    }
+
+    fn update_leadership(&self, update: impl FnOnce(&mut LeadershipSources)) {
+        let mut sources = self.leadership_sources.lock();
+        update(&mut sources);
+        let leadership = match &sources.in_raft {
+            Leadership::Leading(_) if sources.gives_way => Leadership::Following { leader: None },
+            other => other.clone(),
+        };
         let has_changed = self.leadership.send_if_modified(|current| {
             let changed = *current != leadership;
             *current = leadership;
             changed
         });
+        drop(sources);
         if has_changed {
             self.mark_active();
         }
@@ -149,6 +183,16 @@ impl Group {
 
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
+    }
+
+    /// Waits until this replica leads, or knows a leader other than `old`. A call to `old` is then no longer worth
+    /// waiting for.
+    pub async fn wait_until_replaced(&self, old: NodeId) {
+        let is_replaced = |now: &Leadership| {
+            let leader = now.token().map(|_| self.node()).or(now.other_leader());
+            leader.is_some_and(|leader| leader != old)
+        };
+        self.watch_leadership().wait_for(is_replaced).await.expect("`self` owns the sender");
     }
 
     /// Proposes an encoded `shard::ShardEntry` to Raft. Proposals enter the log in the order of the calls,
@@ -325,6 +369,11 @@ impl Group {
             if self.env.is_damaged(to) {
                 return Err(Error::unavailable(format!(
                     "node {to} has damaged data and can't take over leadership"
+                )));
+            }
+            if self.env.would_give_way(to) {
+                return Err(Error::unavailable(format!(
+                    "the disk of node {to} is slow or full, so it can't take over leadership"
                 )));
             }
             if self.lag_of(to).is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES) {

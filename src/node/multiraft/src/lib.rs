@@ -32,7 +32,7 @@
 //!
 //! Network:
 //!
-//! - `transport`: one stream from each node to each other node, shared by all groups.
+//! - `transport`: one stream from each node to each other node, shared by all groups. A third node relays it if the link is cut.
 //! - `network`: openraft's interface to the transport.
 //! - `inbound` and `registry`: dispatch received frames to the groups.
 //! - `snapshot_transfer` and `snapshot_server`: send and receive snapshots.
@@ -47,6 +47,7 @@
 //! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
+//! - `failover`: replaces leaders that have failed, or whose disk hangs or is full.
 //! - `suspend_detector`: detects that the machine was suspended, for the age of bounded reads.
 //! - `log::purge`: limits the size of the logs.
 //! - `disk_budget`: refuses entries and snapshots that don't fit on the disk.
@@ -66,6 +67,7 @@
 mod confirmation;
 mod core;
 mod disk_budget;
+mod failover;
 mod group;
 mod health;
 mod hibernation;
@@ -90,6 +92,7 @@ mod transport;
 mod types;
 
 pub use confirmation::LeaderReply;
+pub use disk_budget::DiskPressure;
 pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};
@@ -115,5 +118,5 @@ pub use replica::state_machine::{ApplyProgress, NewShard, ReplicaData, ReplicaSt
 pub use status::{GroupStatus, Role};
 pub use stored_version::StoredVersion;
 pub use timing::Timing;
-pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+pub use transport::{CallId, Faults, FrameStream, MAX_MESSAGE_BYTES, PeerCallClass, STREAM_WINDOW_BYTES};
 pub use types::{ApplyResponse, TypeConfig};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 
 use crate::log::purge::{change_files, last_unneeded, purge};
-use crate::{Group, GroupScan, MultiRaft};
+use crate::{DiskPressure, Group, GroupScan, MultiRaft};
 use kvorum_types::Result;
 
 /// How long [`MultiRaft::shrink_log`] waits for openraft to carry out the purges.
@@ -16,6 +16,15 @@ impl MultiRaft {
     /// Snapshots and committed entries must leave `margin_bytes` of it.
     pub fn set_disk_budget(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         self.env.disk_budget.set(available_bytes, margin_bytes);
+    }
+
+    pub fn set_disk_pressure(&self, pressure: DiskPressure) {
+        self.env.disk_budget.set_pressure(pressure);
+    }
+
+    /// Can block.
+    pub fn store_activity(&self) -> Option<kvorum_storage::engine::EngineActivity> {
+        self.env.engine.activity()
     }
 
     /// The disk space that was missing for entries that were refused in the last seconds. 0 if there were none.

@@ -18,7 +18,7 @@ use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::bootstrap;
 use super::replica::removed_replicas::delete_removed_replicas;
 use super::suspend_detector::SuspendDetector;
-use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
+use super::transport::{CallId, Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
 use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
 use crate::net::snapshot_server;
 use crate::registry::{CallHandler, GroupRegistry};
@@ -73,6 +73,7 @@ impl MultiRaft {
                 task::run_blocking("opening the store", move || {
                     super::recover(engine.as_ref())?;
                     let segments = Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
+                    engine.track_operations(Arc::clone(&segments.pending));
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
                     let rollback_detector = RollbackDetector::open(
                         Arc::clone(&engine),
@@ -114,6 +115,8 @@ impl MultiRaft {
                 vote_queries: Default::default(),
                 hibernation: Hibernation::default(),
                 node_heartbeats: LivenessTable::default(),
+                failures: Default::default(),
+                disk_stall: Default::default(),
                 rows: Arc::default(),
                 replica_removed: tokio::sync::Notify::new(),
                 closing,
@@ -123,6 +126,7 @@ impl MultiRaft {
             task::spawn(hibernation::run(Arc::clone(&registry)));
             task::spawn(snapshot_server::discard_abandoned(Arc::clone(&registry)));
             task::spawn(health::run(Arc::clone(&registry)));
+            task::spawn(crate::failover::detect_failures(Arc::clone(&registry)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
             Ok(Arc::new(Self {
                 env: ErasedBox::new(env),
@@ -461,7 +465,7 @@ impl MultiRaft {
     }
 
     /// Sends a small request to another node, or to this one, over the connection used for Raft messages.
-    /// `kind` and `body` are defined by the caller.
+    /// `call` and `body` are defined by the caller.
     ///
     /// # Errors
     ///
@@ -470,13 +474,13 @@ impl MultiRaft {
     pub fn call(
         &self,
         to: NodeId,
-        kind: u32,
+        call: CallId,
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             if to == self.env.node_id {
-                let answer = tokio::time::timeout(timeout, self.registry.call(to, kind, body)).await;
+                let answer = tokio::time::timeout(timeout, self.registry.call(to, call.number, body)).await;
                 return answer.unwrap_or_else(|_| {
                     Err(Error::unavailable(format!(
                         "node {to} has not answered its own call within {timeout:?}"
@@ -484,16 +488,12 @@ impl MultiRaft {
                 });
             }
             // A call belongs to no group, so the group field of the frame contains the kind of call.
-            Ok(self.env.transport.call(to, FrameKind::Call, u64::from(kind), body, timeout).await?)
+            Ok(self.env.transport.call(to, FrameKind::Call, call.encode(), body, timeout).await?)
         })
     }
 
     pub fn on_call(&self, handler: CallHandler) {
         *self.registry.handler.write() = Some(handler);
-    }
-
-    pub fn is_connected(&self, to: NodeId) -> bool {
-        self.env.transport.is_connected(to)
     }
 
     pub fn faults(&self) -> &Arc<Faults> {

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::core::{Env, RaftCore};
 use crate::net::append_stream::encode_response;
-use crate::transport::{FrameKind, HandlerError, HandlerResult};
+use crate::transport::{CallId, FrameKind, HandlerError, HandlerResult};
 use crate::{Group, TypeConfig};
 use kvorum_platform::ErasedBox;
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
@@ -93,6 +93,7 @@ impl GroupRegistry {
         let replica = self.find(group)?;
         if !is_transfer {
             replica.check_vote(candidate)?;
+            replica.protect_returned_leader(candidate)?;
         }
         let core = replica.core();
         if !core.can_vote() {
@@ -147,9 +148,8 @@ impl GroupRegistry {
                 codec::encode_message(&answer)
             }
             FrameKind::Call => {
-                let invalid = |_| Error::invalid(format!("{group} is not a valid kind of call"));
-                let call_kind = u32::try_from(group).map_err(invalid).map_err(HandlerError::Malformed)?;
-                return Ok(self.call(from, call_kind, body).await?);
+                let call = CallId::decode(group).map_err(HandlerError::Malformed)?;
+                return Ok(self.call(from, call.number, body).await?);
             }
             FrameKind::Hibernation
             | FrameKind::NodeHeartbeat

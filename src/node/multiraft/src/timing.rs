@@ -12,8 +12,9 @@ use kvorum_types::{Error, Result};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Timing {
     pub heartbeat: Duration,
-    /// The shortest election timeout. When heartbeats stop, a follower waits for `election_max`,
-    /// then for a random time between `election_min` and `election_max`, and then campaigns.
+    /// The shortest election timeout. When the heartbeats of a running node stop, a follower waits for `election_max`,
+    /// then for a random time between `election_min` and `election_max`, and then campaigns. The failure of a whole node
+    /// is detected sooner.
     pub election_min: Duration,
     /// The longest election timeout. For this time after a message from its leader, and after a restart, a
     /// follower neither votes nor campaigns. This only prevents needless elections.
@@ -56,8 +57,6 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            // After a leader has crashed, the followers wait for `election_max` and
-            // then for an election timeout: 1.65 to 2 s with these values.
             heartbeat: Duration::from_millis(250),
             election_min: Duration::from_millis(650),
             election_max: Duration::from_millis(1000),
@@ -92,6 +91,25 @@ impl Timing {
             reconnect_max: Duration::from_millis(200),
             ..Self::default()
         }
+    }
+
+    /// Scales all timeouts of elections and health checks, so that `election_max` becomes `timeout`.
+    #[must_use]
+    pub fn with_election_timeout(self, timeout: Duration) -> Self {
+        let factor = timeout.div_duration_f64(self.election_max);
+        let scale = |time: Duration| Duration::from_millis(time.mul_f64(factor).as_millis() as u64);
+        Self {
+            heartbeat: scale(self.heartbeat),
+            election_min: scale(self.election_min),
+            election_max: timeout,
+            quorum_loss_probe: timeout * 2,
+            ..self
+        }
+    }
+
+    /// Returns how long a node may send no messages before it is suspected. A leader has then missed three heartbeats.
+    pub(super) fn failure_timeout(&self) -> Duration {
+        self.election_max.mul_f64(0.8)
     }
 
     /// Returns how long the replies to a heartbeat count as recent. This leaves time for a proposal to arrive, before

@@ -13,8 +13,6 @@ pub struct TimestampRequest {
     pub count: u64,
     /// The requesting node, if it has a replica of the system shard, and can therefore confirm the leader.
     pub witness: Option<NodeId>,
-    /// Whether any node may answer, by relaying the call to the leader.
-    pub as_relay: bool,
 }
 
 /// Allocates a number of timestamps at the leader of the system shard.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use kvorum_multiraft::Group;
 use kvorum_types::{Error, NodeId, Result};
 
 /// How long to wait for replies.
@@ -68,6 +69,25 @@ impl Candidates {
             }
         }
         Err(last_error.unwrap_or_else(|| Error::unavailable(no_candidates)))
+    }
+}
+
+/// Waits for a call to `node`. If this node's replica of the shard knows `node` as the leader, and then learns of another
+/// one, the call fails at once. A leader that was stopped or cut off would keep it waiting until its timeout.
+pub async fn unless_replaced<T>(
+    replica: Option<&Group>,
+    node: NodeId,
+    call: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let Some(group) = replica.filter(|group| group.leadership().other_leader() == Some(node)) else {
+        return call.await;
+    };
+    tokio::select! {
+        biased;
+        reply = call => reply,
+        () = group.wait_until_replaced(node) => {
+            Err(Error::unavailable(format!("node {node} no longer leads shard {}: retry", group.id())))
+        }
     }
 }
 

@@ -105,13 +105,14 @@ pub fn without_merged<T>(mut shards: Vec<T>, descriptor: impl Fn(&T) -> &ShardDe
 }
 
 pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
-    let shards = placements(member).await?;
     let mut nodes = member.multiraft().peers().all();
     nodes.push(member.record.clone());
     nodes.sort_by_key(|node| node.id);
     // A new client uses this timestamp in its request IDs. If the oracle is unreachable, it may be too old. The
     // client's first write is then rejected, and retried with a new timestamp.
     let recent = member.timestamps.recent(Duration::from_secs(5)).await;
+    // The wait for a timestamp may have lasted until the end of an election.
+    let shards = placements(member).await?;
     Ok(v1::GetMapReply {
         cluster_id: member.cluster.to_string(),
         nodes: nodes.iter().map(convert::node_to_proto).collect(),

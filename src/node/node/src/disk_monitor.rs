@@ -1,4 +1,4 @@
-//! Watches the disk, and refuses the writes for which a replica has no space. A node with a full disk tells all other
+//! Watches the disk, and refuses the writes for which no majority of a shard has space. A node with a full disk tells all other
 //! nodes, so that a write is refused before any shard has stored a part of it.
 
 use std::path::PathBuf;
@@ -11,9 +11,11 @@ use crate::cluster_map;
 use crate::config::NodeConfig;
 use crate::disk_space::{self, FullDisk};
 use crate::member::Member;
-use kvorum_health::disk_space::{DiskUsage, SpaceNeed};
+use kvorum_health::disk_space::{DiskLevel, DiskUsage, SpaceNeed};
+use kvorum_multiraft::DiskPressure;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_storage::engine::EngineActivity;
 use kvorum_types::{NodeId, Result};
 
 /// Reports whether the disk of a node is full.
@@ -27,7 +29,7 @@ const NEAR_INTERVAL: Duration = Duration::from_millis(25);
 const NEAR_BYTES: u64 = 1 << 30;
 const RESERVE_RETRY: Duration = Duration::from_secs(30);
 
-/// Checks that all replicas have the space for a write. `needs` is called only if a disk is full.
+/// Checks that each shard of a write has a majority with enough space. `needs` is called only if a disk is full.
 ///
 /// # Errors
 ///
@@ -38,14 +40,16 @@ pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, 
         return Ok(());
     }
     let (mut needs, shards) = (needs(), cluster_map::placements(member).await?);
+    let with_space = member.disk.nodes_with_space(member.multiraft());
     // Don't let a write wait for its deletions if it will be refused anyway.
     needs.sort_by_key(|(_, need)| *need == SpaceNeed::Temporary);
     for (key, need) in needs {
         let before = &shards[..shards.partition_point(|(shard, _)| shard.range.start <= *key)];
-        let mut disks = full
-            .iter()
-            .filter(|(node, _)| before.last().is_some_and(|(shard, _)| shard.replicas.contains(node)));
-        disks.try_for_each(|(node, disk)| disk.admit(*node, need))?;
+        let Some((shard, _)) = before.last() else { continue };
+        if !disk_space::is_majority(&with_space, shard) {
+            let mut disks = full.iter().filter(|(node, _)| shard.replicas.contains(node));
+            disks.try_for_each(|(node, disk)| disk.admit(*node, need))?;
+        }
     }
     Ok(())
 }
@@ -102,12 +106,18 @@ impl DiskMonitor {
             let log_bytes = multiraft.log_bytes();
             let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
             multiraft.set_disk_budget(usage.map(|usage| usage.replication_bytes(log_bytes)), margin_bytes);
+            multiraft.store_activity().inspect(publish_metrics);
             (usage, multiraft.store_bytes() + log_bytes)
         };
         // An error means that the node is stopping.
         let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else { return };
         let before = member.disk.own().level;
         member.disk.own.send_modify(|own| own.update(usage));
+        member.multiraft().set_disk_pressure(match usage {
+            _ if member.disk.own().level != DiskLevel::Full => DiskPressure::Normal,
+            Some(usage) if usage.is_exhausted() => DiskPressure::Exhausted,
+            _ => DiskPressure::Full,
+        });
         self.report(member);
         let (Some(usage), level) = (usage, member.disk.own().level) else { return };
         if level != before {
@@ -147,4 +157,14 @@ impl DiskMonitor {
             });
         }
     }
+}
+
+#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
+fn publish_metrics(activity: &EngineActivity) {
+    metrics::gauge!("kvorum_compactions_running")
+        .set(activity.running_compactions.map_or(f64::NAN, |count| count as f64));
+    metrics::gauge!("kvorum_compaction_pending_bytes").set(activity.pending_compaction_bytes as f64);
+    metrics::gauge!("kvorum_level_zero_files").set(activity.level_zero_files as f64);
+    metrics::gauge!("kvorum_block_cache_bytes").set(activity.block_cache_bytes as f64);
+    metrics::counter!("kvorum_write_stall_milliseconds_total").absolute(activity.write_stall_ms);
 }

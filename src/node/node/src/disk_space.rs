@@ -1,7 +1,7 @@
 //! The free space of this node's disk, its reserve file, and the other nodes whose disks are full.
 //! [`kvorum_health::disk_space`] has the rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use parking_lot::RwLock;
@@ -13,7 +13,7 @@ use kvorum_health::disk_space::{DiskLevel, DiskUsage, START_RESERVE_BYTES, Space
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
-use kvorum_types::{Error, NodeId, Result};
+use kvorum_types::{Error, NodeId, Result, ShardDescriptor};
 
 const RESERVE_FILE: &str = "reserve";
 /// Without `fallocate`, the reserve grows in steps of this size, so that the measurements of the disk continue.
@@ -114,8 +114,9 @@ pub fn problem(usage: DiskUsage, level: DiskLevel) -> Option<Problem> {
     };
     let [spare, total, limit] =
         [usage.spare_bytes(), usage.total_bytes, limit_bytes].map(|bytes| bytes >> 20);
-    let message =
-        format!("the disk has {spare} of {total} MiB left; writes that need space {consequence} {limit} MiB");
+    let message = format!(
+        "the disk has {spare} of {total} MiB left; writes that need its space {consequence} {limit} MiB"
+    );
     Some(Problem::new(kind, message, FIX))
 }
 
@@ -208,16 +209,37 @@ impl DiskSpace {
             .collect()
     }
 
-    /// Returns the problem of this node's disk, and the other full disks that block writes to its shards.
+    /// Returns the nodes that can store entries, and whose disks are not full.
+    pub fn nodes_with_space(&self, multiraft: &MultiRaft) -> BTreeSet<NodeId> {
+        let mut nodes = multiraft.storing_nodes();
+        for (node, _) in self.full_disks() {
+            nodes.remove(&node);
+        }
+        nodes
+    }
+
+    /// Returns the problem of this node's disk, and the other full disks that affect its shards.
     pub fn problems(&self, own_id: NodeId, multiraft: &MultiRaft) -> Vec<Problem> {
-        let shares_a_shard =
-            |node| multiraft.groups().iter().any(|group| group.state().descriptor.replicas.contains(&node));
-        let others =
-            self.full_disks().into_iter().filter(|(node, _)| *node != own_id && shares_a_shard(*node));
-        let others = others.map(|(node, disk)| {
-            Problem::new(ProblemKind::DiskFull, disk.describe(node), format!("{FIX}, or stop node {node}"))
+        let others = self.full_disks().into_iter().filter(|(node, _)| *node != own_id);
+        let others = others.filter_map(|(node, disk)| {
+            let mut shared = multiraft.groups();
+            shared.retain(|group| group.state().descriptor.replicas.contains(&node));
+            let with_space = self.nodes_with_space(multiraft);
+            if shared.iter().any(|group| !is_majority(&with_space, &group.state().descriptor)) {
+                return Some(Problem::new(ProblemKind::DiskFull, disk.describe(node), FIX));
+            }
+            let message = format!(
+                "{}. Writes continue without this node, but another failure may stop them",
+                disk.describe(node)
+            );
+            (!shared.is_empty()).then(|| Problem::new(ProblemKind::ReducedRedundancy, message, FIX))
         });
         let own = self.own();
         own.usage.and_then(|usage| problem(usage, own.level)).into_iter().chain(others).collect()
     }
+}
+
+/// Whether `nodes` have a majority of a shard's replicas.
+pub fn is_majority(nodes: &BTreeSet<NodeId>, shard: &ShardDescriptor) -> bool {
+    2 * shard.replicas.iter().filter(|node| nodes.contains(node)).count() > shard.replicas.len()
 }

@@ -1,8 +1,4 @@
 //! The client of the timestamp oracle. The oracle runs on the leader of the system shard.
-//!
-//! In a partial partition, a node can lose its connection to the oracle, and still have a majority for the shards that it
-//! leads. It then gets its timestamps through another node, the *relay*. A relay stores no timestamps, so each one is
-//! still allocated between the request and its reply.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,10 +6,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
 
 use crate::calls::{self, TimestampRequest};
-use crate::candidates::{CallTimeout, Candidates};
+use crate::candidates::{CallTimeout, Candidates, unless_replaced};
 use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_replica::oracle_server::OracleServer;
@@ -28,8 +23,6 @@ const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for a request to each node if the leader of the system shard is unknown. It covers two round trips,
 /// because the leader then asks a majority.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to use a relay before trying the direct connection again.
-const RELAY_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct OracleClient {
@@ -40,10 +33,6 @@ pub struct OracleClient {
     last_leader: Mutex<Option<NodeId>>,
     /// Increases with each request, so that each request tries the nodes in a different order.
     rotation: AtomicUsize,
-    /// The relay that returned the last timestamps, and the time until which to use it.
-    relay: Mutex<Option<(NodeId, Instant)>>,
-    /// Like `rotation`, for the choice of a relay.
-    relay_rotation: AtomicUsize,
 }
 
 impl OracleClient {
@@ -67,7 +56,7 @@ impl OracleClient {
     async fn allocate_with_retries(&self, count: u64) -> Result<Allocation> {
         let mut backoff = Backoff::URGENT;
         loop {
-            match self.try_allocate_or_relay(count).await {
+            match self.try_allocate(count).await {
                 Ok(allocation) => return Ok(allocation),
                 Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
                 Err(error) => tracing::debug!(%error, "can't allocate timestamps; retrying"),
@@ -76,45 +65,12 @@ impl OracleClient {
         }
     }
 
-    async fn try_allocate_or_relay(&self, count: u64) -> Result<Allocation> {
-        // Take the relay out, so that a cancelled call counts as failed.
-        let current = self.relay.lock().take().filter(|(_, until)| Instant::now() < *until);
-        let (node, until) = match current {
-            Some(relay) => relay,
-            None => match self.try_allocate(count).await {
-                Err(error) if error.kind != ErrorKind::Invalid => {
-                    (self.next_relay().ok_or(error)?, Instant::now() + RELAY_PERIOD)
-                }
-                result => return result,
-            },
-        };
-        let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
-        let request = TimestampRequest { count, witness: None, as_relay: true };
-        let allocation = calls::ALLOCATE_TIMESTAMPS
-            .send(&multiraft, node, &request, CANDIDATE_TIMEOUT)
-            .await?
-            .accept(None)?;
-        *self.relay.lock() = Some((node, until));
-        Ok(allocation)
-    }
-
-    fn next_relay(&self) -> Option<NodeId> {
-        let multiraft = self.multiraft.upgrade()?;
-        let leader = running_system_group(&multiraft).and_then(|group| group.leadership().other_leader());
-        self.rotated_peers(&multiraft, leader, &self.relay_rotation).first().copied()
-    }
-
     /// Returns the other nodes except `skipped`, starting with another node each time. Otherwise, unreachable nodes
     /// could use up the time before the right one is tried.
-    fn rotated_peers(
-        &self,
-        multiraft: &MultiRaft,
-        skipped: Option<NodeId>,
-        rotation: &AtomicUsize,
-    ) -> Vec<NodeId> {
+    fn rotated_peers(&self, multiraft: &MultiRaft, skipped: Option<NodeId>) -> Vec<NodeId> {
         let mut peers = multiraft.peers().ids();
         peers.retain(|id| Some(*id) != skipped && *id != self.own);
-        let first = rotation.fetch_add(1, Ordering::Relaxed) % peers.len().max(1);
+        let first = self.rotation.fetch_add(1, Ordering::Relaxed) % peers.len().max(1);
         peers.rotate_left(first);
         peers
     }
@@ -137,8 +93,9 @@ impl OracleClient {
             let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
             let own_replica = running_system_group(multiraft);
             let witness = own_replica.as_deref().map(Group::node);
-            let request = TimestampRequest { count, witness, as_relay: false };
-            let reply = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &request, timeout).await;
+            let request = TimestampRequest { count, witness };
+            let call = calls::ALLOCATE_TIMESTAMPS.send(multiraft, node, &request, timeout);
+            let reply = unless_replaced(own_replica.as_deref(), node, call).await;
             let reply = reply.and_then(|reply| reply.accept(own_replica.as_deref()));
             match &reply {
                 Ok(_) => *self.last_leader.lock() = Some(node),
@@ -154,13 +111,7 @@ impl OracleClient {
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
     pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Allocation>> {
-        let TimestampRequest { count, witness, as_relay } = request;
-        if as_relay {
-            let allocation = tokio::time::timeout(ALLOCATE_TIMEOUT, self.try_allocate(count)).await;
-            let allocation =
-                allocation.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
-            return allocation.map(LeaderReply::confirmed);
-        }
+        let TimestampRequest { count, witness } = request;
         let oracle =
             self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
         // Limit the time: without a majority, the allocation would never complete.
@@ -174,7 +125,7 @@ impl OracleClient {
             return group.leadership().other_leader().into_iter().collect();
         }
         let first = *self.last_leader.lock();
-        first.into_iter().chain(self.rotated_peers(multiraft, first, &self.rotation)).collect()
+        first.into_iter().chain(self.rotated_peers(multiraft, first)).collect()
     }
 }
 

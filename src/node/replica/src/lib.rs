@@ -1,7 +1,7 @@
 //! A replica of one shard: runs the state machine in [`kvorum_shard`] on a Raft group. A write passes through:
 //!
 //! ```text
-//! replica       waits for locks, and retries
+//! lock_waits    waits for locks, and retries
 //! sequencer     collects concurrent writes into a batch with timestamps from the oracle, and evaluates it
 //! multiraft     replicates and applies its rows
 //! ```
@@ -28,6 +28,7 @@ mod key_sampler;
 pub mod oracle_server;
 pub mod sequencer;
 
+pub mod lock_waits;
 pub mod replica;
 #[cfg(test)]
 mod single_replica;

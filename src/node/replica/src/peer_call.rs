@@ -13,10 +13,10 @@ use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use kvorum_multiraft::MultiRaft;
+use kvorum_multiraft::{CallId, MultiRaft, PeerCallClass};
 use kvorum_types::{Error, NodeId, Result, codec};
 
-/// All calls. Never reuse a number. Numbers that differ by a multiple of 16 share a limit of concurrent calls.
+/// All calls. Never reuse a number.
 #[derive(Clone, Copy, Debug)]
 pub enum CallKind {
     AllocateTimestamps = 1,
@@ -58,6 +58,44 @@ pub enum CallKind {
     Redundancy = 81,
 }
 
+impl CallKind {
+    fn class(self) -> PeerCallClass {
+        match self {
+            Self::AllocateTimestamps => PeerCallClass::Timestamps,
+            Self::ReadIndexClient | Self::ClosedTimestamps => PeerCallClass::Reads,
+            Self::Txn => PeerCallClass::Transactions,
+            Self::WaitingTxn => PeerCallClass::WaitingTransactions,
+            Self::CleanupTxn => PeerCallClass::Cleanup,
+            Self::SystemOperation | Self::AdvanceTime => PeerCallClass::SystemWrites,
+            Self::GetMap
+            | Self::Report
+            | Self::LastReport
+            | Self::StoreVersion
+            | Self::DiskState
+            | Self::Clock => PeerCallClass::Status,
+            Self::GetPlacement | Self::ChangePlacement | Self::Retire | Self::Redundancy => {
+                PeerCallClass::Placement
+            }
+            Self::CreateReplica
+            | Self::PlacementCommand
+            | Self::RemovalVote
+            | Self::Removed
+            | Self::PrepareFreeze
+            | Self::ConfirmFreeze
+            | Self::Absorb
+            | Self::FindMerge
+            | Self::Checksum
+            | Self::Sample
+            | Self::Diverged
+            | Self::DiscardVersions => PeerCallClass::Maintenance,
+            Self::GetRules | Self::ChangeRules => PeerCallClass::Access,
+            Self::EtcdRecord | Self::EtcdList => PeerCallClass::Etcd,
+            Self::IndexRead | Self::IndexPage => PeerCallClass::IndexQueries,
+            Self::IndexExtract => PeerCallClass::IndexUpdates,
+        }
+    }
+}
+
 /// A request or a reply.
 pub trait PeerMessage: Serialize + DeserializeOwned + Send + Sync + 'static {}
 
@@ -84,7 +122,8 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         request: &Q,
         timeout: Duration,
     ) -> impl Future<Output = Result<R>> + Send + use<'a, Q, R> {
-        let reply = multiraft.call(to, self.0 as u32, codec::encode_message(request).into(), timeout);
+        let call = CallId { class: self.0.class(), number: self.0 as u32 };
+        let reply = multiraft.call(to, call, codec::encode_message(request).into(), timeout);
         async move { codec::decode_message(&reply.await?, "the reply of another node") }
     }
 }

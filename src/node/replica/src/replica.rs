@@ -13,10 +13,12 @@ use crate::blocking_reads::ReadLimits;
 use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use crate::key_sampler::KeySampler;
-use crate::lock_queue::LockWaiter;
+use crate::lock_waits::LockDeadlines;
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
-use crate::sequencer::{Sequencer, UnreplicatedLocks, WaitForGraph, WritePermit, leader_token, not_leader};
+use crate::sequencer::{
+    Sequencer, Submission, UnreplicatedLocks, WaitForGraph, WritePermit, leader_token, not_leader,
+};
 use crate::timestamps::TimestampBatcher;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{Group, LeaderToken, ReadIndex};
@@ -28,14 +30,10 @@ use kvorum_types::{
     TxnCommand, TxnId, TxnOutcome, TxnStatus,
 };
 
-/// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
-/// time until the commit's deadline is reserved for reporting the lock to the client.
-const REPLY_SHARE: u32 = 4;
-
 /// A replica of a shard on this node.
 pub struct Replica {
     pub(crate) group: Arc<Group>,
-    sequencer: Sequencer,
+    pub(crate) sequencer: Sequencer,
     pub unreplicated_locks: UnreplicatedLocks,
     /// The waits for unreplicated locks in all shards. Only used in the system shard.
     pub waits: Mutex<WaitForGraph>,
@@ -73,17 +71,6 @@ impl ReplicaContext {
     }
 }
 
-/// The result of waiting for a lock.
-enum LockWait<'a> {
-    /// The queue has woken the command, so it can be executed now. The commands behind it wait until the
-    /// `LockWaiter` is dropped.
-    Woken(LockWaiter<'a>),
-    /// There is no reason to wait any more: the lock was already released, or this node's leader term has
-    /// ended.
-    Released,
-    TimedOut,
-}
-
 impl Replica {
     /// Starts a replica on a running Raft group.
     pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
@@ -111,7 +98,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
+    /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released in the first three quarters of the time.
     pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
         // An unreplicated lock never makes a single command fail: after half of its time, the command continues anyway.
         let _permit = if self.has_unreplicated_locks() {
@@ -119,11 +106,11 @@ impl Replica {
         } else {
             None
         };
-        match self.execute_unlocked(id, operation, deadline, deadline).await? {
+        match self.execute_unlocked(id, operation, LockDeadlines::until(deadline)).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
-                    "a key was locked by another transaction (since {}) until the deadline. Nothing was done: retry",
+                    "a key was locked by another transaction (since {}) for too long. Nothing was done: retry",
                     lock.prepare_ts
                 ),
             )),
@@ -145,8 +132,7 @@ impl Replica {
         command: TxnCommand,
         deadline: Instant,
     ) -> Result<Option<Outcome>> {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let lock_deadline = deadline - remaining / REPLY_SHARE;
+        let deadlines = LockDeadlines::until(deadline);
         let (operation, mut permit) = (Operation::Txn(command), None);
         if self.has_unreplicated_locks() {
             let waited = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
@@ -155,7 +141,7 @@ impl Replica {
             };
             permit = Some(admitted);
         }
-        let outcome = self.execute_unlocked(txn, &operation, deadline, lock_deadline).await?;
+        let outcome = self.execute_unlocked(txn, &operation, deadlines).await?;
         if let Outcome::Txn(TxnOutcome::Aborted { reason: AbortReason::Locked(lock) }) = &outcome {
             self.report_blocking(lock);
         }
@@ -199,7 +185,7 @@ impl Replica {
     }
 
     /// Like [`report_blocking`](Self::report_blocking), for the locks that an operation has just acquired, if any.
-    fn report_prepared(&self, txn: TxnId, operation: &Operation, outcome: &Outcome) {
+    pub(crate) fn report_prepared(&self, txn: TxnId, operation: &Operation, outcome: &Outcome) {
         if let Operation::Txn(TxnCommand::Prepare { primary, part, .. }) = operation
             && let Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) = *outcome
             && let Some(key) = part.named_keys().next()
@@ -234,7 +220,7 @@ impl Replica {
         operation: &Operation,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
-        if self.sequencer.locks.has_queued_keys() {
+        if !self.sequencer.locks.is_empty() {
             return None;
         }
         let permit = if self.has_unreplicated_locks() {
@@ -244,110 +230,11 @@ impl Replica {
         };
         self.recent_writes.record_write(operation);
         self.group.mark_used();
-        let result = self.sequencer.execute(id, operation, deadline).await;
+        let result = self.sequencer.execute(Submission::new(id, operation), deadline).await;
         if let (Some(permit), Ok(outcome)) = (permit, &result) {
             permit.end(operation, outcome);
         }
         Some(result)
-    }
-
-    /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at
-    /// `lock_deadline`.
-    async fn execute_unlocked(
-        &self,
-        id: RequestId,
-        operation: &Operation,
-        deadline: Instant,
-        lock_deadline: Instant,
-    ) -> Result<Outcome> {
-        self.recent_writes.record_write(operation);
-        // If the leader failed while the shard was hibernating, this starts the election of a new leader.
-        self.group.mark_used();
-        let wait = |waiter, lock| {
-            Box::pin(self.execute_after(waiter, lock, (id, operation), deadline, lock_deadline))
-        };
-        if let Some(waiting) =
-            self.sequencer.locks.join_others(id, operation).map(|waiter| wait(waiter, None))
-        {
-            return waiting.await;
-        }
-        let waiting = match self.sequencer.execute(id, operation, deadline).await? {
-            Outcome::Refused(Refusal::Locked(lock)) => {
-                wait(self.sequencer.locks.join(id, operation, &lock), Some(lock))
-            }
-            outcome => return Ok(outcome),
-        };
-        waiting.await
-    }
-
-    /// Waits in the queue for locks, and then executes a command. `found` is the lock that has refused the command, or
-    /// `None` if the command has only joined other waiters.
-    async fn execute_after<'a>(
-        &'a self,
-        mut waiter: LockWaiter<'a>,
-        mut found: Option<Lock>,
-        (id, operation): (RequestId, &Operation),
-        deadline: Instant,
-        lock_deadline: Instant,
-    ) -> Result<Outcome> {
-        loop {
-            if let Some(lock) = &found {
-                self.report_blocking(lock);
-            }
-            let woken = match (self.wait_for_lock(waiter, lock_deadline).await?, found) {
-                (LockWait::Woken(woken), _) => Some(woken),
-                (LockWait::TimedOut, Some(lock)) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
-                (LockWait::Released | LockWait::TimedOut, _) => None,
-            };
-            let outcome = self.sequencer.execute(id, operation, deadline).await?;
-            let Outcome::Refused(Refusal::Locked(lock)) = outcome else {
-                if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(woken)) = (&outcome, woken)
-                    && woken.hold()
-                {
-                    self.report_prepared(id, operation, &outcome);
-                }
-                return Ok(outcome);
-            };
-            (waiter, found) = (self.sequencer.locks.join(id, operation, &lock), Some(lock));
-            // Wake the commands behind this one, because they might not need the locked key.
-            drop(woken);
-        }
-    }
-
-    async fn wait_for_lock<'a>(&self, mut waiter: LockWaiter<'a>, deadline: Instant) -> Result<LockWait<'a>> {
-        let _timer = WaitTimer::start(WaitCause::Lock);
-        let mut leadership = self.group.watch_leadership();
-        let token = leadership.borrow().token();
-        // Only the leader is notified when locks are released. If this node isn't the leader, don't wait: it
-        // refuses the command anyway.
-        if token.is_none() {
-            return Ok(LockWait::Released);
-        }
-        // Check again, because the lock may have been released before the command joined the queue.
-        if let Some((key, holder)) = waiter.awaited_lock()
-            && !self.is_locked(key, holder)?
-        {
-            return Ok(LockWait::Released);
-        }
-        // Also end the wait when the leader term changes. Another node may then have released the lock
-        // without a notification on this node.
-        let term_ended = leadership.wait_for(|now| now.token() != token);
-        tokio::select! {
-            () = waiter.woken() => {}
-            _ = term_ended => return Ok(LockWait::Released),
-            () = tokio::time::sleep_until(deadline) => return Ok(LockWait::TimedOut),
-        }
-        Ok(LockWait::Woken(waiter))
-    }
-
-    /// Returns whether a transaction has locked a key in this shard. If a split has moved the key to another
-    /// shard, returns `false`: the command must then be executed there.
-    fn is_locked(&self, key: &Bytes, holder: TxnId) -> Result<bool> {
-        match self.group.replica().state_and_view(|range| range.contains(key)) {
-            Ok((_, view)) => Ok(shard::locked_at(&*view, key, holder)?.is_some()),
-            Err(error) if error.kind == ErrorKind::Moved => Ok(false),
-            Err(error) => Err(error),
-        }
     }
 
     /// Returns the status of a transaction whose primary key is in this shard (rule R4). If `at` is given,

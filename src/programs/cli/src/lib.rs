@@ -198,7 +198,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
     let done = runtime.block_on(async {
         let traces =
             context.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
-        logging::init(context.log_format, traces.as_ref());
+        logging::init(context.log_format, traces.as_ref(), serves);
         // A node has a trace for each request. Other commands have one trace.
         let span = if serves {
             Span::none()
@@ -215,6 +215,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
         // The last task that uses the store closes it. That must happen before the process exits: RocksDB
         // aborts if it is closed while the program's static objects are being destroyed.
         runtime.shutdown_timeout(CLOSE_TIMEOUT);
+        logging::background_writer::flush();
     } else {
         // Don't wait for a thread that is blocked on standard input.
         runtime.shutdown_background();

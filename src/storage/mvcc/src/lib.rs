@@ -8,6 +8,7 @@
 
 pub mod engine;
 pub mod expiry_queue;
+pub mod pending_operations;
 mod varint;
 
 pub mod changelog_row;

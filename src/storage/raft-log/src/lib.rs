@@ -46,6 +46,7 @@ pub use record::{LogChange, RecordPosition};
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
 use kvorum_platform::{reached, tunable};
+use kvorum_storage::pending_operations::{DiskOperation, PendingOperations};
 use kvorum_types::{Error, Result, ShardId};
 
 /// When a segment has reached this size, a new segment is started.
@@ -109,6 +110,8 @@ pub struct SegmentLog {
     index: RwLock<LogIndex>,
     files: RwLock<BTreeMap<u64, Arc<dyn SegmentFile>>>,
     size_bytes: AtomicU64,
+    /// The operations of the whole node. The log registers its reads here.
+    pub pending: Arc<PendingOperations>,
 }
 
 impl SegmentLog {
@@ -193,6 +196,7 @@ impl SegmentLog {
         let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
         let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
         Ok(Self {
+            pending: Arc::default(),
             synced_end,
             corruption: damage.map(OnceLock::from).unwrap_or_default(),
             directory,
@@ -475,7 +479,9 @@ impl SegmentLog {
         };
         let file = self.files.read().get(&location.segment).cloned();
         let file = file.ok_or_else(|| damaged("the segment is missing"))?;
+        let pending = self.pending.begin_large(DiskOperation::LogRead, location.length.into());
         let bytes = file.read(location.offset, location.length as usize)?;
+        drop(pending);
         if xxh3_64(&bytes) != location.checksum {
             let error = damaged("its checksum is wrong");
             // Otherwise, the file may have been recycled during the read.

@@ -2,7 +2,7 @@
 //! have a second one for blocks.
 
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use super::manifest;
 use super::options::{self, RocksOptions};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached};
+use kvorum_storage::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
 /// The table that RocksDB creates automatically. It remains empty.
@@ -28,6 +29,7 @@ pub(super) struct Database {
     pub block_cache: BlockCache,
     pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
+    pub pending: OnceLock<Arc<PendingOperations>>,
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.
     failed: OnceLock<Error>,
@@ -80,6 +82,7 @@ impl Database {
             failed: OnceLock::new(),
             empty_ranges: EmptyRanges::default(),
             on_corruption: OnceLock::new(),
+            pending: OnceLock::new(),
             flushing: Mutex::new(()),
             mark: Mutex::default(),
         })
@@ -109,6 +112,10 @@ impl Database {
             Some(handler) if error.kind == ErrorKind::Corrupt => handler(error),
             _ => error,
         }
+    }
+
+    pub fn begin(&self, kind: DiskOperation, size_bytes: usize) -> Option<PendingOperation<'_>> {
+        self.pending.get().map(|pending| pending.begin_large(kind, size_bytes as u64))
     }
 
     pub fn check_writable(&self) -> Result<()> {
@@ -173,11 +180,28 @@ impl Database {
 
     /// Returns a reader of the latest rows.
     pub fn reader(&self) -> TableReader<'_> {
-        TableReader { db: &self.db, snapshot: None, tier: ReadTier::Disk }
+        TableReader {
+            db: &self.db,
+            snapshot: None,
+            tier: ReadTier::Disk,
+            pending: self.pending_reads(ReadTier::Disk),
+        }
     }
 
     pub fn snapshot(&self, tier: ReadTier) -> TableReader<'_> {
-        TableReader { db: &self.db, snapshot: Some(self.db.snapshot()), tier }
+        TableReader {
+            db: &self.db,
+            snapshot: Some(self.db.snapshot()),
+            tier,
+            pending: self.pending_reads(tier),
+        }
+    }
+
+    fn pending_reads(&self, tier: ReadTier) -> PendingReads<'_> {
+        match tier {
+            ReadTier::Memory => PendingReads(None),
+            ReadTier::Disk => PendingReads(self.pending.get().map(Arc::as_ref)),
+        }
     }
 
     pub fn compact(&self, table: &str, range: &KeyRange) -> Result<()> {
@@ -242,10 +266,23 @@ fn disable_perf_counters() {
 /// A scan with [`ReadTier::Memory`] reports a miss after this many deleted rows in a row, so that it can't block its thread.
 const MAX_SKIPPED_ROWS: u64 = 1024;
 
+/// Registers the reads that can wait for the disk.
+#[derive(Clone, Copy)]
+struct PendingReads<'a>(Option<&'a PendingOperations>);
+
+impl<'a> PendingReads<'a> {
+    /// The allowance includes one block for each key.
+    fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
+        const BLOCK_BYTES: u64 = 16 * 1024;
+        self.0.map(|pending| pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
+    }
+}
+
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
     pub tier: ReadTier,
+    pending: PendingReads<'a>,
 }
 
 impl TableReader<'_> {
@@ -263,6 +300,7 @@ impl TableReader<'_> {
     }
 
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        let _pending = self.pending.begin(1);
         match self.db.get_cf_opt(table, key, &self.options()).map_err(|error| read_error(&error))? {
             // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
             Some(value) if value.is_empty() && self.tier == ReadTier::Memory => Err(not_cached()),
@@ -279,6 +317,7 @@ impl TableReader<'_> {
     ) -> Vec<Result<Option<Bytes>>> {
         let mut options = self.options();
         options.fill_cache(fills_cache);
+        let _pending = self.pending.begin(keys.len());
         let values = self.db.batched_multi_get_cf_opt(table, keys.iter().copied(), true, &options);
         let copy = |value: Option<DBPinnableSlice<'_>>| value.as_deref().map(Bytes::copy_from_slice);
         values.into_iter().map(|value| value.map(copy).map_err(|error| read_error(&error))).collect()
@@ -292,7 +331,7 @@ impl TableReader<'_> {
             options.set_iterate_upper_bound(end.to_vec());
         }
         let rows = Some(self.db.raw_iterator_cf_opt(table, options));
-        Box::new(RocksRows { rows, direction, has_begun: false })
+        Box::new(RocksRows { rows, direction, has_begun: false, pending: self.pending })
     }
 
     pub fn last_key(&self, table: &ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
@@ -306,6 +345,7 @@ struct RocksRows<'a> {
     rows: Option<DBRawIteratorWithThreadMode<'a, DB>>,
     direction: Direction,
     has_begun: bool,
+    pending: PendingReads<'a>,
 }
 
 impl Iterator for RocksRows<'_> {
@@ -313,6 +353,7 @@ impl Iterator for RocksRows<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let rows = self.rows.as_mut()?;
+        let _pending = self.pending.begin(1);
         match (std::mem::replace(&mut self.has_begun, true), self.direction) {
             (false, Direction::Forward) => rows.seek_to_first(),
             (false, Direction::Reverse) => rows.seek_to_last(),

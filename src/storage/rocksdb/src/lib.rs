@@ -41,9 +41,10 @@ pub use options::RocksOptions;
 
 use database::{Database, engine_error, io_error};
 use kvorum_storage::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, ReadTier, StagedName, Staging, View,
-    WriteBatch,
+    CorruptionHandler, Durability, Engine, EngineActivity, EngineStats, Family, GcState, ReadTier,
+    StagedName, Staging, View, WriteBatch,
 };
+use kvorum_storage::pending_operations::PendingOperations;
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
 
@@ -184,6 +185,10 @@ impl Engine for RocksEngine {
         self.database().on_corruption.get_or_init(|| handler);
     }
 
+    fn track_operations(&self, pending: Arc<PendingOperations>) {
+        self.database().pending.get_or_init(|| pending);
+    }
+
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         let database = self.database();
         let delete = |table, range: &KeyRange| match &range.end {
@@ -232,6 +237,23 @@ impl Engine for RocksEngine {
     fn stats(&self) -> EngineStats {
         let size_bytes = self.database().property_of_tables("rocksdb.total-sst-files-size").sum();
         EngineStats { size_bytes, syncs: self.syncs.load(Ordering::Relaxed) }
+    }
+
+    fn activity(&self) -> Option<EngineActivity> {
+        let database = self.database();
+        Some(EngineActivity {
+            running_compactions: database
+                .db
+                .property_int_value("rocksdb.num-running-compactions")
+                .ok()
+                .flatten(),
+            pending_compaction_bytes: database
+                .property_of_tables("rocksdb.estimate-pending-compaction-bytes")
+                .sum(),
+            level_zero_files: database.level_zero_files(),
+            write_stall_ms: self.buffered.stall_time().as_millis() as u64,
+            block_cache_bytes: database.block_cache.cache.get_usage() as u64,
+        })
     }
 
     fn flush(&self) -> Result<()> {

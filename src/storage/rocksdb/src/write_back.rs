@@ -12,6 +12,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -27,6 +28,7 @@ use kvorum_platform::reached;
 use kvorum_storage::engine::{
     BatchEntry, Family, KeyValue, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
 };
+use kvorum_storage::pending_operations::DiskOperation;
 use kvorum_types::{Direction, KeyRange, Result};
 
 /// A sync freezes a buffer that may have more deleted rows, such as locks, because every scan steps over them.
@@ -70,12 +72,25 @@ pub(super) struct BufferedDatabase {
     /// Held for each write to RocksDB, so that it receives the batches in order.
     writing: Mutex<()>,
     throttle: WriteThrottle,
+    stall_time: Mutex<Duration>,
 }
 
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
         let (recent, writing, throttle) = Default::default();
-        Self { database, buffer_bytes, recent, writing, throttle }
+        Self { database, buffer_bytes, recent, writing, throttle, stall_time: Mutex::default() }
+    }
+
+    /// The total time for which writes were throttled, or have waited for a free buffer.
+    pub fn stall_time(&self) -> Duration {
+        *self.stall_time.lock()
+    }
+
+    fn count_stall<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = wait();
+        *self.stall_time.lock() += began.elapsed();
+        result
     }
 
     pub fn has_capacity(&self) -> bool {
@@ -90,7 +105,10 @@ impl BufferedDatabase {
     /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
     pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
-        self.throttle.wait(batch.size_bytes(), || self.database.level_zero_files());
+        if self.throttle.is_active() {
+            self.count_stall(|| self.throttle.wait(batch.size_bytes(), || self.database.level_zero_files()));
+        }
+        let _pending = self.database.begin(DiskOperation::StoreWrite, batch.size_bytes());
         let fits =
             |segment: &RowSegment| !segment.has_deletions || options::blocks_name(segment.family).is_none();
         let segments = (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
@@ -99,7 +117,7 @@ impl BufferedDatabase {
         };
         let mut recent = self.recent.lock();
         while recent.is_pending && self.is_full(&recent) {
-            MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
+            MutexGuard::unlocked(&mut recent, || self.count_stall(|| self.write_frozen()))?;
         }
         let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
         recent.deletions += batch.iter().filter(|it| it.has_deletions).map(|it| it.count).sum::<usize>();
@@ -139,6 +157,7 @@ impl BufferedDatabase {
 
     /// Returns when all batches so far are on disk.
     pub fn flush(&self) -> Result<()> {
+        let _pending = self.database.begin(DiskOperation::StoreSync, 0);
         self.write_all(&self.writing.lock())?;
         reached("buffers_written");
         self.database.flush()?;

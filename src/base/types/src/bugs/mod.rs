@@ -120,6 +120,15 @@ bug_groups! {
         LearnerPromotedEarly,
         /// A node reports that it is ready, whatever problems it has.
         AlwaysReady,
+        /// A node doesn't use other nodes as relays when its link to a node is cut (rule R14).
+        NoRelay,
+        /// A leader whose disk hangs keeps its leadership (rule R14).
+        StalledLeaderStays,
+    }
+    /// The bugs that let an operation starve, which the scenarios of the simulation detect.
+    IN_SCHEDULING {
+        /// New transactions lock a key although an earlier command waits for it (rule R9).
+        LocksOvertakeWaiters,
     }
     /// The bugs in the transfer of snapshots, which the tests of `kvorum-multiraft` enable and detect.
     IN_SNAPSHOTS {
@@ -136,8 +145,9 @@ impl Bug {
     /// Returns the bug with this name, which is the name of the enum variant.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Bug> {
-        let mut all = Self::IN_STATE_MACHINES.into_iter().chain(Self::IN_DRIVERS).chain(Self::IN_SNAPSHOTS);
-        all.find(|bug| format!("{bug:?}") == name)
+        let groups =
+            [&Self::IN_STATE_MACHINES[..], &Self::IN_DRIVERS, &Self::IN_SCHEDULING, &Self::IN_SNAPSHOTS];
+        groups.concat().into_iter().find(|bug| format!("{bug:?}") == name)
     }
 }
 

@@ -409,7 +409,7 @@ fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::Changes
             let reply = client.connection.changes_page(wait).await?;
             if reply.range.as_ref().is_some_and(|covered| covered.end != request.range.end) {
                 // The shard was split, and no long poll waits at the new shard yet.
-                client.connection.shared.refresh_map();
+                client.connection.shared.refresh_map(None);
             }
             let available_ts = Timestamp(reply.available_ts);
             Ok((page_from_proto(request.after, reply)?, available_ts))

@@ -1,6 +1,6 @@
-//! Decides which keys the next attempt of a transaction locks before its first read.
+//! Decides which keys and ranges the next attempt of a transaction locks before its first read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,8 +8,9 @@ use bytes::Bytes;
 use super::reader::{RetryHints, TxnReader};
 use super::txn::Txn;
 use crate::Client;
+use kvorum_protocol::convert;
 use kvorum_routing::calls::locks::HeldLocks;
-use kvorum_types::{ConflictReason, Error, limits};
+use kvorum_types::{ConflictReason, Error, KeyRange, limits};
 
 /// The number of failed attempts after which a transaction locks the keys of its conflicts.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
@@ -19,32 +20,42 @@ pub(super) struct LockPlan {
     client: Client,
     is_automatic: bool,
     keys: BTreeSet<Bytes>,
+    /// Sorted, and without overlaps.
+    ranges: Vec<KeyRange>,
+    /// The part of `ranges` in each shard, by its first key.
+    range_parts: BTreeMap<Bytes, KeyRange>,
     locks: Arc<HeldLocks>,
 }
 
 impl LockPlan {
     pub(super) fn new(client: Client, is_automatic: bool) -> Self {
-        Self { locks: HeldLocks::new(client.connection.clone()), client, is_automatic, keys: BTreeSet::new() }
+        Self {
+            locks: HeldLocks::new(client.connection.clone()),
+            client,
+            is_automatic,
+            keys: BTreeSet::new(),
+            ranges: Vec::new(),
+            range_parts: BTreeMap::new(),
+        }
     }
 
     pub(super) fn begin_attempt(&self) -> Txn {
         Txn::new(TxnReader::new(
             self.client.clone(),
             self.locks.clone(),
-            self.keys.clone(),
+            self.keys.iter().chain(self.range_parts.keys()).cloned().collect(),
             self.is_automatic,
         ))
     }
 
     /// Learns from a failed attempt. Returns whether the next one locks more keys, and therefore needs no backoff.
     pub(super) fn after_failure(&mut self, txn: &Txn, error: &Error, attempts: u32) -> bool {
-        let RetryHints { locked, restart, reads, writes, .. } =
+        let RetryHints { locked, restart, reads, writes, ranges, .. } =
             std::mem::take(&mut *txn.inner.reader.hints.lock());
         let conflict = error.conflict.as_ref().map(|conflict| (conflict.reason, conflict.key.as_ref()));
         let mut suspects = match conflict {
             _ if !self.is_automatic => Vec::new(),
-            Some((ConflictReason::Changed, Some(key))) if writes.contains(key) => vec![key.clone()],
-            Some((_, Some(key))) if reads.contains(key) => vec![key.clone()],
+            Some((_, Some(key))) if reads.contains(key) || writes.contains(key) => vec![key.clone()],
             // The commit may have waited too long in the queue of any of its keys.
             Some((ConflictReason::RolledBack, _)) if writes.len() + reads.len() <= limits::MAX_TXN_LOCKS => {
                 [writes, reads].concat()
@@ -55,14 +66,47 @@ impl LockPlan {
             attempts >= OPTIMISTIC_ATTEMPTS || self.client.connection.shared.contended.contains(key)
         });
         let mut has_grown = false;
+        if self.is_automatic && attempts >= OPTIMISTIC_ATTEMPTS {
+            let is_suspect = |range: &KeyRange| match conflict {
+                Some((_, Some(key))) => range.contains(key),
+                Some((reason, None)) => reason == ConflictReason::RolledBack,
+                None => false,
+            };
+            has_grown = self.add_ranges(ranges.into_iter().filter(is_suspect));
+        }
         for key in locked.into_iter().chain(suspects) {
             has_grown |= self.keys.len() < limits::MAX_TXN_LOCKS && self.keys.insert(key);
         }
         // The locks can be kept only if no commit was sent, because their owner is part of its id.
         if !(has_grown && restart.is_some() && matches!(conflict, Some((ConflictReason::Changed, _)))) {
-            std::mem::replace(&mut self.locks, HeldLocks::new(self.client.connection.clone())).close();
+            let next = HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
+            std::mem::replace(&mut self.locks, next).close();
         }
         has_grown
+    }
+
+    /// Returns whether the plan has changed.
+    fn add_ranges(&mut self, added: impl Iterator<Item = KeyRange>) -> bool {
+        self.ranges = KeyRange::merge(self.ranges.iter().cloned().chain(added).collect());
+        self.ranges.truncate(limits::MAX_TXN_LOCKS);
+        let parts = self.ranges.iter().flat_map(|range| self.divide(range)).take(limits::MAX_TXN_LOCKS);
+        let parts = parts.map(|part| (part.start.clone(), part)).collect();
+        let has_changed = self.range_parts != parts;
+        self.range_parts = parts;
+        has_changed
+    }
+
+    /// Divides a range at the boundaries of shards. An outdated map only leaves some keys unlocked.
+    fn divide(&self, range: &KeyRange) -> impl Iterator<Item = KeyRange> {
+        // The empty key can't be locked, and doesn't exist.
+        let smallest_key = Bytes::from_static(&[0]);
+        let router = self.client.connection.shared.map.router();
+        let part_from = move |start: Bytes| {
+            let (_, shard) = router.shard_of(&start)?;
+            KeyRange::new(start, convert::user_range_of(shard).end).intersect(range)
+        };
+        let first = part_from(range.start.clone().max(smallest_key));
+        std::iter::successors(first, move |part| part_from(part.end.clone()?))
     }
 }
 

@@ -33,6 +33,8 @@ use lock_plan::LockPlan;
 
 /// The minimum time that must be left for another attempt.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(5);
+/// If this much time is left, there is another attempt, even if the last one took longer.
+const AMPLE_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 
 /// The priority of a transaction. After a conflict, a transaction with a higher priority waits for a shorter
 /// time before its next attempt. This makes it more likely that the transaction is committed, but doesn't
@@ -102,7 +104,7 @@ impl Client {
     /// that case, the closure runs again, until the client's deadline. So all effects of the closure outside
     /// the store must be safe to repeat. When the closure returns an error, nothing is written.
     ///
-    /// After two conflicts, the transaction locks the conflicting keys before it reads, like
+    /// After two conflicts, the transaction locks the conflicting keys and ranges before it reads, like
     /// [`Txn::get_for_update`]. Transactions that only use ordinary reads never conflict.
     ///
     /// Write the closure as `async |txn| { ... }`. It then borrows the variables that it uses, so that it can
@@ -328,7 +330,9 @@ impl TransactionBuilder {
                 _ => self.add_label(error),
             });
         }
-        if state.attempts >= self.max_attempts || left < MIN_ATTEMPT_TIME {
+        // A commit that is cut off by the deadline has an unknown outcome, which is worse than a conflict.
+        let needed = state.began.elapsed().clamp(MIN_ATTEMPT_TIME, AMPLE_ATTEMPT_TIME);
+        if state.attempts >= self.max_attempts || left < needed {
             return Err(self.give_up_error(error, state.attempts));
         }
         let wait = state.backoff.next_wait(&error, state.began.elapsed(), kvorum_pacing::jitter());

@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 use crate::{Client, Row};
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::calls::locks::{HeldLocks, LockedRead};
-use kvorum_types::{Conflict, ConflictReason, Error, ErrorKind, Expect, Record, Result, Timestamp, limits};
+use kvorum_types::{
+    Conflict, ConflictReason, Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, limits,
+};
 
 /// After this many locking reads, the timestamp is fixed, because moving it reads all of them again.
 const MAX_REFRESHABLE_READS: usize = 16;
@@ -44,6 +46,7 @@ pub(super) struct RetryHints {
     /// The keys of a failed commit.
     pub(super) reads: Vec<Bytes>,
     pub(super) writes: Vec<Bytes>,
+    pub(super) ranges: Vec<KeyRange>,
 }
 
 impl RetryHints {

@@ -269,17 +269,23 @@ impl Txn {
         };
         commit.start_ts = seen_ts.0;
         commit.can_lock = reader.is_automatic
-            && commit.read_ranges.is_empty()
             && commit.absent_values.is_empty()
-            && reads.len() + writes.len() <= limits::MAX_TXN_LOCKS;
+            && reads.len() + writes.len() + commit.read_ranges.len() <= limits::MAX_TXN_LOCKS;
         validate::commit(&commit)?;
         let is_provisional = started.is_none() && !commit.conditions.is_empty();
+        let ranges = commit
+            .read_ranges
+            .iter()
+            .map(|range| KeyRange::new(range.start.clone(), range.end.clone()))
+            .collect();
         let result = shared.commit(commit, RequestId { seen_ts, unique: reader.locks.owner }, until).await;
         if result.is_ok() {
             reader.locks.committed(&reads, &writes);
         } else {
             let hints = &mut *reader.hints.lock();
-            (hints.reads, hints.writes) = (reads, writes);
+            hints.reads = reads;
+            hints.writes = writes;
+            hints.ranges = ranges;
         }
         result.map_err(|error| if is_provisional { after_provisional_read(error) } else { error })
     }

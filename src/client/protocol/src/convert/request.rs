@@ -241,7 +241,15 @@ fn lock_owner(owner: &[u8]) -> Result<u128> {
 fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
     validate::key(&lock.key)?;
     let owner = lock_owner(&lock.owner)?;
-    let request = Box::new(v1::LockRequest { key: user_key(&lock.key), ..lock });
+    let range = lock.range.clone().map(super::range_from_proto).transpose()?;
+    if range.as_ref().is_some_and(|range| !range.contains(&lock.key)) {
+        return Err(Error::invalid(format!(
+            "the range of the lock doesn't contain its key {}. Nothing was locked: use a key in the range",
+            super::printable(&lock.key)
+        )));
+    }
+    let range = range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
+    let request = Box::new(v1::LockRequest { key: user_key(&lock.key), range, ..lock });
     Ok(ValidatedRequest::Lock { owner, request })
 }
 

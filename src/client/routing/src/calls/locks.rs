@@ -1,6 +1,6 @@
 //! Acquires, renews and releases the locks of locking reads.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{Conflict, ConflictReason, Error, Record, Result, Timestamp, limits};
+use kvorum_types::{Conflict, ConflictReason, Error, KeyRange, Record, Result, Timestamp, limits};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3);
 /// How long a key counts as contended after a transaction had to wait in order to write it.
@@ -65,12 +65,24 @@ pub struct HeldLocks {
     connection: Connection,
     /// The unique part of the commit's id.
     pub owner: u128,
+    /// The lock of each of these keys extends over a range.
+    ranges: BTreeMap<Bytes, KeyRange>,
     state: Mutex<HeldLockState>,
 }
 
 impl HeldLocks {
     pub fn new(connection: Connection) -> Arc<Self> {
-        Arc::new(Self { owner: connection.shared.observed.unique(), connection, state: Mutex::default() })
+        Self::with_ranges(connection, BTreeMap::new())
+    }
+
+    /// Whenever a key of `ranges` is locked, its range is locked with it. The range must contain the key.
+    pub fn with_ranges(connection: Connection, ranges: BTreeMap<Bytes, KeyRange>) -> Arc<Self> {
+        Arc::new(Self {
+            owner: connection.shared.observed.unique(),
+            connection,
+            ranges,
+            state: Mutex::default(),
+        })
     }
 
     /// Waits for the lock of a key, and reads the key. The only `Conflict` is a deadlock. Calls must not overlap.
@@ -82,9 +94,12 @@ impl HeldLocks {
             }
             (state.releases, state.keys.len() > 1)
         };
+        let range = self.ranges.get(key).cloned().map(convert::range_to_proto);
         let request = v1::LockRequest {
             allow_provisional,
-            holds_others,
+            // Even while it waits, the lock of a range can block the owner of a key in this range.
+            holds_others: holds_others || range.is_some(),
+            range,
             ..self.request(key, Action::Acquire, releases)
         };
         while self.state.lock().keys.contains(key) {

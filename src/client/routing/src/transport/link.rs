@@ -65,6 +65,11 @@ pub trait Link: Send + Sync + 'static {
         request: v1::session_request::Request,
         limit: AttemptDeadline,
     ) -> BoxFuture<'static, Result<v1::session_reply::Reply, LinkError>>;
+
+    /// Returns when the link has last received data from its node, if this is known.
+    fn last_received(&self) -> Option<Instant> {
+        None
+    }
 }
 
 /// Creates links to nodes, and fetches the shard map and the status of nodes. The default is

@@ -114,6 +114,11 @@ impl Link for SessionLink {
         }
         .boxed()
     }
+
+    fn last_received(&self) -> Option<Instant> {
+        let session = self.core.state.lock().usable_session()?;
+        *session.calls.received_at.lock()
+    }
 }
 
 impl SessionCore {

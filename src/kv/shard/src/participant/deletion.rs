@@ -49,7 +49,9 @@ pub(super) fn prepare(
         let reason = match context.excess {
             Some(excess) => Some(AbortReason::OverBudget(excess)),
             None => match lock::find_conflict(context, Access::Delete(range))? {
-                Some(lock) if lock.txn < context.id => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+                Some(lock) if context.may_wait_for(lock.txn) => {
+                    return Ok(Outcome::Refused(Refusal::Locked(lock)));
+                }
                 younger => younger.map(AbortReason::Locked),
             },
         };

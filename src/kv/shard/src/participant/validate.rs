@@ -8,7 +8,8 @@
 //! Deadlocks are prevented by a variant of [wait-die] (Rosenkrantz, Stearns and Lewis, TODS 1978), with the
 //! order reversed. In wait-die, an older transaction waits for a younger one, and a retry keeps its
 //! timestamp. Here, a younger transaction waits for an older one, and a retry gets a new timestamp, so that
-//! it may wait.
+//! it may wait. An older transaction may wait, too, but only briefly. Otherwise, a slow transaction would always find
+//! the lock of a younger one at a busy key.
 //!
 //! [optimistic concurrency control]: https://doi.org/10.1145/319566.319567
 //! [wait-die]: https://doi.org/10.1145/320251.320260
@@ -24,7 +25,7 @@ use crate::range_validation::{ValidationProgress, validate_rows};
 use crate::single;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::counter;
-use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, TxnId, TxnPart, TxnWrite};
+use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, TxnPart, TxnWrite};
 
 /// Keys with their new values and metadata. A key without a new value is deleted.
 pub type StagedWrites = Vec<(Bytes, Option<Bytes>, StagedMetadata)>;
@@ -50,7 +51,7 @@ pub fn check(context: &CommandContext<'_, '_>, part: &TxnPart, is_whole: bool) -
     let writes = part.writes.iter().map(|write| Access::Write(write.key()));
     for access in reads.chain(writes).chain(part.ranges.iter().map(Access::Range)) {
         let Some(lock) = lock::find_conflict(context, access)? else { continue };
-        if is_whole || may_wait(context.id, access, &lock) {
+        if is_whole || may_wait(context, access, &lock) {
             return Ok(ValidationResult::Refused(Refusal::Locked(lock)));
         }
         return Ok(ValidationResult::Aborted(AbortReason::Locked(lock)));
@@ -94,18 +95,18 @@ fn find_abort_reason(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result
 
 /// Returns whether a transaction may wait for a lock while it holds locks in other shards.
 ///
-/// A transaction waits only for older transactions. So there is never a cycle of transactions that wait
-/// for each other. An aborted transaction is retried with a new, larger id, and can then wait for all
+/// Without a time limit, a transaction waits only for older transactions. So no cycle of transactions that wait
+/// for each other can last. An aborted transaction is retried with a new, larger id, and can then wait for all
 /// transactions that are already running.
 ///
 /// If the holder is about to change data that the transaction has read, waiting would not help: after the
 /// change, the transaction can't be committed.
-fn may_wait(id: TxnId, access: Access<'_>, lock: &Lock) -> bool {
+fn may_wait(context: &CommandContext<'_, '_>, access: Access<'_>, lock: &Lock) -> bool {
     // If the holder was prepared after this transaction started, its commit timestamp is also after
     // the start, so it would change the data that this transaction has read. Otherwise, the holder
     // may have been committed before the start, and this transaction may have read the new value.
-    let changes_reads = !matches!(access, Access::Write(_)) && lock.prepare_ts > id.seen_ts;
-    (lock.txn < id || bugs::on(Bug::WaitForYoungerTxns)) && !changes_reads
+    let changes_reads = !matches!(access, Access::Write(_)) && lock.prepare_ts > context.id.seen_ts;
+    (context.may_wait_for(lock.txn) || bugs::on(Bug::WaitForYoungerTxns)) && !changes_reads
 }
 
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become

@@ -14,6 +14,7 @@ use tokio::time::{Duration, Instant, sleep};
 use super::compaction::Compactor;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage};
 use kvorum_multiraft::Group;
+use kvorum_node::disk_space::is_majority;
 use kvorum_node::member::Member;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_storage::mvcc::{self, OldVersions};
@@ -76,8 +77,13 @@ impl DiskReclaimer {
         let (searched, began) = (ranges.clone(), Instant::now());
         let old =
             self.compactor.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
-        let old: Vec<_> =
+        let mut old: Vec<_> =
             groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
+        if Instant::now() >= self.follow_up_until {
+            // All replicas would lose the history. That is justified only if the shard refuses writes.
+            let with_space = member.disk.nodes_with_space(member.multiraft());
+            old.retain(|(group, _)| !is_majority(&with_space, &group.state().descriptor));
+        }
         if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
             // Don't spend all the time on searching a long history.
             sleep(GRACE.min(began.elapsed() * 4)).await;

@@ -15,10 +15,11 @@ use super::gc::estimated_now;
 use kvorum_node::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
+use kvorum_replica::lock_waits::LockDeadlines;
 use kvorum_replica::replica::Replica;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::expiry_queue;
-use kvorum_types::{Error, Operation, Outcome, RequestId, Result, ShardId};
+use kvorum_types::{Error, Operation, Outcome, Refusal, RequestId, Result, ShardId};
 
 const TICK: Duration = Duration::from_secs(1);
 /// Sweeps overlap by this time, because a row is applied after its commit timestamp.
@@ -30,6 +31,8 @@ const PAUSE_FACTOR: u32 = 10;
 /// If a key is this late, its shard may have lost its leader while it was hibernating.
 const WAKE_AFTER_MS: u64 = 3_000;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a sweep waits for locked keys in a shard. The keys of other shards wait meanwhile.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(750);
 
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let (mut timer, mut from_unix_ms, mut complete_at) = (AlignedTimer::new(TICK), 0, Instant::now());
@@ -114,13 +117,24 @@ impl Sweep {
 
 async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Result<()> {
     keys.sort_unstable();
-    let id = RequestId { seen_ts: member.timestamps.take(1).await?, unique: rand::random() };
-    let operation = Operation::Expire { keys, now_unix_ms: member.timestamps.reached(id.seen_ts).unix_ms() };
-    match replica.execute(id, &operation, Instant::now() + COMMAND_TIMEOUT).await? {
-        Outcome::Expired { deleted_keys } => {
-            metrics::counter!("kvorum_expired_keys_total").increment(deleted_keys);
-            Ok(())
+    let lock_deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut remaining = keys.len() as u64;
+    // A command that deletes some keys skips the locked ones. The next command waits for them.
+    loop {
+        let id = RequestId { seen_ts: member.timestamps.take(1).await?, unique: rand::random() };
+        let now_unix_ms = member.timestamps.reached(id.seen_ts).unix_ms();
+        let operation = Operation::Expire { keys: keys.clone(), now_unix_ms };
+        let deadlines = LockDeadlines { lock: lock_deadline, command: Instant::now() + COMMAND_TIMEOUT };
+        let deleted_keys = match replica.execute_unlocked(id, &operation, deadlines).await? {
+            Outcome::Expired { deleted_keys } => deleted_keys,
+            // The next sweep finds the locked keys again.
+            Outcome::Refused(Refusal::Locked(_)) => 0,
+            refused => return Err(Error::unavailable(format!("the shard has answered {refused:?}"))),
+        };
+        metrics::counter!("kvorum_expired_keys_total").increment(deleted_keys);
+        remaining = remaining.saturating_sub(deleted_keys);
+        if deleted_keys == 0 || remaining == 0 {
+            return Ok(());
         }
-        refused => Err(Error::unavailable(format!("the shard has answered {refused:?}"))),
     }
 }

@@ -109,7 +109,8 @@ async fn next_limits(
 ) -> Result<Option<(Timestamp, Timestamp)>> {
     let rows = replica.group().replica();
     let state = rows.state();
-    let before = |ms: u64| Timestamp::from_ms(state.garbage.last_write.ms().saturating_sub(ms));
+    let last_write = replica.context.timestamps.reached(state.garbage.last_write);
+    let before = |ms: u64| Timestamp::from_ms(last_write.ms().saturating_sub(ms));
     let retention_ms = as_ms(changelog.time);
     let (measured, max_bytes) = (state.clone(), changelog.size_bytes);
     let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);

@@ -127,7 +127,12 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// Returns how many more nodes can fail before some shard loses its majority, or `None` if this is unknown.
 pub fn tolerated_failures(member: &Member) -> Option<u32> {
     let (redundancy, failed_since) = recent_answer(member)?;
-    Some(redundancy.tolerated_failures.saturating_sub(failed_since.len() as u32))
+    // A node with a full disk doesn't count towards the majority that a write needs.
+    let full_disks = member.disk.full_disks();
+    let full = full_disks
+        .iter()
+        .filter(|(node, _)| redundancy.running.contains(node) && !failed_since.contains(node));
+    Some(redundancy.tolerated_failures.saturating_sub((failed_since.len() + full.count()) as u32))
 }
 
 /// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if

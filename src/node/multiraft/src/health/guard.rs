@@ -58,6 +58,16 @@ impl Group {
         }
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
         self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
+        if !request.entries.is_empty()
+            && self.env.disk_budget.pressure() == crate::DiskPressure::Exhausted
+            && self.has_majority_among(&self.env.healthier_nodes())
+        {
+            return Err(Error::unavailable(format!(
+                "the disk of node {} is full, and shard {} has a majority without it: free or add disk space",
+                self.node(),
+                self.id()
+            )));
+        }
         self.env.disk_budget.admit(&request.entries, leader_commit)
     }
 

@@ -23,6 +23,22 @@ pub struct NodeHeartbeat {
     pub leads_system: bool,
     /// The shards that the node leads, but can't serve.
     pub stuck: BTreeSet<ShardId>,
+    /// The stall time of the node's disk; see `failover::disk_stall`.
+    pub stall_ms: u32,
+    pub is_disk_full: bool,
+    /// The nodes for which this node can't be a relay.
+    pub without_direct_link: BTreeSet<NodeId>,
+}
+
+impl NodeHeartbeat {
+    pub fn stall_time(&self) -> Duration {
+        Duration::from_millis(self.stall_ms.into())
+    }
+
+    /// Whether the node has no reason to give way to others.
+    pub fn can_lead(&self, timing: &crate::Timing) -> bool {
+        !self.is_disk_full && self.stall_time() < timing.election_max
+    }
 }
 
 /// The last heartbeats of the nodes that have replied within [`Timing::health_limit`](crate::Timing::health_limit).

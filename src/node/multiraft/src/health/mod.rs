@@ -17,9 +17,9 @@ mod progress;
 mod replica;
 mod rollback_detector;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -34,10 +34,12 @@ pub(super) use rollback_detector::RollbackDetector;
 pub use rollback_detector::stored_damage;
 
 use super::core::Env;
+use crate::DiskPressure;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
 use heartbeat::NodeHeartbeat;
 use kvorum_platform::{AlignedTimer, task};
+use kvorum_storage::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
 /// The health of a node's replicas at one moment.
@@ -52,8 +54,10 @@ pub struct MultiRaftHealth {
     pub lacks_system_shard: bool,
     /// The nodes that have not replied recently.
     pub silent_nodes: Vec<NodeId>,
-    /// How long the current write to the Raft log has taken, if this exceeds the limit.
-    pub slow_write: Option<Duration>,
+    /// The nodes that this node reaches only through a relay, each with this relay.
+    pub relays: BTreeMap<NodeId, NodeId>,
+    /// An operation that hangs, or the last slow one of a disk that is much slower than those of most other nodes.
+    pub slow_operation: Option<OverdueOperation>,
 }
 
 impl Env {
@@ -86,8 +90,30 @@ impl Env {
         self.rollback_detector().damage.raise(&damage);
     }
 
-    fn stores_entries(&self, health: &MultiRaftHealth) -> bool {
-        health.slow_write.is_none()
+    /// Whether another node would give up a leadership again, because its disk is worse than that of this node.
+    pub fn would_give_way(&self, node: NodeId) -> bool {
+        let heartbeats = self.node_heartbeats.recent(self.timing.health_limit());
+        let is_impaired = self.disk_budget.pressure() != DiskPressure::Normal
+            || self.disk_stall.lock().time >= self.timing.election_max;
+        !is_impaired && heartbeats.get(&node).is_some_and(|heartbeat| !heartbeat.can_lead(&self.timing))
+    }
+
+    fn hanging_operations(&self) -> impl Iterator<Item = OverdueOperation> {
+        // The allowance of the operation has passed, too.
+        let min_delay = self.timing.health_limit() * 3 / 4;
+        self.writer.segments.pending.overdue().filter(move |operation| operation.delay >= min_delay)
+    }
+
+    fn slow_operation(&self) -> Option<OverdueOperation> {
+        let stall = *self.disk_stall.lock();
+        let is_slower_than_others = stall.time >= self.timing.health_limit()
+            && 2 * self.healthier_nodes().len() > self.transport.peers.ids().len();
+        let hanging = self.hanging_operations().max_by_key(|operation| operation.delay);
+        if hanging.is_none() && is_slower_than_others { stall.cause } else { hanging }
+    }
+
+    fn stores_entries(&self) -> bool {
+        self.hanging_operations().all(|operation| operation.kind != DiskOperation::LogWrite)
             && !self.writer.has_failed()
             && !self.rollback_detector().damage.is_quarantined()
     }
@@ -120,7 +146,11 @@ fn assess(registry: &GroupRegistry) -> MultiRaftHealth {
         outages: voters.filter_map(|group| Some((group.id(), group.outage(&node_heartbeats)?))).collect(),
         lacks_system_shard: !reaches_system,
         silent_nodes,
-        slow_write: env.writer.current_write_time().filter(|time| *time >= env.timing.health_limit()),
+        relays: node_heartbeats
+            .keys()
+            .filter_map(|node| Some((*node, env.transport.relay_to(*node)?)))
+            .collect(),
+        slow_operation: env.slow_operation(),
     }
 }
 
@@ -131,10 +161,13 @@ pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
         |shard: &ShardId| registry.group(*shard).is_some_and(|group| group.leadership().token().is_some());
     let heartbeat = NodeHeartbeat {
         mark: registry.env.rollback_detector().own_mark(),
-        stores_entries: registry.env.stores_entries(&health),
+        stores_entries: registry.env.stores_entries(),
         is_damaged: health.damage.is_some(),
         leads_system: leads(&ShardId::SYSTEM),
         stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
+        stall_ms: registry.env.disk_stall.lock().time.as_millis() as u32,
+        is_disk_full: registry.env.disk_budget.pressure() != DiskPressure::Normal,
+        without_direct_link: registry.env.transport.without_direct_link(),
     };
     codec::encode_message(&heartbeat).into()
 }
@@ -165,9 +198,24 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
         }
         if saving.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
             let env = Arc::clone(env);
-            saving = Some(task::spawn_blocking(move || env.save_marks()));
+            saving = Some(task::spawn(save_marks(env)));
         }
     }
+}
+
+/// Also shows whether the node still has threads for blocking work.
+async fn save_marks(env: Arc<Env>) {
+    let (started, has_started) = tokio::sync::oneshot::channel::<()>();
+    let pending = Arc::clone(&env.writer.segments.pending);
+    let waiting = pending.begin(DiskOperation::ThreadWait);
+    let saving = task::spawn_blocking(move || {
+        drop(started);
+        env.save_marks();
+    });
+    // Both can fail only if the node is stopping.
+    has_started.await.ok();
+    drop(waiting);
+    saving.await.ok();
 }
 
 /// Requests the heartbeat of a node, and stores it.
@@ -178,6 +226,9 @@ async fn request_heartbeat(env: &Env, node: NodeId) -> Result<()> {
         .call(node, FrameKind::NodeHeartbeat, 0, Bytes::new(), env.timing.health_limit())
         .await?;
     let heartbeat: NodeHeartbeat = codec::decode_message(&reply, "the heartbeat of a node")?;
+    metrics::histogram!("kvorum_peer_round_trip_seconds", "node" => node.to_string())
+        .record(requested.elapsed());
+    env.transport.link(node).set_without_direct_link(heartbeat.without_direct_link.clone());
     env.rollback_detector().remember(node, heartbeat.mark.clone());
     let mut table = env.node_heartbeats.0.lock();
     if table.get(&node).is_none_or(|(known, _)| *known < requested) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{MultiRaftHealth, NodeDamage, assess};
 use crate::MultiRaft;
-use kvorum_types::{Error, ShardId};
+use kvorum_types::{Error, NodeId, ShardId};
 
 impl MultiRaft {
     /// Returns the current health. Sends no messages, wakes no groups, and doesn't wait for the disk.
@@ -20,7 +20,29 @@ impl MultiRaft {
         for (shard, _) in &health.outages {
             shards.remove(shard);
         }
-        if self.env.stores_entries(&health) { shards } else { BTreeSet::new() }
+        if self.env.stores_entries() { shards } else { BTreeSet::new() }
+    }
+
+    /// Whether there is a connection to a node, possibly through a relay.
+    pub fn is_connected(&self, to: NodeId) -> bool {
+        self.env.transport.is_connected(to)
+    }
+
+    /// Whether a node replies on a direct connection.
+    pub fn is_connected_directly(&self, to: NodeId) -> bool {
+        self.env.transport.is_connected_directly(to)
+    }
+
+    /// Returns the nodes that have recently said that they can store log entries. This may include this node.
+    pub fn storing_nodes(&self) -> BTreeSet<NodeId> {
+        let mut heartbeats = self.env.node_heartbeats.recent(self.env.timing.health_limit());
+        heartbeats.retain(|node, heartbeat| heartbeat.stores_entries && !self.env.is_suspected(*node));
+        heartbeats.into_keys().chain(self.env.stores_entries().then_some(self.node_id())).collect()
+    }
+
+    /// Returns a channel that changes whenever another node seems to have failed.
+    pub fn watch_failures(&self) -> tokio::sync::watch::Receiver<()> {
+        self.env.failures.events.subscribe()
     }
 
     pub fn damage(&self) -> Option<NodeDamage> {

@@ -51,6 +51,7 @@ pub(super) use state::Hibernation;
 
 use super::core::Env;
 use super::{Group, Leadership, Timing};
+use crate::failover::GiveWay;
 use crate::registry::GroupRegistry;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task;
@@ -69,12 +70,15 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let interval = env.timing.heartbeat;
     let mut last_round = Instant::now();
     let mut preparing = Vec::new();
+    let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
     while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
         // If this process was paused, messages of other nodes may be waiting. So don't count the whole pause.
         let passed = last_round.elapsed().min(interval * 2);
         last_round = Instant::now();
         check_leaders(&registry, passed);
+        // After a pause, an operation on the disk needs a moment to return. It must not count as overdue.
+        give_way.check(&registry, passed.min(interval));
         // These leaders turned off their timers in the previous round. By now, the followers have received
         // all earlier heartbeats, which would otherwise wake them again.
         if !preparing.is_empty() {
@@ -132,6 +136,15 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
     for group in shards.into_iter().filter_map(|shard| registry.group(shard)) {
         let delay = timing.election_max + election_delay(timing, group.id(), count);
         group.wake_after(delay.saturating_sub(silence));
+    }
+}
+
+/// Wakes the groups of a leader that the failure detector suspects. Their elections are only spread out, not delayed.
+pub(super) fn wake_followers_of_failed(registry: &GroupRegistry, leader: NodeId) {
+    let follows = registry.env.hibernation.table.lock().followed.nodes().contains(&leader);
+    if follows {
+        let timing = &registry.env.timing;
+        wake_followers_of(registry, leader, timing.election_max + timing.election_min);
     }
 }
 

@@ -66,7 +66,8 @@ impl Group {
         };
         let checked = self.activity.quorum_check_start.elapsed();
         let silence = acknowledged.map_or(checked, |acknowledged| acknowledged.min(checked));
-        let sends = sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
+        let sends =
+            !self.gives_way() && sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
         core.sends_heartbeats.store(sends, Ordering::Relaxed);
         if sends {
             core.send_heartbeat();

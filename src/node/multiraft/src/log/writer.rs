@@ -21,7 +21,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
@@ -29,9 +29,10 @@ use tokio::sync::{SetOnce, oneshot};
 
 use super::reader::Log;
 use crate::TypeConfig;
-use kvorum_platform::thread::{self, DedicatedThread, ThreadInbox, ThreadQueue};
+use kvorum_platform::thread::{self, DedicatedThread, DelayCause, ThreadInbox, ThreadQueue};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_raft_log::{LogChange, SegmentLog};
+use kvorum_storage::pending_operations::DiskOperation;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, Result};
 
@@ -58,8 +59,6 @@ pub(crate) struct LogWriterStatus {
     pub bytes: AtomicU64,
     /// The number of records that were written with a sync.
     pub syncs: AtomicU64,
-    /// When the write in progress began.
-    writing_since: Mutex<Option<Instant>>,
     failure: SetOnce<Error>,
 }
 
@@ -103,11 +102,6 @@ impl LogWriter {
         let thread = DedicatedThread::spawn("log-writer", run(receiver, segments.clone(), status.clone()))
             .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
         Ok(Arc::new(Self { segments, queue, status, thread: Mutex::new(thread) }))
-    }
-
-    /// How long the write in progress has taken so far, or `None` if the writer is idle.
-    pub(crate) fn current_write_time(&self) -> Option<Duration> {
-        self.status.writing_since.lock().map(|since| since.elapsed())
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -210,11 +204,15 @@ async fn run(mut queue: ThreadInbox<WriterMessage>, segments: Arc<SegmentLog>, s
             next = if size_bytes < RECORD_BYTES { queue.try_recv() } else { None };
         }
         let sync = !completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
-        *status.writing_since.lock() = Some(Instant::now());
-        thread::disk_delay().await;
+        let began = Instant::now();
+        let pending = segments.pending.begin_large(DiskOperation::LogWrite, size_bytes);
+        thread::simulator_delay(DelayCause::Log).await;
         // After a failure, the log rejects all further writes with the same error.
         let result = segments.write(&changes, sync).map(|bytes| status.count_record(&changes, bytes, sync));
-        *status.writing_since.lock() = None;
+        drop(pending);
+        if sync {
+            metrics::histogram!("kvorum_log_sync_duration_seconds").record(began.elapsed());
+        }
         if let Err(error) = &result {
             status.report(error);
         }

@@ -22,14 +22,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use tonic::transport::Channel;
 
 use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
 use super::snapshot_reader::SnapshotReader;
 use crate::replica::snapshot::{SnapshotData, SnapshotSource};
 use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans};
 use crate::replica::state_machine::GroupSnapshot;
-use crate::transport::{MAX_MESSAGE_BYTES, Transport};
+use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel, Transport};
 use crate::{Timing, TypeConfig, Vote};
 use kvorum_pacing::{Backoff, RateLimiter};
 use kvorum_platform::reached;
@@ -237,7 +236,7 @@ impl Transfer<'_> {
     }
 
     /// Sends the ranges that the receiver lacks.
-    async fn send_ranges(&mut self, channel: &Channel, reader: &SnapshotReader) -> TransferResult<()> {
+    async fn send_ranges(&mut self, channel: &PeerChannel, reader: &SnapshotReader) -> TransferResult<()> {
         let (_, chunks) = self.open_stream(&SnapshotRequest::Offer);
         let stall = self.sender.stall;
         let reply = tokio::time::timeout(stall, call(channel.clone(), chunks))
@@ -273,7 +272,7 @@ impl Transfer<'_> {
     /// Sends a range that ends at `limit` or earlier, and waits until the receiver has synced it.
     async fn send_range(
         &self,
-        channel: &Channel,
+        channel: &PeerChannel,
         reader: &SnapshotReader,
         start: RowPosition,
         limit: RowPosition,
@@ -387,7 +386,7 @@ fn staged_at<'s>(
 
 type ChunkStream = ReceiverStream<v1::SnapshotChunk>;
 
-async fn call(channel: Channel, chunks: ChunkStream) -> TransferResult<Bytes> {
+async fn call(channel: PeerChannel, chunks: ChunkStream) -> TransferResult<Bytes> {
     let mut client = NodeClient::new(channel)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
         .max_decoding_message_size(MAX_MESSAGE_BYTES);

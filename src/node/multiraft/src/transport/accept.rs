@@ -12,10 +12,11 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
+use super::call_class::{CallId, PeerCallClass};
 use super::flow::FrameReassembler;
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
-use super::link::superseded;
+use super::link::{PeerLink, superseded};
 use super::send_queue::{FramePriority, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, Transport};
 use kvorum_platform::task;
@@ -24,14 +25,8 @@ use kvorum_types::{Error, NodeId};
 
 /// How long to wait for the Hello on a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of calls of one kind that are processed for one connection at the same time. Some calls
-/// wait for others: for example, a command of a transaction may wait for a lock, which another call releases.
-/// So calls of one kind must not use up the capacity for the others.
+/// The maximum number of calls of one [`PeerCallClass`] that are processed for one connection at the same time.
 const CALLS_AT_A_TIME: usize = 1024;
-/// The number of call counters for each connection. [`CALLS_AT_A_TIME`] is the limit of each counter. The
-/// first counter is for Raft messages. The other counters are for frames of the kind [`FrameKind::Call`]: the
-/// kind of call determines which counter is used.
-const CALL_LIMITS: usize = 17;
 
 #[derive(Debug, derive_more::From)]
 pub enum HandlerError {
@@ -94,11 +89,14 @@ pub async fn accept(
     }
     transport.clear_failure(Initiator::Remote, from);
     // The peer is running, so reconnect without waiting for the retry delay.
-    transport.link(from).wake();
+    let link = transport.link(from);
+    link.record_message();
+    link.wake();
     let (send_queue, messages) = send_queue();
     let reader = FrameReader {
         from,
         process,
+        link,
         transport: Arc::clone(&transport),
         handler,
         send_queue,
@@ -118,10 +116,11 @@ fn shutting_down() -> Status {
 struct FrameReader {
     from: NodeId,
     process: u64,
+    link: Arc<PeerLink>,
     transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
-    calls: [Arc<Semaphore>; CALL_LIMITS],
+    calls: [Arc<Semaphore>; PeerCallClass::ALL.len()],
     appends: HashMap<u64, mpsc::Sender<Bytes>>,
     pieces: FrameReassembler,
 }
@@ -150,6 +149,9 @@ impl FrameReader {
                 break;
             }
             let is_blocked = self.transport.faults.is_blocked(self.from);
+            if !is_blocked {
+                self.link.record_message();
+            }
             for frame in message.frames {
                 if let Err(error) = self.receive(frame, is_blocked) {
                     malformed(&self.send_queue, self.from, &error);
@@ -175,10 +177,7 @@ impl FrameReader {
             | FrameKind::Call
             | FrameKind::NodeHeartbeat
             | FrameKind::VoteQuery
-            | FrameKind::Hibernation) => {
-                self.answer(kind, frame);
-                Ok(())
-            }
+            | FrameKind::Hibernation) => self.answer(kind, frame),
             FrameKind::AppendOpen => self.open(&frame),
             FrameKind::AppendItem => self.append(frame),
             FrameKind::AppendClose => {
@@ -191,20 +190,19 @@ impl FrameReader {
         }
     }
 
-    fn answer(&self, kind: FrameKind, frame: Frame) {
+    fn answer(&self, kind: FrameKind, frame: Frame) -> Result<(), Error> {
         let send_queue = self.send_queue.clone();
-        let limit = match kind {
-            FrameKind::Call => 1 + (frame.group % (CALL_LIMITS as u64 - 1)) as usize,
-            _ => 0,
-        };
-        let Ok(permit) = Arc::clone(&self.calls[limit]).try_acquire_owned() else {
+        let class =
+            if kind == FrameKind::Call { CallId::decode(frame.group)?.class } else { PeerCallClass::Raft };
+        let Ok(permit) = Arc::clone(&self.calls[class as usize]).try_acquire_owned() else {
             let busy = Error::unavailable(format!(
-                "already processing {CALLS_AT_A_TIME} calls of this kind from node {}: retry later",
+                "already processing {CALLS_AT_A_TIME} calls for {} from node {}: retry later",
+                class.name(),
                 self.from
             ));
             // If the send queue is full, the error is not sent, and the caller times out.
             send_queue.try_send(FramePriority::Urgent, reply(frame.call, FrameKind::Reply, Err(busy))).ok();
-            return;
+            return Ok(());
         };
         let answer = Arc::clone(&self.handler).answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
@@ -212,6 +210,7 @@ impl FrameReader {
             respond(&send_queue, from, frame.call, FrameKind::Reply, answer.await).await;
             drop(permit);
         });
+        Ok(())
     }
 
     fn open(&mut self, frame: &Frame) -> Result<(), Error> {

@@ -25,7 +25,7 @@ pub enum FrameKind {
     PreVote = 7,
     /// A `TransferLeaderRequest`, answered with a `TransferLeaderResponse`.
     TransferLeader = 8,
-    /// A small call between nodes. The frame's `group` field holds the kind of call, and the caller defines
+    /// A small call between nodes. The frame's `group` field holds the [`CallId`](super::CallId), and the caller defines
     /// the body.
     Call = 9,
     /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation`, `NodeHeartbeat` or

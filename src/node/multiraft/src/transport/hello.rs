@@ -76,8 +76,8 @@ impl LocalIdentity {
         }
         if hello.election_max_ms != self.election_max_ms {
             return Err(Error::invalid(format!(
-                "node {} uses an election_max of {} ms, but node {} uses {} ms. All nodes must \
-                 use the same value: start them with the same timing",
+                "node {} uses an election timeout of {} ms, but node {} uses {} ms. All nodes must \
+                 use the same value: start them with the same --election-timeout",
                 hello.from_node, hello.election_max_ms, self.node.id, self.election_max_ms
             )));
         }

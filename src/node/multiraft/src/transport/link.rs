@@ -1,35 +1,24 @@
-//! A permanent link from this node to one other node. Reconnects with exponential backoff.
+//! A permanent link from this node to one other node, and what it shows about that node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio_stream::StreamExt;
-use tonic::Streaming;
-use tonic::transport::Channel;
+use tokio::time::Instant;
 
 use super::connection::{CallError, PeerConnection};
-use super::send_queue::send_queue;
-use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
-use kvorum_pacing::Backoff;
 use kvorum_platform::ByteSemaphore;
-use kvorum_platform::task;
-use kvorum_protocol::internal::v1::Frames;
-use kvorum_protocol::internal::v1::node_client::NodeClient;
-use kvorum_tls::Connector;
-use kvorum_types::{Error, NodeId, Result};
-
-/// The time limit for connecting to the other node and receiving its Hello, which identifies the node.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval of keep-alive pings on idle connections.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// How long to wait for the response to a keep-alive ping before closing the connection.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+use kvorum_types::{Error, NodeId};
 
 #[derive(Clone)]
-enum LinkState {
+pub(super) enum LinkState {
     Connecting,
-    Up(Arc<PeerConnection>),
+    Up {
+        connection: Arc<PeerConnection>,
+        relay: Option<NodeId>,
+    },
     /// The last attempt failed or the connection was lost. The link will reconnect.
     Down(Arc<str>),
 }
@@ -37,24 +26,34 @@ enum LinkState {
 /// A permanent link to one other node. It lives until the transport is closed, or until the other node is
 /// removed from the cluster.
 pub struct PeerLink {
-    to: NodeId,
-    state: watch::Sender<LinkState>,
+    pub(super) to: NodeId,
+    pub(super) state: watch::Sender<LinkState>,
     /// Ends the delay before the next attempt to connect. Used when the other node is known to be running.
-    wake: Notify,
+    pub(super) wake: Notify,
+    /// The arrival of the node's last message, on any connection. `None` if it has refused a connection since then.
+    last_message: Mutex<Option<Instant>>,
+    /// The arrival of the last message on this link's own connection. Node heartbeats keep it busy.
+    last_reply: Mutex<Instant>,
+    /// Without replies for this long, a connection doesn't work.
+    reply_limit: Duration,
+    /// The nodes that the other node can't reach directly. `None` before its first heartbeat.
+    without_direct_link: Mutex<Option<BTreeSet<NodeId>>>,
     /// Limits the large append requests of all shards that the other node has not answered yet.
     pub large_appends: ByteSemaphore,
 }
 
 impl PeerLink {
-    pub fn start(to: NodeId, transport: Arc<Transport>) -> Arc<Self> {
-        let link = Arc::new(Self {
+    pub(super) fn new(to: NodeId, timing: &crate::Timing) -> Self {
+        Self {
             to,
             state: watch::Sender::new(LinkState::Connecting),
             wake: Notify::new(),
-            large_appends: ByteSemaphore::new(transport.timing.log_caches_bytes),
-        });
-        task::spawn(LinkDriver { link: Arc::clone(&link), transport }.run());
-        link
+            last_message: Mutex::new(Some(Instant::now())),
+            last_reply: Mutex::new(Instant::now()),
+            reply_limit: timing.election_max,
+            without_direct_link: Mutex::default(),
+            large_appends: ByteSemaphore::new(timing.log_caches_bytes),
+        }
     }
 
     /// Reconnects immediately. Call this when the other node is known to be running.
@@ -65,7 +64,53 @@ impl PeerLink {
     }
 
     pub fn is_up(&self) -> bool {
-        matches!(*self.state.borrow(), LinkState::Up(_))
+        matches!(*self.state.borrow(), LinkState::Up { .. })
+    }
+
+    /// Whether the link has a direct connection on which the other node replies.
+    pub fn is_direct(&self) -> bool {
+        matches!(*self.state.borrow(), LinkState::Up { relay: None, .. }) && !self.lacks_replies()
+    }
+
+    pub fn relay(&self) -> Option<NodeId> {
+        match *self.state.borrow() {
+            LinkState::Up { relay, .. } => relay,
+            LinkState::Connecting | LinkState::Down(_) => None,
+        }
+    }
+
+    pub(super) fn lacks_replies(&self) -> bool {
+        Instant::now() >= self.replies_due()
+    }
+
+    pub(super) fn replies_due(&self) -> Instant {
+        *self.last_reply.lock() + self.reply_limit
+    }
+
+    pub fn last_message(&self) -> Option<Instant> {
+        *self.last_message.lock()
+    }
+
+    pub(super) fn record_message(&self) {
+        *self.last_message.lock() = Some(Instant::now());
+    }
+
+    pub(super) fn record_reply(&self) {
+        *self.last_reply.lock() = Instant::now();
+        self.record_message();
+    }
+
+    pub(super) fn record_refusal(&self) {
+        *self.last_message.lock() = None;
+    }
+
+    /// Records from a heartbeat which nodes the other node can't reach directly.
+    pub fn set_without_direct_link(&self, nodes: BTreeSet<NodeId>) {
+        *self.without_direct_link.lock() = Some(nodes);
+    }
+
+    pub(super) fn can_relay_to(&self, node: NodeId) -> bool {
+        self.without_direct_link.lock().as_ref().is_some_and(|nodes| !nodes.contains(&node))
     }
 
     /// Returns the connection. While an attempt to connect is in progress, waits for up to `timeout`. If the
@@ -76,7 +121,7 @@ impl PeerLink {
         let settled = state.wait_for(|state| !matches!(state, LinkState::Connecting));
         match tokio::time::timeout(timeout, settled).await {
             Ok(Ok(state)) => match &*state {
-                LinkState::Up(connection) => Ok(Arc::clone(connection)),
+                LinkState::Up { connection, .. } => Ok(Arc::clone(connection)),
                 LinkState::Down(reason) => Err(unreachable(reason.to_string())),
                 LinkState::Connecting => Err(unreachable("still connecting".to_string())),
             },
@@ -86,158 +131,7 @@ impl PeerLink {
     }
 }
 
-struct LinkDriver {
-    link: Arc<PeerLink>,
-    transport: Arc<Transport>,
-}
-
-struct OpenConnection {
-    connection: Arc<PeerConnection>,
-    replies: Streaming<Frames>,
-    process: u64,
-}
-
-impl LinkDriver {
-    async fn run(self) {
-        let timing = &self.transport.timing;
-        let mut backoff = Backoff::new(timing.reconnect_min, timing.reconnect_max);
-        let closing = self.transport.closing.clone();
-        while !closing.is_cancelled() {
-            if self.transport.peers.is_removed(self.link.to) {
-                self.link.state.send_replace(LinkState::Down("the node was removed from the cluster".into()));
-                return;
-            }
-            self.link.state.send_replace(LinkState::Connecting);
-            let attempt = tokio::select! {
-                attempt = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()) => attempt,
-                () = closing.cancelled() => break,
-            };
-            match attempt {
-                Ok(Ok(open)) => {
-                    backoff.reset();
-                    self.serve(open).await;
-                }
-                Ok(Err(error)) => self.down(&error),
-                Err(_) => {
-                    self.down(&Error::unavailable(format!("connecting took longer than {CONNECT_TIMEOUT:?}")))
-                }
-            }
-            tokio::select! {
-                () = backoff.wait() => {}
-                () = self.link.wake.notified() => {}
-                () = closing.cancelled() => break,
-            }
-        }
-        self.link.state.send_replace(LinkState::Down("this node is shutting down".into()));
-    }
-
-    /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
-    fn down(&self, reason: &Error) {
-        let to = self.link.to;
-        if self.transport.record_failure(Initiator::Local, to, &reason.message) {
-            tracing::warn!(%to, error = %reason.message, "no connection to node");
-        }
-        self.link.state.send_replace(LinkState::Down(reason.message.as_str().into()));
-    }
-
-    async fn connect(&self) -> Result<OpenConnection> {
-        let to = self.link.to;
-        if self.transport.faults.is_blocked(to) {
-            return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
-        }
-        let suggested = self.transport.peers.take_suggestion(to);
-        let address = suggested.clone().unwrap_or_else(|| self.transport.address_of(to));
-        let channel = connect(&self.transport, to, &address).await?;
-        let mut client = NodeClient::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let (send_queue, messages) = send_queue();
-        // Only the side that has accepted a connection queues errors.
-        let requests = Arc::clone(&self.transport).outgoing(to, messages).map_while(Result::ok);
-        let status_error = |status: tonic::Status| self.handle_refusal(&status);
-        let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
-        let first = replies.message().await.map_err(status_error)?;
-        let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
-            Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
-        })?;
-        if suggested.is_some()
-            && let Some(copy) = self.transport.find_original(&hello).await?
-        {
-            return Err(copy.refusal());
-        }
-        let process = hello.from_process;
-        let from = self.transport.check_hello(hello).await?;
-        if from != to {
-            return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
-        }
-        Ok(OpenConnection { connection: Arc::new(PeerConnection::new(to, send_queue)), replies, process })
-    }
-
-    /// Converts the status of a failed handshake. If this process was refused as a copy, closes all connections:
-    /// otherwise, the copy would take the place of the original during the original's next restart.
-    fn handle_refusal(&self, status: &tonic::Status) -> Error {
-        if status.code() == tonic::Code::OutOfRange {
-            self.transport.identity.rollback_detector.report_loss(status.message().to_owned());
-        }
-        if status.code() == tonic::Code::AlreadyExists {
-            self.transport.closing.cancel();
-            self.transport.peers.identity_conflicts().record_own_refusal(Error::denied(status.message()));
-        }
-        Error::unavailable(status.message())
-    }
-
-    /// Dispatches responses until the connection ends.
-    async fn serve(&self, open: OpenConnection) {
-        let OpenConnection { connection, mut replies, process } = open;
-        let to = self.link.to;
-        self.transport.clear_failure(Initiator::Local, to);
-        tracing::info!(%to, "connected to node");
-        self.link.state.send_replace(LinkState::Up(Arc::clone(&connection)));
-        let reason = loop {
-            let message = tokio::select! {
-                message = replies.message() => message,
-                () = self.transport.closing.cancelled() => break Error::unavailable("this node is shutting down"),
-            };
-            match message {
-                Ok(Some(_)) if !self.transport.is_current(to, process) => break superseded(to),
-                Ok(Some(mut message)) => {
-                    if self.transport.faults.is_blocked(to) {
-                        message.frames.retain(|frame| frame.kind == super::frame::FrameKind::Receipt as u32);
-                    }
-                    let received = message.frames.into_iter().try_for_each(|reply| connection.receive(reply));
-                    if let Err(error) = received {
-                        break error;
-                    }
-                }
-                Ok(None) => break Error::unavailable("the other node closed the connection"),
-                Err(status) => break Error::unavailable(format!("connection lost: {}", status.message())),
-            }
-        };
-        // Once a caller sees that its call has failed, the link must no longer count as connected.
-        self.down(&reason);
-        connection.close();
-    }
-}
-
-pub async fn connect(transport: &Transport, to: NodeId, address: &str) -> Result<Channel> {
-    if address.is_empty() {
-        return Err(Error::unavailable(format!(
-            "the address of node {to} is unknown: if the node is running, add its address to --join"
-        )));
-    }
-    let endpoint = Connector::endpoint(address)?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(super::STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(super::STREAM_WINDOW_BYTES);
-    let connected = transport.connector.connect(&endpoint).await;
-    connected.map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
-}
-
-/// The reason for closing a connection to a process that is no longer [current](Transport::is_current).
+/// The reason for closing a connection to a process that is no longer [current](super::Transport::is_current).
 pub(super) fn superseded(node: NodeId) -> Error {
     Error::unavailable(format!("another process has connected as node {node}"))
 }

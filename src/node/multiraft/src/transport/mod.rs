@@ -13,13 +13,16 @@
 //! bounded.
 
 mod accept;
+mod call_class;
 mod connection;
 mod faults;
 mod flow;
 mod frame;
 mod hello;
 mod link;
+mod link_driver;
 mod processes;
+mod routes;
 mod send_queue;
 
 use std::collections::HashMap;
@@ -29,23 +32,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::transport::Channel;
 
 pub use accept::FrameStream;
 pub(super) use accept::{AppendRequests, FrameHandler, HandlerError, HandlerResult, accept};
+pub use call_class::{CallId, PeerCallClass};
 pub(super) use connection::{AppendCall, CallError};
 pub use faults::Faults;
 pub(super) use frame::FrameKind;
 pub(super) use hello::{LocalIdentity, refusal};
 pub(super) use link::PeerLink;
+pub(super) use routes::PeerChannel;
 pub(super) use send_queue::StallTimer;
 
 use super::{AddressBook, Timing};
 use kvorum_protocol::internal::v1::{Frames, Hello};
 use kvorum_tls::Connector;
 use kvorum_types::{NodeId, Result};
+use link_driver::LinkDriver;
 use send_queue::QueuedMessages;
 
 /// The maximum size of a message between nodes. The node service must accept messages of this size. A log
@@ -70,6 +76,8 @@ pub(super) struct Transport {
     pub faults: Arc<Faults>,
     pub closing: CancellationToken,
     links: Mutex<HashMap<NodeId, Arc<PeerLink>>>,
+    /// Wakes the failure detector.
+    pub connection_refused: Notify,
     /// The process that has sent the last accepted Hello of each node.
     processes: Mutex<HashMap<NodeId, u64>>,
     /// The last connection failure for each remote node, so that a repeated failure is not logged again.
@@ -92,6 +100,7 @@ impl Transport {
             faults: Arc::new(Faults::default()),
             closing: CancellationToken::new(),
             links: Mutex::new(HashMap::new()),
+            connection_refused: Notify::new(),
             processes: Mutex::default(),
             last_failures: Mutex::new(HashMap::new()),
         }
@@ -113,11 +122,14 @@ impl Transport {
 
     /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
     /// other frames.
-    pub async fn connect_dedicated(&self, to: NodeId) -> Result<Channel> {
+    pub async fn connect_dedicated(&self, to: NodeId) -> Result<PeerChannel> {
         if self.faults.is_blocked(to) {
             return Err(kvorum_types::Error::unavailable("blocked by an injected network fault"));
         }
-        link::connect(self, to, &self.address_of(to)).await
+        match self.relay_to(to) {
+            Some(relay) => self.connect_through(relay, to).await,
+            None => self.connect_directly(to, &self.address_of(to)).await,
+        }
     }
 
     /// Returns an empty string if the address is unknown.
@@ -151,8 +163,21 @@ impl Transport {
         Ok(from)
     }
 
+    pub fn existing_link(&self, to: NodeId) -> Option<Arc<PeerLink>> {
+        self.links.lock().get(&to).cloned()
+    }
+
+    /// Whether there is a connection to a node, possibly through a relay.
     pub fn is_connected(&self, to: NodeId) -> bool {
-        self.links.lock().get(&to).is_some_and(|link| link.is_up())
+        self.existing_link(to).is_some_and(|link| link.is_up())
+    }
+
+    pub fn is_connected_directly(&self, to: NodeId) -> bool {
+        self.existing_link(to).is_some_and(|link| link.is_direct())
+    }
+
+    pub fn relay_to(&self, to: NodeId) -> Option<NodeId> {
+        self.existing_link(to)?.relay()
     }
 
     /// Records a connection failure. Returns whether it differs from the last one and should be logged.
@@ -172,6 +197,13 @@ impl Transport {
     /// Returns the link to a node. The first call creates it and starts to connect.
     pub fn link(self: &Arc<Self>, to: NodeId) -> Arc<PeerLink> {
         let mut links = self.links.lock();
-        Arc::clone(links.entry(to).or_insert_with(|| PeerLink::start(to, Arc::clone(self))))
+        let start = || {
+            let link = Arc::new(PeerLink::new(to, &self.timing));
+            kvorum_platform::task::spawn(
+                LinkDriver { link: Arc::clone(&link), transport: Arc::clone(self) }.run(),
+            );
+            link
+        };
+        Arc::clone(links.entry(to).or_insert_with(start))
     }
 }

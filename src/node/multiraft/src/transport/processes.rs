@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::{Transport, link};
+use super::Transport;
 use crate::DuplicateNode;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{Hello, ProbeRequest};
@@ -60,7 +60,7 @@ impl Transport {
 
     /// Returns the process that runs as `node` at the node's address.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
-        let channel = link::connect(self, node.id, &node.grpc_addr).await.ok()?;
+        let channel = self.connect_directly(node.id, &node.grpc_addr).await.ok()?;
         let reply = NodeClient::new(channel).probe(ProbeRequest::default()).await.ok()?.into_inner();
         (reply.store_id == node.store.to_string()).then_some(reply.process_id)
     }

@@ -26,7 +26,10 @@ impl RequestAuthorizer<'_> {
             Request::Delete(delete) => self.key(Write, &delete.key),
             Request::CompareAndSwap(swap) => self.key(Write, &swap.key),
             Request::Add(add) => self.key(Write, &add.key),
-            Request::Lock(lock) => self.key(Write, &lock.key),
+            Request::Lock(lock) => {
+                lock.range.iter().try_for_each(|range| self.range(Write, &unvalidated_range(range)))?;
+                self.key(Write, &lock.key)
+            }
             Request::Get(get) => self.key(Read, &get.key),
             Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.key(Read, key)),
             Request::Batch(batch) => self.batch(batch),

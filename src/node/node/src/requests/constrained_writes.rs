@@ -69,8 +69,14 @@ impl ConstrainedWrites {
             None => None,
         };
         let mut backoff = Backoff::from_millis(1, 25);
+        let mut has_lost = false;
         while Instant::now() < deadline {
-            let _locks = self.lock_keys(replica, id, operation, deadline).await?;
+            // Without locks, a stream of transactions that only write these keys would win every time.
+            let _locks = if has_lost || replica.unreplicated_locks.is_used() {
+                Some(self.lock_keys(id, operation, deadline).await?)
+            } else {
+                None
+            };
             let (at, succeeded) = match replica.execute(id, operation, deadline).await? {
                 Outcome::Refused(Refusal::Constrained { at, succeeded }) => (at, succeeded),
                 outcome => return Ok(outcome),
@@ -81,6 +87,7 @@ impl ConstrainedWrites {
                     if conflict.is_final => {}
                 result => return result,
             }
+            has_lost = true;
             id.unique = !id.unique;
             backoff.wait().await;
         }
@@ -89,21 +96,12 @@ impl ConstrainedWrites {
 
     /// Takes one turn among locking reads for both the command and its transaction. With two turns, others could always
     /// write in between. Like other commands, it waits for only half of its time.
-    async fn lock_keys(
-        &self,
-        replica: &Replica,
-        id: RequestId,
-        operation: &Operation,
-        deadline: Instant,
-    ) -> Result<Option<TxnLocks>> {
-        if !replica.unreplicated_locks.is_used() {
-            return Ok(None);
-        }
+    async fn lock_keys(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<TxnLocks> {
         let ranges = operation.keys().into_iter().cloned().map(KeyRange::single).collect();
         let mut locks = TxnLocks::new(self.rows.router.clone(), id.unique, ranges);
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         timeout_at(until, locks.acquire()).await.unwrap_or(Ok(()))?;
-        Ok(Some(locks))
+        Ok(locks)
     }
 
     async fn commit(

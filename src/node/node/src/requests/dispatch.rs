@@ -32,6 +32,8 @@ use kvorum_types::{
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
 /// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
 const MAX_SEEN_AGE: Duration = Duration::from_secs(2);
+/// The part of a write's time that is left for its reply.
+const MAX_REPLY_TIME: Duration = Duration::from_millis(250);
 
 /// Handles client requests with the replicas of this node.
 pub struct Dispatcher {
@@ -134,6 +136,8 @@ impl Dispatcher {
     }
 
     async fn write(&self, operation: &Operation, id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
+        // A write that has only waited must say so before its client stops listening.
+        let deadline = deadline - MAX_REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 8);
         let replica = self.replica_for(&operation.keys())?;
         if let Operation::Batch { conditions, then, otherwise } = operation
             && operation.is_read_only()

@@ -1,5 +1,5 @@
 //! Serves the locking reads and scans of clients. They take [unreplicated
-//! locks](kvorum_replica::sequencer::UnreplicatedLocks) on single keys.
+//! locks](kvorum_replica::sequencer::UnreplicatedLocks) on single keys or ranges.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::sequencer::{AcquireResult, LockOptions};
 use kvorum_shard::{PageRequest, ScanPage};
-use kvorum_types::{Direction, Error, ReadAt, Result, key_after};
+use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, key_after};
 
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ const DEADLOCK_SEARCHES: Backoff = Backoff::from_millis(2, 100);
 /// A scan reads this many additional keys, because concurrent scans may lock keys in the meantime.
 const SPARE_KEYS: usize = 16;
 
-/// Handles a request whose key includes the keyspace byte.
+/// Handles a request whose keys include the keyspace byte.
 pub async fn handle(
     reader: ReplicaReader<'_>,
     owner: u128,
@@ -57,13 +57,17 @@ async fn acquire(
     let mut wake_at = Instant::now();
     let until = wake_at + MAX_WAIT.min(reader.deadline.saturating_duration_since(wake_at) / 2);
     let (mut reported, mut searches) = (None, 0);
+    let range = match request.range.clone() {
+        Some(range) => KeyRange::new(range.start, range.end),
+        None => KeyRange::single(request.key.clone()),
+    };
     loop {
         let options = LockOptions {
-            takes_provisional: request.allow_provisional,
+            takes_provisional: request.allow_provisional && request.range.is_none(),
             round: request.round,
             has_queued: reply.has_waited,
         };
-        let lock = reader.replica.unreplicated_locks.lock_key(owner, request.key.clone(), options, wake_at);
+        let lock = reader.replica.unreplicated_locks.lock_for_read(owner, range.clone(), options, wake_at);
         let holder = match lock.await {
             // Without room for its lock, the transaction continues optimistically.
             AcquireResult::Granted | AcquireResult::TableFull => break,

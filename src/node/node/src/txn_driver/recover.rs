@@ -3,6 +3,9 @@
 //! Each leader regularly scans its shards for expired locks, and for COMMITTED records of transactions that
 //! may still hold locks (rules R5 and R11 in docs/architecture/rules.md). It then runs a [`Recovery`] for each
 //! transaction that it has found. The oracle's clock determines whether a lock has expired.
+//!
+//! When a node fails, all earlier locks count as expired, because it may have been their coordinator. Recovery is safe at
+//! any time: at worst, it aborts a transaction whose coordinator is still running.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -10,12 +13,11 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
 use super::wire::{TxnReply, TxnRequest};
-use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use kvorum_multiraft::{AppliedRecord, GroupScan, LeaderToken};
 use kvorum_platform::task::run_blocking;
@@ -27,6 +29,9 @@ use kvorum_types::{Epoch, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, lim
 
 /// How often leaders scan their shards for expired locks.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval of scans after the failure of a node, while new leaders take over. Running coordinators have this long to
+/// finish before the first scan.
+const FAILOVER_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a leader scans its COMMITTED records for unfinished transactions. A new leader also scans them
 /// at the start of its term. More frequent scans are not necessary, because coordinators usually finish their
 /// transactions themselves.
@@ -47,9 +52,23 @@ pub async fn run(member: Weak<Member>, router: TxnRouter) {
         permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
         last_record_scans: HashMap::new(),
         replicas: GroupScan::default(),
+        failure: None,
     };
     let mut every = AlignedTimer::new(SCAN_INTERVAL);
-    while let Some(member) = next_tick(&mut every, &member, &stopping).await {
+    let Some(mut failures) = member.upgrade().map(|member| member.multiraft().watch_failures()) else {
+        return;
+    };
+    loop {
+        recoveries
+            .failure
+            .take_if(|failure| failure.detected.elapsed() > Duration::from_millis(limits::LOCK_TTL_MS));
+        tokio::select! {
+            () = every.tick() => {}
+            () = sleep(FAILOVER_SCAN_INTERVAL), if recoveries.failure.is_some() => {}
+            Ok(()) = failures.changed() => recoveries.failure = Some(NodeFailure { detected: Instant::now(), timestamp: None }),
+            () = stopping.cancelled() => return,
+        }
+        let Some(member) = member.upgrade() else { return };
         if let Err(error) = recoveries.scan(&member).await {
             tracing::debug!(%error, "can't scan for transactions to recover; retrying");
         }
@@ -63,6 +82,14 @@ struct Recoveries {
     /// The last scan of the COMMITTED records of each shard.
     last_record_scans: HashMap<ShardId, RecordScan>,
     replicas: GroupScan,
+    failure: Option<NodeFailure>,
+}
+
+/// The last failure of another node, until its locks have expired anyway.
+struct NodeFailure {
+    detected: Instant,
+    /// The first timestamp that a scan has got since then.
+    timestamp: Option<Timestamp>,
 }
 
 struct RecordScan {
@@ -93,8 +120,13 @@ impl Recoveries {
         if led.is_empty() {
             return Ok(());
         }
-        let now = member.timestamps.reached(member.timestamps.take(1).await?);
-        let before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
+        let newest = member.timestamps.take(1).await?;
+        let now = member.timestamps.reached(newest);
+        let mut before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
+        if let Some(failure) = &mut self.failure {
+            before = before.max(failure.timestamp.unwrap_or_default());
+            failure.timestamp.get_or_insert(newest);
+        }
         for replica in led {
             // Don't let one unavailable replica block the other shards.
             if let Err(error) = self.scan_shard(&replica, before).await {

@@ -14,7 +14,7 @@ use tracing::Instrument;
 
 use super::shard_cache::ShardCache;
 use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
-use crate::candidates::{CallTimeout, Candidates};
+use crate::candidates::{CallTimeout, Candidates, unless_replaced};
 use crate::cluster_map;
 use crate::disk_monitor;
 use crate::member::{Member, upgrade};
@@ -129,7 +129,7 @@ impl TxnRouter {
         owns_key.then_some(state)
     }
 
-    /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].
+    /// Checks that the shards have the disk space for a write; see [`disk_monitor::admit`].
     pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
         let member = self.member()?;
         disk_monitor::admit(&member, needs).await
@@ -262,5 +262,7 @@ async fn send(member: &Member, node: NodeId, call: TxnMessage, timeout: Duration
         return wire::serve(member, call, Instant::now() + timeout).instrument(span).await;
     }
     let _timer = WaitTimer::start(WaitCause::OtherNode);
-    call.request.call().send(member.multiraft(), node, &(trace::current(), call), timeout).await
+    let replica = member.replicas().containing(&call.to);
+    let reply = call.request.call().send(member.multiraft(), node, &(trace::current(), call), timeout);
+    unless_replaced(replica.as_ref().map(|replica| &**replica.group()), node, reply).await
 }

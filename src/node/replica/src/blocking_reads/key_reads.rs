@@ -58,13 +58,26 @@ pub struct KeyReads {
     misses: AtomicUsize,
     /// The number of gets that have arrived while `misses` was at its limit.
     skipped: AtomicUsize,
+    cache_hits: metrics::Counter,
+    cache_misses: metrics::Counter,
 }
 
 impl Default for KeyReads {
     fn default() -> Self {
         let (queue, misses, skipped) = Default::default();
         let slots = Arc::new(Semaphore::new(SLOTS));
-        Self { runtime: Handle::current(), limits: ReadLimits::default(), queue, slots, misses, skipped }
+        let cache_hits = metrics::counter!("kvorum_cache_hits_total");
+        let cache_misses = metrics::counter!("kvorum_cache_misses_total");
+        Self {
+            runtime: Handle::current(),
+            limits: ReadLimits::default(),
+            queue,
+            slots,
+            misses,
+            skipped,
+            cache_hits,
+            cache_misses,
+        }
     }
 }
 
@@ -99,6 +112,8 @@ impl KeyReads {
             return None;
         }
         let result = read_cached(read);
+        let counter = if result.is_some() { &self.cache_hits } else { &self.cache_misses };
+        counter.increment(1);
         let updated =
             if result.is_some() { misses.saturating_sub(MISSES_PER_HIT) } else { MAX_MISSES.min(misses + 1) };
         // Gets on several cores would slow each other down if each of them wrote the counter.

@@ -64,7 +64,7 @@ impl BlockingReads {
         &self,
         read: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let start = |permit| task::spawn_blocking(move || (read(), permit).0);
+        let start = |permit| task::spawn_blocking(move || (timed(read), permit).0);
         let done = match self.0.clone().try_acquire_owned() {
             Ok(permit) => start(Ok(permit)).await,
             // Wait in another task. The caller may belong to a stream that nobody reads, and would keep the permit.
@@ -76,6 +76,13 @@ impl BlockingReads {
         };
         done.map_err(aborted_error)?
     }
+}
+
+fn timed<T>(read: impl FnOnce() -> T) -> T {
+    let began = std::time::Instant::now();
+    let result = read();
+    metrics::histogram!("kvorum_store_read_duration_seconds").record(began.elapsed());
+    result
 }
 
 fn aborted_error(error: tokio::task::JoinError) -> Error {

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::barrier::ReadBarrier;
@@ -55,10 +55,26 @@ const QUEUE_LENGTH: usize = 4096;
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// A command before it has a timestamp and a budget.
+#[derive(Clone, Copy)]
+pub struct Submission<'a> {
+    pub id: RequestId,
+    pub operation: &'a Operation,
+    /// See [`ShardCommand::may_wait_for_younger`].
+    pub may_wait_for_younger: bool,
+}
+
+impl<'a> Submission<'a> {
+    pub fn new(id: RequestId, operation: &'a Operation) -> Self {
+        Self { id, operation, may_wait_for_younger: false }
+    }
+}
+
 /// The sequencer of a shard on this node.
 pub struct Sequencer {
     queue: mpsc::Sender<QueuedCommand>,
     cleanup: Arc<Mutex<CleanupQueue>>,
+    pipeline: watch::Receiver<in_flight::Pipeline>,
     row_allowance: ByteSemaphore,
     validations: RangeValidator,
     pub barrier: Arc<ReadBarrier>,
@@ -76,8 +92,22 @@ impl Sequencer {
         let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
         let task = SequencerTask::new(group.clone(), timestamps, round_trips);
         let (barrier, locks, cleanup) = (task.barrier.clone(), task.locks.clone(), task.cleanup.clone());
+        let pipeline = task.pipeline.subscribe();
         kvorum_platform::task::spawn(task.run(commands));
-        Self { queue, cleanup, row_allowance, validations: RangeValidator::new(group), barrier, locks }
+        Self {
+            queue,
+            cleanup,
+            pipeline,
+            row_allowance,
+            validations: RangeValidator::new(group),
+            barrier,
+            locks,
+        }
+    }
+
+    /// The time between proposing and applying the last entry.
+    pub fn last_entry_time(&self) -> Duration {
+        self.pipeline.borrow().last_duration
     }
 
     /// Executes a command, and returns its outcome when its rows have been applied.
@@ -87,13 +117,14 @@ impl Sequencer {
     /// `Moved` if this node does not lead the shard; `Unavailable` if the command was not proposed, so that
     /// it certainly has no effect; `Undetermined` if it was proposed but its outcome is unknown; `Corrupt` if its
     /// evaluation has failed.
-    pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
+    pub async fn execute(&self, submission: Submission<'_>, deadline: Instant) -> Result<Outcome> {
         let _timer = WaitTimer::start(WaitCause::Replication);
         // Most commands need one attempt. The future of further attempts is large, so it is boxed.
-        let further = match self.attempt(id, operation, (initial_budget(operation), None), deadline).await? {
-            CommandResult::Outcome(outcome) => return Ok(outcome),
-            result => Box::pin(self.attempt_again(id, operation, result, deadline)),
-        };
+        let further =
+            match self.attempt(submission, initial_budget(submission.operation), None, deadline).await? {
+                CommandResult::Outcome(outcome) => return Ok(outcome),
+                result => Box::pin(self.attempt_again(submission, result, deadline)),
+            };
         further.await
     }
 
@@ -108,7 +139,7 @@ impl Sequencer {
         let command = ShardCommand { budget, ..ShardCommand::new(txn, Timestamp::ZERO, operation.clone()) };
         let (queued, mut pending) = QueuedCommand::new(command, deadline, None);
         if !budget.is_small() || self.cleanup.lock().defer(queued, now).is_some() {
-            return Box::pin(self.execute(txn, operation, deadline)).await;
+            return Box::pin(self.execute(Submission::new(txn, operation), deadline)).await;
         }
         kvorum_platform::reached("cleanup_deferred");
         let received = match timeout_at(deadline.min(now + cleanup::MAX_DELAY), &mut pending.receiver).await {
@@ -120,7 +151,7 @@ impl Sequencer {
         };
         match pending.result(received)? {
             CommandResult::Outcome(outcome) => Ok(outcome),
-            result => Box::pin(self.attempt_again(txn, operation, result, deadline)).await,
+            result => Box::pin(self.attempt_again(Submission::new(txn, operation), result, deadline)).await,
         }
     }
 
@@ -145,11 +176,11 @@ impl Sequencer {
     /// Continues a command after the `result` of its first attempt.
     async fn attempt_again(
         &self,
-        id: RequestId,
-        operation: &Operation,
+        submission: Submission<'_>,
         mut result: CommandResult,
         deadline: Instant,
     ) -> Result<Outcome> {
+        let Submission { id, operation, .. } = submission;
         let mut budget = initial_budget(operation);
         let mut validation_permit: Option<ValidationPermit> = None;
         loop {
@@ -167,7 +198,7 @@ impl Sequencer {
                 },
             }
             let validation = validation_permit.as_ref().map(ValidationPermit::validation);
-            result = self.attempt(id, operation, (budget, validation), deadline).await?;
+            result = self.attempt(submission, budget, validation, deadline).await?;
         }
     }
 
@@ -179,11 +210,12 @@ impl Sequencer {
     /// Reserves the memory that the budget allows, and has the command evaluated once.
     async fn attempt(
         &self,
-        id: RequestId,
-        operation: &Operation,
-        (budget, validation): (CommandBudget, Option<Arc<RangeValidation>>),
+        submission: Submission<'_>,
+        budget: CommandBudget,
+        validation: Option<Arc<RangeValidation>>,
         deadline: Instant,
     ) -> Result<CommandResult> {
+        let Submission { id, operation, may_wait_for_younger } = submission;
         let (mut _outcome_memory, mut rows) = (None, None);
         if !budget.is_small() {
             // The gate has reserved the results of batches. A compare-and-swap rarely returns a large value.
@@ -202,8 +234,14 @@ impl Sequencer {
             Err(_) => Box::pin(self.wait_for_capacity(deadline)).await?,
         };
         // The sequencer sets the timestamp.
-        let command =
-            ShardCommand { id, timestamp: Timestamp::ZERO, operation: operation.clone(), budget, validation };
+        let command = ShardCommand {
+            id,
+            timestamp: Timestamp::ZERO,
+            operation: operation.clone(),
+            budget,
+            validation,
+            may_wait_for_younger,
+        };
         let (queued, mut pending) = QueuedCommand::new(command, deadline, rows);
         slot.send(queued);
         let received = timeout_at(deadline, &mut pending.receiver).await;

@@ -48,7 +48,7 @@ pub struct PendingResult {
 }
 
 impl PendingResult {
-    /// Converts the end of the wait for `receiver`. Withdraws the command if no batch has it yet.
+    /// Converts the end of the wait for `receiver`. Withdraws the command unless a batch has claimed it.
     pub fn result(
         self,
         received: Result<Result<Result<CommandResult>, RecvError>, Elapsed>,
@@ -75,7 +75,7 @@ pub fn not_proposed() -> Error {
 pub struct CommandCaller {
     pub deadline: Instant,
     pub result: oneshot::Sender<Result<CommandResult>>,
-    /// Set by the sequencer when it adds the command to a batch, or by the caller when it gives up. The
+    /// Set by the sequencer just before it evaluates the command, or by the caller when it gives up. The
     /// command is executed only if the sequencer sets the flag first.
     pub claimed: Arc<AtomicBool>,
     /// The command's part of the node's allowance for rows.
@@ -90,6 +90,20 @@ impl CommandCaller {
     pub fn reply(self, result: Result<CommandResult>) {
         // An error means that the caller has already given up.
         let _ = self.result.send(result);
+    }
+}
+
+/// Claims the commands of a batch, and removes those whose callers have given up. Until then, a caller can still tell
+/// its client that nothing was done.
+pub fn claim(commands: &mut Vec<BoxedCommand>, callers: &mut Vec<CommandCaller>) {
+    let mut position = 0;
+    while position < callers.len() {
+        if callers[position].claimed.swap(true, Ordering::AcqRel) {
+            commands.remove(position);
+            callers.remove(position);
+        } else {
+            position += 1;
+        }
     }
 }
 
@@ -146,7 +160,7 @@ impl WaitingCommands {
         fail_all(self.small.drain(..).chain(self.large.drain(..)).map(|queued| queued.caller), error);
     }
 
-    /// Removes and claims the commands for the next batch.
+    /// Removes the commands for the next batch.
     pub fn take_batch(&mut self, now: Instant) -> (Vec<BoxedCommand>, Vec<CommandCaller>) {
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
         let (mut commands, mut callers) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
@@ -157,7 +171,7 @@ impl WaitingCommands {
                 && budgets_bytes < MAX_BUDGETS_BYTES
                 && let Some(QueuedCommand { command, caller }) = queue.pop_front()
             {
-                if caller.is_gone(now) || caller.claimed.swap(true, Ordering::AcqRel) {
+                if caller.is_gone(now) {
                     continue;
                 }
                 requests_bytes += command.operation.size_bytes();

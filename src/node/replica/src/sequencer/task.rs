@@ -14,7 +14,7 @@ use super::in_flight::{
     not_leader, quorum_error,
 };
 use super::pacing::BatchPacing;
-use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, fail_all};
+use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, claim, fail_all};
 use crate::barrier::{ReadBarrier, ReadWriteSet};
 use crate::failpoint;
 use crate::lock_queue::LockQueue;
@@ -48,7 +48,7 @@ pub struct SequencerTask {
     waiting: WaitingCommands,
     /// How many of the next batches are expected to read from the disk.
     cold_batches: u32,
-    pipeline: watch::Sender<Pipeline>,
+    pub pipeline: watch::Sender<Pipeline>,
     /// The newest batch that was evaluated since the evaluator was reset, and the time at which it began.
     previous: Option<(BatchValidity, Instant)>,
 }
@@ -156,7 +156,7 @@ impl SequencerTask {
 
     async fn run_batch(&mut self, token: LeaderToken) {
         let began = Instant::now();
-        let (mut commands, callers) = self.waiting.take_batch(began);
+        let (mut commands, mut callers) = self.waiting.take_batch(began);
         if commands.is_empty() {
             return;
         }
@@ -182,6 +182,10 @@ impl SequencerTask {
                 Err(error) => return fail_all(callers, &error),
             },
         };
+        claim(&mut commands, &mut callers);
+        if commands.is_empty() {
+            return;
+        }
         guard.set_timestamp(first);
         for (command, position) in commands.iter_mut().zip(0..) {
             command.timestamp = first.plus(position);

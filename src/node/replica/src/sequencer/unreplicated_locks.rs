@@ -163,6 +163,15 @@ impl LockTable {
         KeyRange::merge(locked.into_iter().cloned().collect())
     }
 
+    fn has_larger_lock(&self, owner: u128, ranges: &[KeyRange]) -> bool {
+        let mut granted =
+            self.locks.iter().filter(|lock| lock.owner == owner && lock.state == LockState::Granted);
+        granted.any(|lock| {
+            let is_covered = |range: &KeyRange| lock.ranges.iter().any(|own| own.covers(range));
+            lock.ranges != ranges && ranges.iter().all(is_covered)
+        })
+    }
+
     fn find(&mut self, owner: u128, ranges: &[KeyRange]) -> Option<&mut UnreplicatedLock> {
         self.locks.iter_mut().find(|lock| lock.owner == owner && lock.ranges == ranges)
     }
@@ -226,14 +235,14 @@ impl UnreplicatedLocks {
     }
 
     /// Like [`lock_ranges`](Self::lock_ranges), for a locking read.
-    pub async fn lock_key(
+    pub async fn lock_for_read(
         &self,
         owner: u128,
-        key: Bytes,
+        range: KeyRange,
         options: LockOptions,
         deadline: Instant,
     ) -> AcquireResult {
-        self.acquire(owner, vec![KeyRange::single(key)], WaiterKind::LockingRead(options), deadline).await
+        self.acquire(owner, vec![range], WaiterKind::LockingRead(options), deadline).await
     }
 
     async fn acquire(
@@ -244,6 +253,10 @@ impl UnreplicatedLocks {
         deadline: Instant,
     ) -> AcquireResult {
         let ranges = KeyRange::merge(ranges);
+        // Otherwise, the owner would queue behind others that wait for its larger lock.
+        if self.update(|queue| queue.has_larger_lock(owner, &ranges)) {
+            return AcquireResult::Granted;
+        }
         let ticket = match self.update(|queue| queue.enter(owner, &ranges, waiter)) {
             Ok(ticket) => ticket,
             Err(refusal) => return refusal,
@@ -518,78 +531,4 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-
-    use super::AcquireResult::{BlockedBy, Granted, Provisional};
-    use super::*;
-    use kvorum_types::{Timestamp, TxnPart};
-
-    fn id(unique: u128) -> RequestId {
-        RequestId { seen_ts: Timestamp(1), unique }
-    }
-
-    async fn lock(locks: &UnreplicatedLocks, owner: u128, takes_provisional: bool) -> AcquireResult {
-        locks
-            .lock_key(
-                owner,
-                Bytes::from("a1"),
-                LockOptions { takes_provisional, ..LockOptions::default() },
-                Instant::now(),
-            )
-            .await
-    }
-
-    fn increment(from: &'static str) -> Operation {
-        let part = TxnPart {
-            writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1 }],
-            conditions: vec![Condition { key: "a1".into(), expect: Expect::PermanentValue(from.into()) }],
-            ..TxnPart::default()
-        };
-        Operation::Txn(TxnCommand::Commit { primary: "a1".into(), part })
-    }
-
-    #[tokio::test]
-    async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
-        let (locks, deadline) = (UnreplicatedLocks::default(), Instant::now() + Duration::from_secs(3600));
-        let [inside, outside] = ["a1", "b"].map(|key| Operation::Delete { key: key.into() });
-        let lock_range = |owner| locks.lock_ranges(owner, vec![KeyRange::prefix("a")], Instant::now());
-        assert_eq!(lock_range(1).await, Granted);
-        let mut write = Box::pin(locks.admit(id(9), &inside, deadline));
-        assert!(write.as_mut().now_or_never().is_none());
-        assert_eq!((lock_range(2).await, lock(&locks, 3, true).await), (BlockedBy(1), BlockedBy(1)));
-        assert_eq!(lock_range(1).await, Granted, "a renewal keeps its place");
-        assert!(locks.admit(id(1), &inside, Instant::now()).await.is_some());
-        assert!(locks.admit(id(8), &outside, Instant::now()).await.is_some());
-        locks.release(1);
-        let permit = write.now_or_never().flatten().expect("the write is next");
-        assert_eq!(lock_range(2).await, BlockedBy(9));
-        drop(permit);
-        assert_eq!((lock(&locks, 3, true).await, lock_range(2).await), (BlockedBy(2), Granted));
-        assert!(locks.admit(id(9), &inside, Instant::now()).await.is_none());
-        for lock in &mut locks.queue.lock().locks {
-            lock.expires = Instant::now() + Duration::from_millis(10);
-        }
-        assert!(locks.admit(id(9), &inside, deadline).await.is_some());
-    }
-
-    #[tokio::test]
-    async fn values_are_handed_on_until_a_commit_fails() {
-        let (locks, now) = (UnreplicatedLocks::default(), Instant::now());
-        assert_eq!((lock(&locks, 1, true).await, lock(&locks, 2, true).await), (Granted, BlockedBy(1)));
-        let first = locks.admit(id(1), &increment("7"), now).await.expect("the owner");
-        assert_eq!(lock(&locks, 2, false).await, BlockedBy(1));
-        assert_eq!(lock(&locks, 2, true).await, Provisional(Some("8".into())));
-        let second = locks.admit(id(2), &increment("8"), now).await.expect("the owner");
-        first.end(&increment("7"), &Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(2) }));
-        assert_eq!(lock(&locks, 3, true).await, Provisional(Some("9".into())));
-        drop(second);
-        locks.release(2);
-        let _third = locks.admit(id(3), &increment("9"), now).await.expect("the owner");
-        assert_eq!(lock(&locks, 4, true).await, BlockedBy(3));
-        locks.release(3);
-        assert_eq!(lock(&locks, 4, true).await, Granted);
-        locks.release(4);
-        assert!(!locks.is_used());
-    }
-}
+mod tests;

@@ -3,6 +3,7 @@
 use futures::future::join_all;
 
 use super::archive::{self, ArchivedFile};
+use super::probe::probe_shards;
 use crate::admin;
 use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
@@ -30,7 +31,15 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         Err(_) => {}
     }
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
-    // While shards are unavailable, the requests for indexes would only wait for their deadlines.
+    // While shards are unavailable, further requests would only wait for their deadlines.
+    if problems.iter().all(|(problem, _)| problem.is_warning) {
+        let report = probe_shards(&context.client().await?, &map).await;
+        checked += &format!(", written and read: {}", report.working_shards);
+        if report.was_denied {
+            checked += " (this user may not write to the others)";
+        }
+        problems.extend(report.problem);
+    }
     if problems.iter().all(|(problem, _)| problem.is_warning) {
         match of_indexes(context).await {
             Ok(halted) => problems.extend(halted),

@@ -2,6 +2,7 @@
 
 mod archive;
 mod cluster;
+mod probe;
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,8 @@ Examples:
   kvorum doctor --data /var/lib/kvorum       check the directory of a stopped node
   kvorum doctor --archive report.tar.gz      also write logs, status and metrics, for a bug report
 
-The command changes neither the cluster nor the directory.
+The check of a cluster includes a real write and read in each shard. It changes no key, and subscribers see nothing. \
+The check of a directory changes nothing.
 
 Exit code 1: there is at least one problem or warning.";
 

@@ -1,5 +1,6 @@
 //! The log on standard error, as text or as JSON. Text is coloured on a terminal.
 
+pub mod background_writer;
 pub mod recent_log;
 pub mod traces;
 
@@ -7,6 +8,7 @@ use std::io::IsTerminal;
 
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 
 use crate::logging::recent_log::RecentLog;
@@ -22,12 +24,16 @@ pub enum LogFormat {
 }
 
 /// Starts logging. `KVORUM_LOG` sets the levels, as in `info` or `kvorum=debug,openraft=warn`.
-pub fn init(format: LogFormat, traces: Option<&TraceExporter>) {
+pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     let filter = EnvFilter::try_from_env("KVORUM_LOG")
         .unwrap_or_else(|_| EnvFilter::new("kvorum=info,openraft=error,warn"));
-    let log = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+    // Without a thread for the log, the node can't start either, and reports that.
+    let writer = if is_node && background_writer::start().is_ok() {
+        BoxMakeWriter::new(|| background_writer::BackgroundWriter)
+    } else {
+        BoxMakeWriter::new(std::io::stderr)
+    };
+    let log = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(std::io::stderr().is_terminal());
     let log = match format {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),

@@ -25,6 +25,9 @@ const DEFAULT_HTTP: &str = "127.0.0.1:7480";
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
+const MIN_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 const EXAMPLES: &str = "\
 Examples:
   kvorum serve                                      run a single-node store in ./kvorum-data
@@ -43,11 +46,11 @@ loopback addresses, unless you add --insecure.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, rejoin, \
-rejoin_unless, zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
+rejoin_unless, zone, election_timeout, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
 min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, etcd_progress_interval, temporal, node_names.
 
-SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
+SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, writes that need its space are refused. \
 If a write to disk fails, \
 the node stops with exit code 3. Restart it, or have a supervisor restart it.";
 
@@ -104,6 +107,11 @@ pub struct Args {
     /// The failure domain of the node, such as a datacenter or a rack.
     #[arg(long, env = "KVORUM_ZONE", value_name = "NAME")]
     zone: Option<String>,
+    /// For slow or unsteady networks: a node that is silent for almost this long loses its leaderships. From 1s to 10s.
+    /// Use the same value on all nodes. [default: 1s]
+    #[arg(long, env = "KVORUM_ELECTION_TIMEOUT", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[serde(deserialize_with = "duration")]
+    election_timeout: Option<Duration>,
     /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
     /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
     #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
@@ -195,6 +203,10 @@ impl ServeSettings {
         let mut default = NodeConfig::new(args.data.or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()));
         let bytes = |flag: Option<u64>, file| flag.or(file).map(|mib| mib.saturating_mul(1 << 20));
         let NodeConfig { timing, changelog, .. } = &mut default;
+        if let Some(timeout) = args.election_timeout.or(file.election_timeout) {
+            check_election_timeout(timeout)?;
+            *timing = timing.clone().with_election_timeout(timeout);
+        }
         timing.hibernate_after = args.hibernate_after.unwrap_or(timing.hibernate_after);
         timing.snapshot_bytes_per_s =
             bytes(args.snapshot_mib_per_s, file.snapshot_mib_per_s).unwrap_or(timing.snapshot_bytes_per_s);
@@ -285,6 +297,18 @@ fn check_minimum(option: &str, value: Duration, minimum: Duration) -> Result<()>
         "{option} is {}, but the minimum is {}",
         humantime::format_duration(value),
         humantime::format_duration(minimum)
+    )))
+}
+
+fn check_election_timeout(timeout: Duration) -> Result<()> {
+    check_minimum("--election-timeout", timeout, MIN_ELECTION_TIMEOUT)?;
+    if timeout <= MAX_ELECTION_TIMEOUT {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "--election-timeout is {}, but the maximum is {}",
+        humantime::format_duration(timeout),
+        humantime::format_duration(MAX_ELECTION_TIMEOUT)
     )))
 }
 
@@ -390,6 +414,7 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
 fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
     if needs_restart(data_dir) {
         tracing::warn!(%cause, "restarting to rebuild this node");
+        crate::logging::background_writer::flush();
         let error = crate::serve::allocator::restart(&[]);
         tracing::error!(%error, "can't restart: start the node again");
     }

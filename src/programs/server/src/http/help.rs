@@ -22,6 +22,20 @@ pub fn register() {
         drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
     }
     drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
+    drop(metrics::histogram!("kvorum_log_sync_duration_seconds"));
+    drop(metrics::histogram!("kvorum_store_read_duration_seconds"));
+    metrics::describe_histogram!(
+        "kvorum_log_sync_duration_seconds",
+        "Time for a write to the Raft log with its sync."
+    );
+    metrics::describe_histogram!(
+        "kvorum_store_read_duration_seconds",
+        "Time for the reads that may need the disk: pages of scans and changes, and groups of gets that were not in memory."
+    );
+    metrics::describe_histogram!(
+        "kvorum_peer_round_trip_seconds",
+        "Time for a heartbeat to another node and its reply."
+    );
     metrics::gauge!("kvorum_etcd_watchers").increment(0);
     metrics::describe_histogram!(
         "kvorum_workflow_task_wait_seconds",
@@ -73,6 +87,13 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
 }
 
 const GAUGES: &[(&str, &str)] = &[
+    ("kvorum_block_cache_bytes", "Size of the blocks in the cache of the store."),
+    ("kvorum_compactions_running", "Number of compactions of the store that are in progress."),
+    ("kvorum_compaction_pending_bytes", "Estimated size of the files that compactions have yet to rewrite."),
+    (
+        "kvorum_level_zero_files",
+        "Largest number of files in level 0 of a table. Above 16, large writes are slowed down.",
+    ),
     (
         "kvorum_expiry_lag_seconds",
         "Time by which the oldest expired key on the node was overdue when the last search began.",
@@ -172,6 +193,19 @@ const GAUGES: &[(&str, &str)] = &[
 ];
 
 const COUNTERS: &[(&str, &str)] = &[
+    ("kvorum_cache_hits_total", "Number of gets that were answered from memory."),
+    (
+        "kvorum_cache_misses_total",
+        "Number of gets that searched the memory in vain. While nearly all gets miss, only a sample searches it.",
+    ),
+    (
+        "kvorum_write_stall_milliseconds_total",
+        "Time for which writes to the store have waited for flushes and compactions.",
+    ),
+    (
+        "kvorum_leaderships_given_up_total",
+        "Number of times that a leader gave way, because its disk was slow or full.",
+    ),
     ("kvorum_expired_keys_total", "Keys that the node has deleted because their time to live had ended."),
     ("kvorum_temporal_calls_total", "Number of calls of the Temporal API, by gRPC code."),
     (

@@ -21,6 +21,7 @@ pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
 pub use overlay::{LayeredView, Overlay, WrittenRows, merge_rows};
 
+use crate::pending_operations::PendingOperations;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
 
 kvorum_types::named_enum! {
@@ -118,6 +119,19 @@ pub struct EngineStats {
     pub syncs: u64,
 }
 
+/// The background work and the cache of an engine with files, for metrics. `None` is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EngineActivity {
+    pub running_compactions: Option<u64>,
+    /// The size of the files that compactions have yet to rewrite.
+    pub pending_compaction_bytes: u64,
+    /// The largest number of files that a family has in level 0.
+    pub level_zero_files: u64,
+    /// The total time for which writes have waited for flushes and compactions.
+    pub write_stall_ms: u64,
+    pub block_cache_bytes: u64,
+}
+
 /// Collects rows next to the store, such as a range of a received snapshot. Dropping it before
 /// [`finish`](Self::finish) discards the rows.
 pub trait Staging: Send {
@@ -174,6 +188,9 @@ pub trait Engine: Send + Sync + 'static {
     /// function returns. Only the first call has an effect.
     fn on_corruption(&self, _handler: CorruptionHandler) {}
 
+    /// Makes the engine register its operations on files in `pending`. Only the first call has an effect.
+    fn track_operations(&self, _pending: Arc<PendingOperations>) {}
+
     /// Immediately deletes every file that contains only rows of the given range. Rows in other files are
     /// kept. The deleted rows also disappear from open views, so call this only if no view needs them any
     /// more.
@@ -193,6 +210,11 @@ pub trait Engine: Send + Sync + 'static {
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64;
 
     fn stats(&self) -> EngineStats;
+
+    /// Returns `None` for an engine without files.
+    fn activity(&self) -> Option<EngineActivity> {
+        None
+    }
 
     /// Writes all buffered data to disk. Call this before a clean shutdown.
     fn flush(&self) -> Result<()>;

@@ -23,6 +23,12 @@ const REFUSE: u32 = 2;
 const NEVER: u32 = 3;
 const OVERLOAD: u32 = 4;
 
+fn call_id(number: u32) -> crate::CallId {
+    let class =
+        if number == NEVER { crate::PeerCallClass::WaitingTransactions } else { crate::PeerCallClass::Etcd };
+    crate::CallId { class, number }
+}
+
 fn overload() -> Error {
     Error { disk_full: true, ..Error::overloaded("busy").retry_after(Duration::from_millis(7)) }
 }
@@ -42,38 +48,41 @@ async fn calls_reach_other_nodes_and_the_local_node() {
     let limit = Duration::from_secs(20);
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     for to in [node(1), node(2)] {
-        let answer = multiraft.call(to, ECHO, Bytes::from_static(b"hi"), limit).await.expect("answers");
+        let answer =
+            multiraft.call(to, call_id(ECHO), Bytes::from_static(b"hi"), limit).await.expect("answers");
         assert_eq!(answer, "1 said hi");
-        let refused = multiraft.call(to, REFUSE, Bytes::new(), limit).await.expect_err("refused");
+        let refused = multiraft.call(to, call_id(REFUSE), Bytes::new(), limit).await.expect_err("refused");
         assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::Conflict, "refused"));
-        assert_eq!(multiraft.call(to, OVERLOAD, Bytes::new(), limit).await, Err(overload()));
-        let late =
-            multiraft.call(to, NEVER, Bytes::new(), Duration::from_millis(50)).await.expect_err("no answer");
+        assert_eq!(multiraft.call(to, call_id(OVERLOAD), Bytes::new(), limit).await, Err(overload()));
+        let late = multiraft
+            .call(to, call_id(NEVER), Bytes::new(), Duration::from_millis(50))
+            .await
+            .expect_err("no answer");
         assert_eq!(late.kind, ErrorKind::Unavailable, "{late}");
     }
     let large = Bytes::from(vec![7; 5 * 1024 * 1024]);
-    let answer = multiraft.call(node(2), ECHO, large.clone(), limit).await.expect("answers");
+    let answer = multiraft.call(node(2), call_id(ECHO), large.clone(), limit).await.expect("answers");
     assert_eq!(answer.len(), large.len() + "1 said ".len());
-    let nobody = multiraft.call(node(9), ECHO, Bytes::new(), limit).await.expect_err("unknown");
+    let nobody = multiraft.call(node(9), call_id(ECHO), Bytes::new(), limit).await.expect_err("unknown");
     assert_eq!(nobody.kind, ErrorKind::Unavailable);
     assert!(nobody.message.contains("address of node 9 is unknown"), "{nobody}");
     cluster.stop_node(node(2)).await;
     eventually("the connection to be lost", async || !multiraft.is_connected(node(2))).await;
-    let gone = multiraft.call(node(2), ECHO, Bytes::new(), limit).await.expect_err("gone");
+    let gone = multiraft.call(node(2), call_id(ECHO), Bytes::new(), limit).await.expect_err("gone");
     assert_eq!(gone.kind, ErrorKind::Unavailable, "{gone}");
     cluster.start_node(node(2)).await;
     eventually("a connection again", async || multiraft.is_connected(node(2))).await;
-    multiraft.call(node(2), ECHO, Bytes::new(), limit).await.expect("answers again");
+    multiraft.call(node(2), call_id(ECHO), Bytes::new(), limit).await.expect("answers again");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn calls_that_wait_do_not_block_calls_of_other_kinds() {
+async fn calls_that_wait_do_not_block_calls_of_other_classes() {
     const WAITING: usize = 1024;
     let cluster = Cluster::start(2, Timing::fast()).await;
     let multiraft = Arc::clone(cluster.multiraft(node(1)));
     let limit = Duration::from_secs(20);
-    let call = |kind| multiraft.call(node(2), kind, Bytes::from_static(b"hi"), limit);
+    let call = |kind| multiraft.call(node(2), call_id(kind), Bytes::from_static(b"hi"), limit);
     let mut waiting: futures::stream::FuturesUnordered<_> = (0..=WAITING).map(|_| call(NEVER)).collect();
     let refused = waiting.next().await.expect("one call too many").expect_err("refused");
     assert!(refused.message.contains("already processing 1024 calls"), "{refused}");
@@ -255,7 +264,7 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
         (
             Hello { election_max_ms: 999, ..hello() },
             tonic::Code::FailedPrecondition,
-            "election_max of 999 ms",
+            "an election timeout of 999 ms",
         ),
     ];
     let known = cluster.multiraft(node(1)).peers().get(node(2));

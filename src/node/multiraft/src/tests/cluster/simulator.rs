@@ -104,7 +104,7 @@ impl Simulator for TestSimulator {
 
     fn delay(&self, cause: DelayCause) -> BoxFuture<'static, ()> {
         match cause {
-            DelayCause::Disk => Box::pin(sleep(LATENCY)),
+            DelayCause::Disk | DelayCause::Log => Box::pin(sleep(LATENCY)),
             DelayCause::Scheduler => Box::pin(tokio::task::yield_now()),
         }
     }

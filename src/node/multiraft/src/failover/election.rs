@@ -1,0 +1,90 @@
+//! Elections without Raft's timeouts, after the failure detector has suspected a leader.
+//!
+//! openraft lets a follower neither campaign nor vote for `election_max` after a message from its leader. Each
+//! follower that suspects the leader lifts this rule for itself. A candidate still needs a majority in the pre-vote, so
+//! a leader stays as long as a majority hears from it.
+
+use std::sync::Arc;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::sleep;
+
+use crate::registry::GroupRegistry;
+use crate::{Group, hibernation};
+use kvorum_platform::task;
+use kvorum_types::{Error, NodeId, Result, ShardId};
+
+/// After this many pre-votes, the election is left to Raft's timer.
+const MAX_ATTEMPTS: u32 = 8;
+
+pub(super) fn replace_leaders(registry: &GroupRegistry, failed: NodeId) {
+    let mut count = 0;
+    for group in registry.groups() {
+        let is_needed = !group.is_hibernating() || group.is_in_use() || group.id() == ShardId::SYSTEM;
+        if is_needed && group.leadership().other_leader() == Some(failed) {
+            count += 1;
+            task::spawn(async move {
+                if let Err(error) = replace_leader(&group, failed).await {
+                    tracing::debug!(shard = %group.id(), %error, "can't campaign");
+                }
+            });
+        }
+    }
+    if count > 0 {
+        tracing::info!(leader = %failed, groups = count, "a leader seems to have failed: starting elections");
+    }
+    hibernation::wake_followers_of_failed(registry, failed);
+}
+
+async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
+    let core = group.core();
+    let vote = core.metrics.borrow_watched().vote;
+    if vote.leader_id.node_id != failed {
+        return Ok(());
+    }
+    *group.suspected_leader.lock() = Some(vote.leader_id);
+    // A transfer to another node has no other effect on this replica than to lift the rule.
+    let request = TransferLeaderRequest::new(vote, failed, None);
+    let lifted = core.raft.handle_transfer_leader(request).await.map_err(|error| group.stopped(error))?;
+    lifted.map_err(|error| group.stopped(error))?;
+    group.wake();
+
+    // The voters take turns, so that they rarely campaign at the same time. Different shards prefer different nodes.
+    let mut voters = group.members().voters;
+    voters.retain(|voter| *voter != failed);
+    let Some(position) = voters.iter().position(|voter| *voter == group.node()) else { return Ok(()) };
+    let turn = (position as u64 + group.id().0) % voters.len() as u64;
+    let step = group.env.timing.heartbeat / 10;
+    sleep(step * turn as u32).await;
+    for attempt in 1..=MAX_ATTEMPTS {
+        // Another attempt would interrupt an election that has begun.
+        let has_begun = core.metrics.borrow_watched().vote != vote;
+        if has_begun || !group.env.is_suspected(failed) {
+            break;
+        }
+        group.elect().await?;
+        sleep(step * voters.len() as u32 * attempt).await;
+    }
+    Ok(())
+}
+
+impl Group {
+    /// Refuses a vote while a leader that was suspected sends messages again. openraft no longer protects it.
+    pub(crate) fn protect_returned_leader(&self, candidate: NodeId) -> Result<()> {
+        let Some(leader) = *self.suspected_leader.lock() else { return Ok(()) };
+        let is_protected = leader.node_id != candidate
+            && self.stored_vote() == Some(leader)
+            && self.activity.leader_message.elapsed() < self.env.timing.election_max
+            && !self.env.is_suspected(leader.node_id);
+        if !is_protected {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "node {} hears from the leader of shard {}, node {}, so it doesn't vote for another one",
+            self.node(),
+            self.id(),
+            leader.node_id
+        )))
+    }
+}

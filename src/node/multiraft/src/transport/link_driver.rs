@@ -1,0 +1,267 @@
+//! The task of a link. It reconnects with exponential backoff, and switches between the [routes](super::routes) to its
+//! node. A connection is replaced only after the next one has completed its handshake.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_stream::StreamExt;
+use tonic::Streaming;
+
+use super::connection::PeerConnection;
+use super::frame::FrameKind;
+use super::link::{LinkState, PeerLink, superseded};
+use super::routes::PeerChannel;
+use super::send_queue::send_queue;
+use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
+use kvorum_pacing::Backoff;
+use kvorum_protocol::internal::v1::Frames;
+use kvorum_protocol::internal::v1::node_client::NodeClient;
+use kvorum_types::{Error, NodeId, Result};
+
+/// The pauses between the attempts to replace a relayed connection with a direct one.
+const DIRECT_BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
+/// A direct connection that has lasted this long resets these pauses. So a flapping link is rarely used.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+
+pub(super) struct LinkDriver {
+    pub link: Arc<PeerLink>,
+    pub transport: Arc<Transport>,
+}
+
+struct OpenConnection {
+    connection: Arc<PeerConnection>,
+    replies: Streaming<Frames>,
+    process: u64,
+    relay: Option<NodeId>,
+}
+
+impl LinkDriver {
+    pub async fn run(self) {
+        self.transport.closing.run_until_cancelled(self.keep_connected()).await;
+        let is_removed = self.transport.peers.is_removed(self.link.to);
+        let reason =
+            if is_removed { "the node was removed from the cluster" } else { "this node is shutting down" };
+        self.publish(LinkState::Down(reason.into()));
+    }
+
+    /// Returns when the node has been removed from the cluster.
+    async fn keep_connected(&self) {
+        let timing = &self.transport.timing;
+        let mut backoff = Backoff::new(timing.reconnect_min, timing.reconnect_max);
+        let mut direct_backoff = DIRECT_BACKOFF;
+        while !self.transport.peers.is_removed(self.link.to) {
+            self.publish(LinkState::Connecting);
+            let began = Instant::now();
+            let error = match self.connect().await {
+                Ok(open) => {
+                    backoff.reset();
+                    self.serve(open, &mut direct_backoff).await
+                }
+                Err(error) => error,
+            };
+            self.down(&error);
+            // After the loss of a connection, find out at once whether the process is gone.
+            if self.link.replies_due() > began + 2 * timing.election_max && !self.link.lacks_replies() {
+                continue;
+            }
+            tokio::select! {
+                () = backoff.wait() => {}
+                () = self.link.wake.notified() => {}
+            }
+        }
+    }
+
+    /// Changes the state, and then fails the calls on the previous connection. In this order, a caller whose call has
+    /// failed never finds that connection again.
+    fn publish(&self, state: LinkState) {
+        if let LinkState::Up { connection, .. } = self.link.state.send_replace(state) {
+            connection.close();
+        }
+    }
+
+    /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
+    fn down(&self, reason: &Error) {
+        let to = self.link.to;
+        if self.transport.record_failure(Initiator::Local, to, &reason.message) {
+            tracing::warn!(%to, error = %reason.message, "no connection to node");
+        }
+        self.publish(LinkState::Down(reason.message.as_str().into()));
+    }
+
+    /// Connects directly. If that fails or takes long, also tries a relay. Returns the error of the direct attempt.
+    async fn connect(&self) -> Result<OpenConnection> {
+        let began = Instant::now();
+        let mut direct = pin!(self.connect_directly());
+        let relayed = async {
+            sleep(self.transport.timing.election_max / 2).await;
+            self.connect_through_relay().await
+        };
+        let result = tokio::select! {
+            result = &mut direct => result,
+            Some(open) = relayed => return Ok(open),
+        };
+        let Err(error) = result else { return result };
+        if began.elapsed() < self.transport.connect_timeout() {
+            self.link.record_refusal();
+            self.transport.connection_refused.notify_one();
+        }
+        self.connect_through_relay().await.ok_or(error)
+    }
+
+    async fn connect_directly(&self) -> Result<OpenConnection> {
+        let to = self.link.to;
+        let suggested = self.transport.peers.take_suggestion(to);
+        let address = suggested.clone().unwrap_or_else(|| self.transport.address_of(to));
+        self.open(self.transport.connect_directly(to, &address), None, suggested.is_some()).await
+    }
+
+    async fn connect_through_relay(&self) -> Option<OpenConnection> {
+        let to = self.link.to;
+        let relay = self.transport.choose_relay(to)?;
+        let opened = self.open(self.transport.connect_through(relay, to), Some(relay), false).await;
+        opened.inspect_err(|error| tracing::debug!(%to, %relay, %error, "can't connect through a relay")).ok()
+    }
+
+    async fn open(
+        &self,
+        channel: impl Future<Output = Result<PeerChannel>> + Send,
+        relay: Option<NodeId>,
+        is_suggested: bool,
+    ) -> Result<OpenConnection> {
+        let to = self.link.to;
+        if self.transport.faults.is_blocked(to) {
+            return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
+        }
+        let limit = self.transport.connect_timeout();
+        let opening = async { self.shake_hands(channel.await?, relay, is_suggested).await };
+        let opened = timeout(limit, opening.boxed()).await;
+        opened.map_err(|_| Error::unavailable(format!("connecting took longer than {limit:?}")))?
+    }
+
+    async fn shake_hands(
+        &self,
+        channel: PeerChannel,
+        relay: Option<NodeId>,
+        is_suggested: bool,
+    ) -> Result<OpenConnection> {
+        let to = self.link.to;
+        let mut client = NodeClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let (send_queue, messages) = send_queue();
+        // Only the side that has accepted a connection queues errors.
+        let requests = Arc::clone(&self.transport).outgoing(to, messages).map_while(Result::ok);
+        let status_error = |status: tonic::Status| self.handle_refusal(&status);
+        let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
+        let first = replies.message().await.map_err(status_error)?;
+        let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
+            Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
+        })?;
+        if is_suggested && let Some(copy) = self.transport.find_original(&hello).await? {
+            return Err(copy.refusal());
+        }
+        let process = hello.from_process;
+        let from = self.transport.check_hello(hello).await?;
+        if from != to {
+            return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
+        }
+        Ok(OpenConnection {
+            connection: Arc::new(PeerConnection::new(to, send_queue)),
+            replies,
+            process,
+            relay,
+        })
+    }
+
+    /// Converts the status of a failed handshake. If this process was refused as a copy, closes all connections:
+    /// otherwise, the copy would take the place of the original during the original's next restart.
+    fn handle_refusal(&self, status: &tonic::Status) -> Error {
+        if status.code() == tonic::Code::OutOfRange {
+            self.transport.identity.rollback_detector.report_loss(status.message().to_owned());
+        }
+        if status.code() == tonic::Code::AlreadyExists {
+            self.transport.closing.cancel();
+            self.transport.peers.identity_conflicts().record_own_refusal(Error::denied(status.message()));
+        }
+        Error::unavailable(status.message())
+    }
+
+    /// Uses a connection and its replacements. Returns why the last one has ended.
+    async fn serve(&self, mut open: OpenConnection, direct_backoff: &mut Backoff) -> Error {
+        let to = self.link.to;
+        self.transport.clear_failure(Initiator::Local, to);
+        loop {
+            let relay = open.relay;
+            match relay {
+                None => tracing::info!(%to, "connected to node"),
+                Some(relay) => tracing::warn!(%to, %relay, "connected to node through a relay"),
+            }
+            self.link.record_reply();
+            self.publish(LinkState::Up { connection: Arc::clone(&open.connection), relay });
+            let began = Instant::now();
+            let next = tokio::select! {
+                error = self.dispatch_replies(&mut open) => Err(error),
+                next = self.leave_silent_route() => Ok(next),
+                next = self.return_to_direct_route(direct_backoff), if relay.is_some() => Ok(next),
+            };
+            if relay.is_none() && began.elapsed() >= STABLE_AFTER {
+                direct_backoff.reset();
+            }
+            match next {
+                Ok(next) => open = next,
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Returns a connection through a relay when the current connection gets no more replies.
+    async fn leave_silent_route(&self) -> OpenConnection {
+        loop {
+            sleep_until(self.link.replies_due()).await;
+            // If this process was paused, replies may be waiting.
+            sleep(self.transport.timing.heartbeat).await;
+            if self.link.lacks_replies()
+                && let Some(open) = self.connect_through_relay().await
+                && self.link.lacks_replies()
+            {
+                return open;
+            }
+        }
+    }
+
+    async fn return_to_direct_route(&self, backoff: &mut Backoff) -> OpenConnection {
+        loop {
+            backoff.wait().await;
+            match self.connect_directly().await {
+                Ok(open) => return open,
+                Err(error) => tracing::debug!(to = %self.link.to, %error, "still no direct connection"),
+            }
+        }
+    }
+
+    /// Returns why the connection has ended.
+    async fn dispatch_replies(&self, open: &mut OpenConnection) -> Error {
+        let to = self.link.to;
+        loop {
+            let mut message = match open.replies.message().await {
+                Ok(Some(_)) if !self.transport.is_current(to, open.process) => return superseded(to),
+                Ok(Some(message)) => message,
+                Ok(None) => return Error::unavailable("the other node closed the connection"),
+                Err(status) => return Error::unavailable(format!("connection lost: {}", status.message())),
+            };
+            if self.transport.faults.is_blocked(to) {
+                message.frames.retain(|frame| frame.kind == FrameKind::Receipt as u32);
+            } else {
+                self.link.record_reply();
+            }
+            if let Err(error) =
+                message.frames.into_iter().try_for_each(|reply| open.connection.receive(reply))
+            {
+                return error;
+            }
+        }
+    }
+}

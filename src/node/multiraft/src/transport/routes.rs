@@ -1,0 +1,97 @@
+//! The ways to reach another node: directly, or through a *relay* (rule R14 in docs/architecture/rules.md).
+//!
+//! ```text
+//! node 1 ── cut ── node 2
+//!    └─── node 3 ───┘          node 3 passes the stream on, without decoding it
+//! ```
+//!
+//! Both ends see an ordinary connection, with its handshake. So Raft, timestamps, transactions and snapshots all work
+//! across a cut link. Each node says in its heartbeat which nodes it can't reach directly.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::seq::IndexedRandom;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use super::{STREAM_WINDOW_BYTES, Transport};
+use kvorum_protocol::relay::NODE_HEADER;
+use kvorum_tls::Connector;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Error, NodeId, Result};
+
+/// A connection whose calls arrive at one node.
+pub type PeerChannel = InterceptedService<Channel, RelayHeader>;
+
+/// Names the destination in each call to a relay.
+#[derive(Clone)]
+pub struct RelayHeader(Option<MetadataValue<Ascii>>);
+
+impl Interceptor for RelayHeader {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(destination) = &self.0 {
+            request.metadata_mut().insert(NODE_HEADER, destination.clone());
+        }
+        Ok(request)
+    }
+}
+
+impl Transport {
+    /// The time limit for connecting to a node and receiving its Hello.
+    pub(super) fn connect_timeout(&self) -> Duration {
+        (self.timing.election_max * 2).max(Duration::from_secs(2))
+    }
+
+    pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<PeerChannel> {
+        Ok(InterceptedService::new(self.dial(to, address).await?, RelayHeader(None)))
+    }
+
+    pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<PeerChannel> {
+        let destination = format!("{}/{to}", self.identity.cluster).parse().expect("ids are ASCII");
+        let channel = self.dial(relay, &self.address_of(relay)).await?;
+        Ok(InterceptedService::new(channel, RelayHeader(Some(destination))))
+    }
+
+    async fn dial(&self, node: NodeId, address: &str) -> Result<Channel> {
+        if address.is_empty() {
+            return Err(Error::unavailable(format!(
+                "the address of node {node} is unknown: if the node is running, add its address to --join"
+            )));
+        }
+        let ping_interval = self.connect_timeout() / 2;
+        let endpoint = Connector::endpoint(address)?
+            .connect_timeout(self.connect_timeout())
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(ping_interval)
+            .keep_alive_timeout(ping_interval * 3)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(STREAM_WINDOW_BYTES);
+        let connected = self.connector.connect(&endpoint).await;
+        connected.map_err(|error| {
+            Error::unavailable(format!("can't connect to node {node} at {address}: {error}"))
+        })
+    }
+
+    /// Returns the known nodes to which this node has no working direct connection.
+    pub fn without_direct_link(&self) -> BTreeSet<NodeId> {
+        self.peers.ids().into_iter().filter(|node| !self.is_connected_directly(*node)).collect()
+    }
+
+    /// Chooses one of the nodes that have a working direct connection to `to`, and to which this node has one.
+    pub(super) fn choose_relay(&self, to: NodeId) -> Option<NodeId> {
+        if bugs::on(Bug::NoRelay) {
+            return None;
+        }
+        let mut relays = self.peers.ids();
+        relays.retain(|relay| {
+            *relay != to
+                && self.existing_link(*relay).is_some_and(|link| link.is_direct() && link.can_relay_to(to))
+        });
+        relays.choose(&mut rand::rng()).copied()
+    }
+}

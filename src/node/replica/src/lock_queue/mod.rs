@@ -1,0 +1,280 @@
+//! The queue of commands that wait for locks of transactions, on the leader of a shard (rule R9 in
+//! docs/architecture/rules.md).
+//!
+//! A command that encounters a lock waits until the transaction that holds the lock has ended in this shard. New
+//! commands that conflict with it wait behind it, even if no lock is in their way. Otherwise, readers whose locks
+//! overlap in time would keep a writer out for ever.
+//!
+//! ```text
+//! T1 and T2 have read locks on k     a put of k waits for T1
+//! T3 wants to read k                 T3 waits for the put
+//! T1 ends                            the put waits for T2
+//! T2 ends                            the put is executed, and then T3
+//! ```
+//!
+//! The commands are ordered by their *rank*, which begins as their id. If a command waits for the lock of a younger
+//! transaction, it is ranked just behind that transaction. So every wait is for a lower rank, and the queue adds no
+//! deadlock. A command is overtaken only by transactions that began before one of the lock holders that it has found.
+
+mod access;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use access::{AccessKind, AccessSet};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Operation, RequestId, TxnId};
+
+/// The waiting commands of a shard.
+#[derive(Default)]
+pub struct LockQueue(Mutex<Queue>);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    id: RequestId,
+    /// Whether `id` belongs to a lock holder, whose own commands come first.
+    is_behind_holder: bool,
+    arrival: u64,
+}
+
+/// A command that waits, or is being executed after a wait.
+struct Place {
+    id: RequestId,
+    access: AccessSet,
+    /// The transaction for whose lock the command waits.
+    holder: Option<TxnId>,
+    /// Ends the current wait.
+    wake: CancellationToken,
+    /// Whether the command should be executed once, regardless of the commands before it.
+    skips_queue: bool,
+    /// The waits of the commands directly behind this one.
+    followers: Vec<CancellationToken>,
+}
+
+#[derive(Default)]
+struct Queue {
+    places: BTreeMap<Rank, Place>,
+    by_key: BTreeMap<(Bytes, AccessKind), BTreeSet<Rank>>,
+    with_ranges: BTreeSet<Rank>,
+    by_holder: BTreeMap<TxnId, BTreeSet<Rank>>,
+    arrivals: u64,
+}
+
+/// The place of a command in the queue. The commands behind it wait until this value is dropped.
+pub struct LockWaiter<'a> {
+    queue: &'a LockQueue,
+    rank: Rank,
+}
+
+impl LockQueue {
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().places.is_empty()
+    }
+
+    /// Adds a command that has encountered a lock.
+    pub fn join(&self, id: RequestId, operation: &Operation) -> LockWaiter<'_> {
+        let access = AccessSet::of(operation);
+        let mut queue = self.0.lock();
+        let rank = queue.next_rank(id);
+        queue.insert(rank, Place::new(id, access));
+        LockWaiter { queue: self, rank }
+    }
+
+    /// Adds a new command if it must wait behind another one.
+    pub fn join_others(&self, id: RequestId, operation: &Operation) -> Option<LockWaiter<'_>> {
+        if self.is_empty() || bugs::on(Bug::LocksOvertakeWaiters) {
+            return None;
+        }
+        let access = AccessSet::of(operation);
+        let mut queue = self.0.lock();
+        let rank = queue.next_rank(id);
+        queue.predecessor(rank, id, &access)?;
+        queue.insert(rank, Place::new(id, access));
+        Some(LockWaiter { queue: self, rank })
+    }
+
+    /// Wakes the commands that wait for a transaction. Must be called after the shard has applied the commit
+    /// or abort of the transaction.
+    pub fn release(&self, ended: TxnId) {
+        let mut queue = self.0.lock();
+        for rank in queue.by_holder.remove(&ended).unwrap_or_default() {
+            queue.places[&rank].wake.cancel();
+        }
+    }
+
+    /// Wakes the commands of a transaction that was aborted in this shard. Must be called after the shard has
+    /// applied the abort. The commands are then refused because of the abort, and don't delay the others.
+    pub fn wake_aborted(&self, aborted: TxnId) {
+        self.0.lock().places.values_mut().filter(|place| place.id == aborted).for_each(Place::skip_queue);
+    }
+
+    /// Wakes all commands. Must be called after a split, because the new shard may contain the locks for
+    /// which they wait.
+    pub fn wake_all(&self) {
+        self.0.lock().places.values_mut().for_each(Place::skip_queue);
+    }
+}
+
+impl Place {
+    fn new(id: RequestId, access: AccessSet) -> Self {
+        Self {
+            id,
+            access,
+            holder: None,
+            wake: CancellationToken::new(),
+            skips_queue: false,
+            followers: Vec::new(),
+        }
+    }
+
+    fn skip_queue(&mut self) {
+        self.skips_queue = true;
+        self.wake.cancel();
+    }
+
+    fn begin_wait(&mut self) -> CancellationToken {
+        std::mem::take(&mut self.wake).cancel();
+        self.wake.clone()
+    }
+
+    fn add_follower(&mut self, wake: CancellationToken) {
+        if self.followers.len() == self.followers.capacity() {
+            self.followers.retain(|follower| !follower.is_cancelled());
+        }
+        self.followers.push(wake);
+    }
+}
+
+fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<Rank>>, key: &K, rank: Rank) {
+    if let Some(ranks) = index.get_mut(key)
+        && ranks.remove(&rank)
+        && ranks.is_empty()
+    {
+        index.remove(key);
+    }
+}
+
+impl Queue {
+    fn next_rank(&mut self, id: RequestId) -> Rank {
+        self.arrivals += 1;
+        Rank { id, is_behind_holder: false, arrival: self.arrivals }
+    }
+
+    fn place(&mut self, rank: Rank) -> &mut Place {
+        self.places.get_mut(&rank).expect("only its waiter removes a place")
+    }
+
+    fn insert(&mut self, rank: Rank, place: Place) {
+        for key in place.access.keys() {
+            self.by_key.entry(key).or_default().insert(rank);
+        }
+        if place.access.has_ranges() {
+            self.with_ranges.insert(rank);
+        }
+        self.places.insert(rank, place);
+    }
+
+    /// Removes a place, and wakes the commands directly behind it.
+    fn remove(&mut self, rank: Rank) -> Place {
+        self.set_holder(rank, None);
+        let mut place = self.places.remove(&rank).expect("only its waiter removes a place");
+        for key in place.access.keys() {
+            remove_from(&mut self.by_key, &key, rank);
+        }
+        self.with_ranges.remove(&rank);
+        place.wake.cancel();
+        place.followers.drain(..).for_each(|follower| follower.cancel());
+        place
+    }
+
+    fn set_holder(&mut self, rank: Rank, holder: Option<TxnId>) {
+        if let Some(previous) = std::mem::replace(&mut self.place(rank).holder, holder) {
+            remove_from(&mut self.by_holder, &previous, rank);
+        }
+        if let Some(holder) = holder {
+            self.by_holder.entry(holder).or_default().insert(rank);
+        }
+    }
+
+    /// Returns the last conflicting command before `rank`. Commands with the same id belong to the same transaction, so
+    /// they must not wait for each other.
+    fn predecessor(&self, rank: Rank, id: RequestId, access: &AccessSet) -> Option<Rank> {
+        let is_other = |other: &&Rank| self.places[*other].id != id;
+        let from = |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
+        let by_key = access.0.iter().flat_map(|own| {
+            let at_keys =
+                own.keys.iter().flat_map(|key| from(key).take_while(move |((other, _), _)| other == key));
+            let in_ranges = own
+                .ranges
+                .iter()
+                .flat_map(|range| from(&range.start).take_while(|((key, _), _)| range.contains(key)));
+            let conflicting =
+                at_keys.chain(in_ranges).filter(|((_, kind), _)| own.kind.conflicts_with(*kind));
+            conflicting.filter_map(|(_, ranks)| ranks.range(..rank).rfind(is_other))
+        });
+        let conflicts =
+            |other: &&Rank| is_other(other) && access.conflicts_with_ranges_of(&self.places[*other].access);
+        by_key.chain(self.with_ranges.range(..rank).rfind(conflicts)).max().copied()
+    }
+}
+
+impl LockWaiter<'_> {
+    /// Returns a token that is cancelled when `holder` ends. The caller must then check that the lock still exists,
+    /// because it may have been released before this call.
+    pub fn wait_for_holder(&mut self, holder: TxnId) -> CancellationToken {
+        self.move_to(self.rank.max(Rank { id: holder, is_behind_holder: true, ..self.rank }));
+        let mut queue = self.queue.0.lock();
+        queue.set_holder(self.rank, Some(holder));
+        let place = queue.place(self.rank);
+        let wake = place.begin_wait();
+        if place.skips_queue {
+            wake.cancel();
+        }
+        wake
+    }
+
+    /// Returns a token that is cancelled when the command before this one leaves. Returns `None` if it is this command's
+    /// turn.
+    pub fn wait_for_predecessor(&mut self) -> Option<CancellationToken> {
+        let mut queue = self.queue.0.lock();
+        queue.set_holder(self.rank, None);
+        if std::mem::take(&mut queue.place(self.rank).skips_queue) {
+            return None;
+        }
+        let own = &queue.places[&self.rank];
+        let predecessor = queue.predecessor(self.rank, own.id, &own.access)?;
+        let wake = queue.place(self.rank).begin_wait();
+        queue.place(predecessor).add_follower(wake.clone());
+        Some(wake)
+    }
+
+    /// Gives the command the rank of its own id again, so that it waits only for older commands.
+    pub fn reset_rank(&mut self) {
+        let id = self.queue.0.lock().place(self.rank).id;
+        self.move_to(Rank { id, is_behind_holder: false, ..self.rank });
+    }
+
+    pub fn has_followers(&self) -> bool {
+        self.queue.0.lock().place(self.rank).followers.iter().any(|follower| !follower.is_cancelled())
+    }
+
+    fn move_to(&mut self, rank: Rank) {
+        if rank != self.rank {
+            let mut queue = self.queue.0.lock();
+            let place = queue.remove(self.rank);
+            queue.insert(rank, place);
+            self.rank = rank;
+        }
+    }
+}
+
+impl Drop for LockWaiter<'_> {
+    fn drop(&mut self) {
+        self.queue.0.lock().remove(self.rank);
+    }
+}

@@ -1,0 +1,164 @@
+//! Executes a command that must wait for the locks of transactions (rule R9 in docs/architecture/rules.md).
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::lock_queue::LockWaiter;
+use crate::replica::Replica;
+use crate::sequencer::Submission;
+use crate::wait_times::{WaitCause, WaitTimer};
+use kvorum_shard as shard;
+use kvorum_types::{ErrorKind, Lock, Operation, Outcome, Refusal, RequestId, Result, TxnCommand, TxnOutcome};
+
+/// A transaction waits for a younger one for the time of this many commands. Unless there is a deadlock, the younger one
+/// needs three to end.
+const BRIEF_WAIT_COMMANDS: u32 = 6;
+const MIN_BRIEF_WAIT: Duration = Duration::from_millis(10);
+const MAX_BRIEF_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+pub struct LockDeadlines {
+    /// The command stops waiting for locks at this time.
+    pub lock: Instant,
+    pub command: Instant,
+}
+
+impl LockDeadlines {
+    /// Reserves the last quarter of the time for reporting the lock to the client.
+    pub fn until(deadline: Instant) -> Self {
+        Self { lock: deadline - deadline.saturating_duration_since(Instant::now()) / 4, command: deadline }
+    }
+}
+
+/// A lock that has refused a command.
+struct FoundLock {
+    lock: Lock,
+    /// How long the refused attempt took.
+    attempt_time: Duration,
+}
+
+fn holds_locks_elsewhere(operation: &Operation) -> bool {
+    matches!(operation, Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. }))
+}
+
+impl Replica {
+    /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at the deadline
+    /// for locks.
+    pub async fn execute_unlocked(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadlines: LockDeadlines,
+    ) -> Result<Outcome> {
+        self.recent_writes.record_write(operation);
+        // If the leader failed while the shard was hibernating, this starts the election of a new leader.
+        self.group.mark_used();
+        let submission = Submission { id, operation, may_wait_for_younger: holds_locks_elsewhere(operation) };
+        let locks = &self.sequencer.locks;
+        let wait = |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
+        if let Some(waiting) = locks.join_others(id, operation).map(|waiter| wait(waiter, None)) {
+            return waiting.await;
+        }
+        let began = Instant::now();
+        let waiting = match self.sequencer.execute(submission, deadlines.command).await? {
+            Outcome::Refused(Refusal::Locked(lock)) => {
+                wait(locks.join(id, operation), Some(FoundLock { lock, attempt_time: began.elapsed() }))
+            }
+            outcome => return Ok(outcome),
+        };
+        waiting.await
+    }
+
+    /// `found` is `None` if the command has only joined other waiters.
+    async fn wait_and_execute(
+        &self,
+        mut waiter: LockWaiter<'_>,
+        mut found: Option<FoundLock>,
+        mut submission: Submission<'_>,
+        deadlines: LockDeadlines,
+    ) -> Result<Outcome> {
+        // Whether the command is ranked behind a younger transaction, which may be waiting for its locks.
+        let mut risks_deadlock = false;
+        loop {
+            let mut until = deadlines.lock;
+            if let Some(FoundLock { lock, attempt_time }) = &found {
+                self.report_blocking(lock);
+                risks_deadlock |= submission.may_wait_for_younger && lock.txn > submission.id;
+                if risks_deadlock {
+                    let command_time = self.sequencer.last_entry_time().max(*attempt_time);
+                    let limit = (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT);
+                    until = until.min(Instant::now() + limit);
+                }
+            }
+
+            let lock = found.map(|found| found.lock);
+            let has_turn = self.wait_for_turn(&mut waiter, lock.as_ref(), until).await?;
+            if !has_turn && risks_deadlock {
+                risks_deadlock = false;
+                submission.may_wait_for_younger = false;
+                waiter.reset_rank();
+            } else if !has_turn && let Some(lock) = lock {
+                return Ok(Outcome::Refused(Refusal::Locked(lock)));
+            }
+
+            let began = Instant::now();
+            match self.sequencer.execute(submission, deadlines.command).await? {
+                Outcome::Refused(Refusal::Locked(lock)) => {
+                    found = Some(FoundLock { lock, attempt_time: began.elapsed() })
+                }
+                outcome => {
+                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared { .. })) && waiter.has_followers()
+                    {
+                        self.report_prepared(submission.id, submission.operation, &outcome);
+                    }
+                    return Ok(outcome);
+                }
+            }
+        }
+    }
+
+    /// Waits for the release of `lock`, and then for the commands before this one. Returns false at `deadline`.
+    async fn wait_for_turn(
+        &self,
+        waiter: &mut LockWaiter<'_>,
+        lock: Option<&Lock>,
+        deadline: Instant,
+    ) -> Result<bool> {
+        let _timer = WaitTimer::start(WaitCause::Lock);
+        let mut leadership = self.group.watch_leadership();
+        let token = leadership.borrow().token();
+        // Only the leader is notified when locks are released. Other replicas refuse the command anyway.
+        if token.is_none() {
+            return Ok(true);
+        }
+        let mut release: Option<CancellationToken> = None;
+        if let Some(lock) = lock {
+            let wake = waiter.wait_for_holder(lock.txn);
+            if self.is_still_locked(lock)? {
+                release = Some(wake);
+            }
+        }
+        let turn = async {
+            while let Some(wake) = release.take().or_else(|| waiter.wait_for_predecessor()) {
+                wake.cancelled().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = sleep_until(deadline) => Ok(false),
+            () = turn => Ok(true),
+            _ = leadership.wait_for(|now| now.token() != token) => Ok(true),
+        }
+    }
+
+    /// Returns false if a split has moved the key to another shard: the command must then be executed there.
+    fn is_still_locked(&self, lock: &Lock) -> Result<bool> {
+        match self.group.replica().state_and_view(|range| range.contains(&lock.key)) {
+            Ok((_, view)) => Ok(shard::locked_at(&*view, &lock.key, lock.txn)?.is_some()),
+            Err(error) if error.kind == ErrorKind::Moved => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}

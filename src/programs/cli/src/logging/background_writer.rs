@@ -1,0 +1,83 @@
+//! Writes the log of a node on its own thread. A full pipe or a hanging disk behind standard error must not stop the node.
+//!
+//! An event is normally written before the call that logs it returns, so that a crash loses none. If that takes too
+//! long, callers stop waiting, and events are queued or dropped until the thread has caught up.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+/// The longest time for which a slow destination delays a caller.
+const MAX_DELAY: Duration = Duration::from_millis(20);
+/// After such a delay, callers don't wait for this long.
+const SLOW_PERIOD: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_QUEUED_BYTES: usize = 4 * 1024 * 1024;
+
+struct LogQueue {
+    events: VecDeque<Vec<u8>>,
+    /// Includes the event that is being written.
+    queued_bytes: usize,
+    dropped_events: u64,
+    slow_until: Option<Instant>,
+}
+
+static QUEUE: Mutex<LogQueue> =
+    Mutex::new(LogQueue { events: VecDeque::new(), queued_bytes: 0, dropped_events: 0, slow_until: None });
+static EVENT_ADDED: Condvar = Condvar::new();
+static QUEUE_EMPTIED: Condvar = Condvar::new();
+
+/// Each call of `write` must contain one complete event.
+pub struct BackgroundWriter;
+
+pub fn start() -> io::Result<()> {
+    std::thread::Builder::new().name("stderr-writer".to_owned()).spawn(write_events).map(drop)
+}
+
+/// Waits for up to a second until all events have been written.
+pub fn flush() {
+    QUEUE_EMPTIED.wait_while_for(&mut QUEUE.lock(), |queue| queue.queued_bytes > 0, FLUSH_TIMEOUT);
+}
+
+fn write_events() {
+    let mut queue = QUEUE.lock();
+    loop {
+        while let Some(event) = queue.events.pop_front() {
+            // There is no other place to report a failure.
+            MutexGuard::unlocked(&mut queue, || drop(io::stderr().write_all(&event)));
+            queue.queued_bytes -= event.len();
+        }
+        QUEUE_EMPTIED.notify_all();
+        match std::mem::take(&mut queue.dropped_events) {
+            0 => EVENT_ADDED.wait(&mut queue),
+            count => MutexGuard::unlocked(&mut queue, || {
+                tracing::warn!(count, "log events were dropped, because standard error was too slow");
+            }),
+        }
+    }
+}
+
+impl Write for BackgroundWriter {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let mut queue = QUEUE.lock();
+        if queue.queued_bytes + event.len() > MAX_QUEUED_BYTES {
+            queue.dropped_events += 1;
+            return Ok(event.len());
+        }
+        queue.queued_bytes += event.len();
+        queue.events.push_back(event.to_vec());
+        EVENT_ADDED.notify_one();
+        if queue.slow_until.is_none_or(|until| until <= Instant::now())
+            && QUEUE_EMPTIED.wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY).timed_out()
+        {
+            queue.slow_until = Some(Instant::now() + SLOW_PERIOD);
+        }
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
