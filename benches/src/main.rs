@@ -36,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::{compare, growth, queue, reclaim, resize, run, scale, search, sink, tpcc};
+use sections::{compare, failover, growth, queue, reclaim, resize, run, scale, search, sink, tpcc};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -140,6 +140,7 @@ async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Re
         BenchSection::Ycsb => compare::ycsb(options, results).await,
         BenchSection::Tpcc => tpcc::run(options, results).await,
         BenchSection::FixedRate => compare::fixed_rate(options, results).await,
+        BenchSection::Failover => failover::run(options, results).await,
         BenchSection::Queue => queue::run(options, results).await,
         BenchSection::Reclaim => reclaim::run(options, results).await,
         BenchSection::Search => search::run(options, results).await,

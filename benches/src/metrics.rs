@@ -12,6 +12,30 @@ pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shard
 pub const MEMORY_LIMIT_MIB: u32 = 384;
 pub const CLIENTS: usize = 256;
 
+/// The names of the metrics for one fault in the section `failover`.
+pub struct FailoverMetrics {
+    pub kvorum_ms: &'static str,
+    pub etcd_ms: &'static str,
+    pub ratio: &'static str,
+}
+
+pub const KILLED_LEADER: FailoverMetrics = FailoverMetrics {
+    kvorum_ms: "killed leader: longest time without a put, kvorum, ms",
+    etcd_ms: "killed leader: longest time without a put, etcd, ms",
+    ratio: "killed leader: longest time without a put, ratio to etcd",
+};
+pub const STOPPED_LEADER: FailoverMetrics = FailoverMetrics {
+    kvorum_ms: "stopped leader: longest time without a put, kvorum, ms",
+    etcd_ms: "stopped leader: longest time without a put, etcd, ms",
+    ratio: "stopped leader: longest time without a put, ratio to etcd",
+};
+pub const CUT_LEADER: FailoverMetrics = FailoverMetrics {
+    kvorum_ms: "isolated leader: longest time without a put, kvorum, ms",
+    etcd_ms: "isolated leader: longest time without a put, etcd, ms",
+    ratio: "isolated leader: longest time without a put, ratio to etcd",
+};
+pub const LOCKED_KEYS_MS: &str = "killed coordinator: time until all its keys are written again, ms";
+
 // The section `queue`.
 pub const WORKER_RATIO: &str = "jobs of 10 ms with eight workers, ratio to one";
 pub const REPEATED_JOBS: &str = "jobs that were started more than once";

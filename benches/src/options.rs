@@ -19,6 +19,7 @@ pub enum BenchSection {
     Ycsb,
     Tpcc,
     FixedRate,
+    Failover,
     Queue,
     Reclaim,
     Search,

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvorum_launcher::{NodeOptions, Ports, Process};
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::data::sample_keys;
+use crate::relay::IsolatedServer;
 use crate::{KEYS, Result, relay};
 
 /// The time limit of [`wait_for`].
@@ -72,6 +74,11 @@ pub struct Servers {
     killed_peak_kib: u64,
     ports: Ports,
     relays: JoinSet<()>,
+    /// The addresses to which the relays forward, in the order of the processes.
+    relay_targets: Vec<String>,
+    isolation: Arc<OnceLock<IsolatedServer>>,
+    /// The ids of the processes that were killed and not started again.
+    killed_pids: Vec<u32>,
     dir: TempDir,
 }
 
@@ -79,7 +86,7 @@ impl Drop for Servers {
     fn drop(&mut self) {
         // A node that counts its branches for scripts/release saves the counts only if it exits normally.
         let saves_counts = !self.endpoints.is_empty() && std::env::var_os("LLVM_PROFILE_FILE").is_some();
-        for process in &mut self.processes {
+        for process in self.processes.iter_mut().filter(|process| !self.killed_pids.contains(&process.id())) {
             if let Err(error) = process.check_running() {
                 eprintln!("{}: {error}", self.program.display());
             } else if let Err(error) = stop(process, saves_counts) {
@@ -124,6 +131,9 @@ impl Servers {
             killed_peak_kib: 0,
             ports: Ports::default(),
             relays: JoinSet::new(),
+            relay_targets: Vec::new(),
+            isolation: Arc::default(),
+            killed_pids: Vec::new(),
             dir: tempfile::Builder::new().prefix("kvorum-bench-").tempdir()?,
         })
     }
@@ -193,6 +203,24 @@ impl Servers {
         self.killed_peak_kib = self.peak_memory_kib()?;
         self.processes[at].kill()?;
         Ok(at)
+    }
+
+    /// Sends SIGKILL to the server at this position.
+    pub fn kill_at(&mut self, position: usize) -> Result<()> {
+        self.killed_pids.push(self.processes[position].id());
+        self.signal(position, Signal::KILL)
+    }
+
+    pub fn signal(&self, position: usize, signal: Signal) -> Result<()> {
+        let pid = Pid::from_raw(self.processes[position].id().cast_signed()).ok_or("a server has no id")?;
+        Ok(kill_process(pid, signal)?)
+    }
+
+    /// Makes the relays discard all data from and to the server at this position.
+    pub fn cut_off(&self, position: usize) -> Result<()> {
+        let addr = self.relay_targets.get(position).ok_or("the cluster has no relays")?.clone();
+        let server = IsolatedServer { addr, pid: self.processes[position].id() };
+        Ok(self.isolation.set(server).map_err(|_| "a server is cut off already")?)
     }
 
     /// Kills a node of kvorum, and starts it again with its data.
@@ -307,7 +335,8 @@ impl Servers {
             if let Some(round_trip) = round_trip {
                 let listener = TcpListener::bind("127.0.0.1:0").await?;
                 advertise = listener.local_addr()?.to_string();
-                self.relays.spawn(relay::serve(listener, listen.clone(), round_trip));
+                self.relays.spawn(relay::serve(listener, listen.clone(), round_trip, self.isolation.clone()));
+                self.relay_targets.push(listen.clone());
             }
             ports.push(ServerPorts {
                 listen,

@@ -109,16 +109,7 @@ impl System {
     }
 
     pub async fn etcd_with_connections(endpoints: &[String], connections: usize) -> Result<Self> {
-        let mut leader = None;
-        for endpoint in endpoints {
-            let mut client = etcd_client::Client::connect([endpoint], None).await?;
-            let status = client.status().await?;
-            let own_id = status.header().map(|header| header.member_id());
-            if own_id == Some(status.leader()) {
-                leader = Some(endpoint);
-            }
-        }
-        let leader = leader.ok_or("etcd has no leader")?;
+        let leader = &endpoints[etcd_leader(endpoints).await?];
         let mut clients = Vec::new();
         for _ in 0..connections {
             clients.push(etcd_client::Client::connect([leader], None).await?);
@@ -323,6 +314,18 @@ impl System {
             Self::EmptyCalls(_) => Err("transactions can't be measured with empty calls".into()),
         }
     }
+}
+
+/// Returns the position of etcd's leader among the endpoints.
+pub async fn etcd_leader(endpoints: &[String]) -> Result<usize> {
+    for (position, endpoint) in endpoints.iter().enumerate() {
+        let mut client = etcd_client::Client::connect([endpoint], None).await?;
+        let status = client.status().await?;
+        if status.header().map(|header| header.member_id()) == Some(status.leader()) {
+            return Ok(position);
+        }
+    }
+    Err("etcd has no leader".into())
 }
 
 /// A position in the changelog of kvorum or in the history of etcd.

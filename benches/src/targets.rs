@@ -20,10 +20,11 @@ use crate::load::BenchOperation::{
 };
 use crate::load::{IndexLoad, Load};
 use crate::metrics::{
-    CLIENTS, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT, LOG_MIB,
-    LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT,
-    RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO,
-    SPACE_LIMIT_PERCENT, SPACE_PERCENT, WORKER_RATIO,
+    CLIENTS, CUT_LEADER, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT,
+    KILLED_LEADER, LOG_MIB, LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO,
+    REPEATED_JOBS, RESENT_PERCENT, RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO,
+    SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT, STOPPED_LEADER,
+    WORKER_RATIO,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
@@ -166,6 +167,11 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Resize => resize_targets(options.grown_mib),
         BenchSection::Delay => delay_targets(),
         BenchSection::Growth => growth_targets(options.growth_keys()),
+        BenchSection::Failover => vec![
+            Target::named(KILLED_LEADER.ratio, AtMost(0.25)),
+            Target::named(STOPPED_LEADER.ratio, AtMost(1.0)),
+            Target::named(CUT_LEADER.ratio, AtMost(1.0)),
+        ],
         BenchSection::Queue => {
             vec![Target::named(WORKER_RATIO, AtLeast(5.0)), Target::named(REPEATED_JOBS, AtMost(0.0))]
         }

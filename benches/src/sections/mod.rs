@@ -1,6 +1,7 @@
 //! The parts of the benchmark. Each starts its own clusters.
 
 pub mod compare;
+pub mod failover;
 pub mod growth;
 pub mod queue;
 pub mod reclaim;
