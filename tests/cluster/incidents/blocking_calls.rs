@@ -10,6 +10,7 @@ use std::time::Duration;
 use kvorum::Client;
 use kvorum_health::ProblemKind;
 use kvorum_test_support::seeded;
+use kvorum_types::NodeId;
 use tokio::time::{sleep, timeout};
 
 use super::{command, require, wait_for_problem, wait_until_healthy};
@@ -137,6 +138,14 @@ impl SickCluster {
         let _ = timeout(Duration::from_secs(3), compaction).await;
     }
 
+    /// Makes a node log a slow request, even if it is a follower. A sick node may never reply.
+    async fn read_from(&self, node: usize) {
+        let builder =
+            Client::builder().endpoints(self.cluster.endpoints()).prefer_node(NodeId(node as u64 + 1));
+        let read = async { builder.connect().await?.get("large").await };
+        let _ = timeout(Duration::from_secs(1), read).await;
+    }
+
     /// Requires writes, transactions and reads to succeed, several times in a row.
     async fn check_progress(&self) {
         for round in 0..4 {
@@ -177,6 +186,7 @@ impl SickCluster {
             let before = self.count(node, kind);
             eventually("the node makes such a call", async || {
                 self.use_files().await;
+                self.read_from(node).await;
                 let is_made = self.count(node, kind) > before;
                 require(is_made, format!("it has made no {kind:?}"))
             })
