@@ -36,7 +36,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::{compare, failover, growth, queue, reclaim, resize, run, scale, search, sink, tpcc};
+use sections::{
+    compare, failover, growth, queue, reclaim, resize, run, scale, search, sink, tpcc, transactions,
+};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -118,7 +120,8 @@ async fn run(args: &Args) -> Result<()> {
     if !all_targets.is_empty() {
         println!("\n{}", targets::table(&all_targets));
         println!(
-            "earlier, baseline: commit f72745e8, or 26e4b539 in the sections scale and resize. {etcd_version}"
+            "earlier, baseline: commit f72745e8; 26e4b539 in the sections scale and resize; ea700281 in the section \
+             transactions. {etcd_version}"
         );
     }
     if !has_results {
@@ -139,6 +142,7 @@ async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Re
         BenchSection::Delay => compare::delay(options, results).await,
         BenchSection::Ycsb => compare::ycsb(options, results).await,
         BenchSection::Tpcc => tpcc::run(options, results).await,
+        BenchSection::Transactions => transactions::run(options, results).await,
         BenchSection::FixedRate => compare::fixed_rate(options, results).await,
         BenchSection::Failover => failover::run(options, results).await,
         BenchSection::Queue => queue::run(options, results).await,

@@ -18,6 +18,7 @@ pub enum BenchSection {
     Delay,
     Ycsb,
     Tpcc,
+    Transactions,
     FixedRate,
     Failover,
     Queue,
@@ -107,6 +108,9 @@ pub struct BenchOptions {
     /// A kvorum binary of commit 26e4b539, which is the baseline of the section `scale`.
     #[arg(long, value_name = "FILE")]
     pub scale_baseline: Option<PathBuf>,
+    /// A kvorum binary of commit ea700281, which is the baseline of the section `transactions`.
+    #[arg(long, value_name = "FILE")]
+    pub transactions_baseline: Option<PathBuf>,
     /// The number of kvorum's shards, except for loads that need a certain number.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub shards: u32,

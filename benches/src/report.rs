@@ -22,7 +22,7 @@ pub struct Results {
     cells: BTreeMap<BenchRow, RowStats>,
     peak_memory_kib: BTreeMap<&'static str, u64>,
     /// The results that don't belong to a load, with one value for each round.
-    metrics: BTreeMap<&'static str, Vec<f64>>,
+    metrics: BTreeMap<String, Vec<f64>>,
 }
 
 /// Identifies a row of the results. Rows are sorted by these fields.
@@ -226,8 +226,8 @@ impl Results {
         self.peak_memory_kib.insert(system, kib);
     }
 
-    pub fn add_metric(&mut self, name: &'static str, value: f64) {
-        self.metrics.entry(name).or_default().push(value);
+    pub fn add_metric(&mut self, name: &str, value: f64) {
+        self.metrics.entry(name.to_owned()).or_default().push(value);
     }
 
     pub fn metric(&self, name: &str) -> &[f64] {

@@ -459,6 +459,19 @@ pub fn own_cpu_time() -> Result<Duration> {
     cpu_time("self", UTIME..CUTIME + 2)
 }
 
+/// Returns the CPU time of a process and of its children, including those that have exited.
+pub fn cpu_time_with_children(pid: u32) -> Result<Duration> {
+    let mut total = cpu_time(&pid.to_string(), UTIME..CUTIME + 2)?;
+    for entry in fs::read_dir("/proc")? {
+        let Ok(other) = entry?.file_name().to_string_lossy().parse::<u32>() else { continue };
+        // A process can exit at any moment. Its parent then counts its time.
+        if read_status(other, "PPid:").is_ok_and(|parent| parent == u64::from(pid)) {
+            total += cpu_time(&other.to_string(), UTIME..CUTIME).unwrap_or_default();
+        }
+    }
+    Ok(total)
+}
+
 fn cpu_time(pid: &str, fields: Range<usize>) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))
         .map_err(|error| format!("process {pid} has exited: {error}"))?;

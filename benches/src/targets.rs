@@ -28,6 +28,7 @@ use crate::metrics::{
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
+use crate::sections::transactions;
 use crate::system::{Locking, ReadTarget};
 use Limit::{AtLeast, AtMost};
 
@@ -61,14 +62,14 @@ enum TargetSource {
     /// A metric of kvorum under the first load, divided by that of the named system under the second load.
     Ratio(RoundMetric, Load, &'static str, Load),
     /// The name of a metric in [`Results::metric`].
-    Named(&'static str),
+    Named(String),
 }
 
 /// A target and the result that belongs to it.
 #[derive(Debug)]
 pub struct Target {
     name: String,
-    /// The value at commit f72745e8 (26e4b539 in the sections `scale` and `resize`), on two cores and with etcd 3.5.1.
+    /// The value at commit f72745e8 (or at the baseline of its section), on two cores and with etcd 3.5.1.
     earlier: Option<&'static str>,
     limit: Limit,
     source: TargetSource,
@@ -88,8 +89,8 @@ impl Target {
         Self { name: name.into(), earlier: None, limit, source, result: None }
     }
 
-    fn named(name: &'static str, limit: Limit) -> Self {
-        Self::new(name, limit, TargetSource::Named(name))
+    fn named(name: &str, limit: Limit) -> Self {
+        Self::new(name, limit, TargetSource::Named(name.to_owned()))
     }
 
     /// Returns a target for the ratio between kvorum and `system` under the same load.
@@ -172,6 +173,11 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             Target::named(STOPPED_LEADER.ratio, AtMost(1.0)),
             Target::named(CUT_LEADER.ratio, AtMost(1.0)),
         ],
+        BenchSection::Transactions => {
+            let target =
+                |goal: &transactions::Goal| Target::named(&goal.name(), AtMost(goal.limit)).was(goal.earlier);
+            transactions::GOALS.iter().map(target).collect()
+        }
         BenchSection::Queue => {
             vec![Target::named(WORKER_RATIO, AtLeast(5.0)), Target::named(REPEATED_JOBS, AtMost(0.0))]
         }
@@ -557,7 +563,7 @@ mod tests {
 
     #[test]
     fn unmeasured_targets_are_listed_unless_loads_are_selected_by_name() {
-        assert_eq!(all(&["--targets"], &Results::default()).len(), 29);
+        assert_eq!(all(&["--targets"], &Results::default()).len(), 40);
         assert!(all(&["--only", "put"], &Results::default()).is_empty());
     }
 

@@ -59,7 +59,7 @@ PARTS = {
     "ycsb": ("YCSB", {f"YCSB {letter}": f"YCSB {letter}" for letter in "ABCDEF"}),
 }
 # The parts that don't compare maximum rates. Their results are on the page BENCHMARKS.
-OTHER_PARTS = ["tpcc", "fixed_rate", "growth", "failover", "reclaim", "queue", "search", "snapshot", "sink", "scale", "resize"]
+OTHER_PARTS = ["tpcc", "transactions", "fixed_rate", "growth", "failover", "reclaim", "queue", "search", "snapshot", "sink", "scale", "resize"]
 COST_PARTS = ["scale", "resize"]
 # The fields that only the rows of COST_PARTS have, and their headings.
 COSTS = {"busiest_cpu_us": "Busiest node, µs", "entries": "Entries", "messages": "Messages", "syncs": "Syncs"}

@@ -12,7 +12,7 @@ use stateright::{Model, Property};
 
 use crate::hashed::{Hashed, Memo};
 use crate::reader::{Reader, ReaderStep};
-use crate::shard::Shard;
+use crate::shard::{ExecutedCommand, Shard};
 use crate::state::State;
 use crate::steps::{self, Delivery, Step};
 use crate::task::{Machine, Request, Task, TaskStep};
@@ -36,6 +36,7 @@ pub struct CommitModel {
     /// The keys from which the reader chooses: all that a transaction writes.
     read_keys: Vec<Bytes>,
     replies: Memo<Option<Reply>>,
+    lists: Memo<ExecutedCommand>,
     splits: Memo<Vec<Hashed<Shard>>>,
     tasks: Memo<TaskStep>,
     readers: Memo<ReaderStep>,
@@ -59,6 +60,7 @@ impl CommitModel {
             bug,
             read_keys: written.into_iter().collect(),
             replies: Memo::default(),
+            lists: Memo::default(),
             splits: Memo::default(),
             tasks: Memo::default(),
             readers: Memo::default(),
@@ -70,6 +72,7 @@ impl CommitModel {
         let mut state = before.clone();
         match step {
             Step::Deliver { task, request, delivery } => self.deliver(&mut state, task, request, delivery)?,
+            Step::DeliverList { shard } => self.deliver_list(&mut state, shard)?,
             Step::LoseRequest { task, request } => self.time_out(&mut state, task, request),
             Step::Recover { shard, lock } => self.recover(&mut state, shard, lock),
             Step::Resume { shard, record } => self.resume(&mut state, shard, record),
@@ -132,6 +135,37 @@ impl CommitModel {
             Delivery::Normal => self.receive(state, task, &reply.event, Some(position)),
             Delivery::Repeated => self.receive(state, task, &reply.event, None),
             Delivery::ReplyLost => self.time_out(state, task, position),
+        }
+        state.check_deleted_records(&shard)
+    }
+
+    fn deliver_list(&self, state: &mut State, receiver: usize) -> Result<(), String> {
+        let requests = state.tasks.iter().flat_map(|task| &task.requests);
+        let listed: Vec<Hashed<Request>> =
+            requests.filter(|request| request.cleanup_item().is_some()).cloned().collect();
+        if listed.is_empty() {
+            return Ok(());
+        }
+        let shard = state.shards[receiver].clone();
+        let executed = self.lists.get((&listed, &shard, state.clock), || {
+            let items = listed.iter().filter_map(|request| request.cleanup_item()).collect();
+            shard.execute(listed[0].txn, state.clock.plus(1), Operation::Cleanup(items), self.workload.budget)
+        });
+        let Outcome::Cleanup(outcomes) = &executed.outcome else {
+            return Err(format!("a list has the outcome {:?}", executed.outcome));
+        };
+        state.shards[receiver] = executed.shards[0].clone();
+
+        // An item without an outcome stays in the network, because its sender repeats it alone.
+        for (request, outcome) in listed.iter().zip(outcomes) {
+            let Some(outcome) = outcome else { continue };
+            let senders = state.tasks.iter().enumerate();
+            let mut places = senders
+                .filter_map(|(task, it)| Some((task, it.requests.iter().position(|it| it == request)?)));
+            let (task, position) =
+                places.next().expect("a command stays in the network until it is delivered");
+            let event = TxnEvent::Outcome { call: request.call, outcome: Outcome::Txn(outcome.clone()) };
+            self.receive(state, task, &Hashed::new(event), Some(position));
         }
         state.check_deleted_records(&shard)
     }

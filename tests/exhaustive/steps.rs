@@ -12,6 +12,10 @@ pub enum Step {
         request: usize,
         delivery: Delivery,
     },
+    /// One shard executes all cleanup commands in the network as a list, including those that are meant for other shards.
+    DeliverList {
+        shard: usize,
+    },
     /// The sender repeats the request if it still waits for the reply.
     LoseRequest {
         task: usize,
@@ -66,7 +70,11 @@ impl Step {
                 !state.is_abandoned(state.shards[shard].committed_records[record].txn)
             }
             Self::Crash { .. } | Self::GiveUp { .. } | Self::Retry { .. } | Self::Split => true,
-            Self::LoseRequest { .. } | Self::BeginRead { .. } | Self::Read | Self::End => false,
+            Self::DeliverList { .. }
+            | Self::LoseRequest { .. }
+            | Self::BeginRead { .. }
+            | Self::Read
+            | Self::End => false,
         }
     }
 }
@@ -92,6 +100,7 @@ pub fn of_cluster(state: &State, steps: &mut Vec<Step>) {
     }
 
     for (shard, stored) in state.shards.iter().enumerate() {
+        steps.push(Step::DeliverList { shard });
         steps.extend((0..stored.locks.len()).map(|lock| Step::Recover { shard, lock }));
         steps.extend((0..stored.committed_records.len()).map(|record| Step::Resume { shard, record }));
     }

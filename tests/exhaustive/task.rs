@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvorum_two_phase_commit::{
     CallId, Coordinator, LockResolution, LockResolver, Recovery, TxnAction, TxnEvent, TxnResult,
 };
-use kvorum_types::{Timestamp, TxnId};
+use kvorum_types::{Timestamp, TxnId, TxnListItem};
 
 use crate::hashed::Hashed;
 
@@ -51,6 +51,16 @@ pub struct Request {
 impl Request {
     pub fn is_command(&self) -> bool {
         matches!(self.action, TxnAction::Send { .. })
+    }
+
+    /// Returns the item for a list if the request is a cleanup command.
+    pub fn cleanup_item(&self) -> Option<TxnListItem> {
+        match &self.action {
+            TxnAction::Send { command, .. } if command.is_cleanup() => {
+                Some(TxnListItem { txn: self.txn, command: command.clone() })
+            }
+            _ => None,
+        }
     }
 }
 

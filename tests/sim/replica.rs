@@ -101,7 +101,8 @@ impl SimReplica {
     /// Applies a log entry. Also returns the versions that were written.
     pub fn apply(&mut self, payload: &Bytes) -> Result<(AppliedEntry, Vec<WrittenVersion>)> {
         let mut batch = WriteBatch::new();
-        let applied = machine::apply(&mut self.state, &mut batch, payload)?;
+        let applied = machine::apply(&mut self.state, &self.rows, &mut batch, payload)?;
+        assert!(!applied.has_diverged, "rule R16: a replica has the staged values of an entry");
         let mut written = Vec::new();
         for entry in batch {
             match entry {

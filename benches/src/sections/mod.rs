@@ -11,3 +11,4 @@ pub mod scale;
 pub mod search;
 pub mod sink;
 pub mod tpcc;
+pub mod transactions;

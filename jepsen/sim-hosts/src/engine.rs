@@ -27,7 +27,7 @@ use kvorum_storage::engine::{
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
 /// The share of reads and writes that must move to a thread for blocking work.
-const SLOW_PATH_RATIO: f64 = 0.03;
+const SLOW_PATH_PERCENT: u64 = 3;
 /// The share of flushes that a compaction follows.
 const COMPACTION_RATIO: f64 = 0.25;
 
@@ -115,14 +115,13 @@ impl Engine for SimulatedEngine {
         let mut rows = self.rows.lock();
         let (batch, damaged_key) = (rows.last_batch, rows.damaged_key.clone());
         rows.views.push(batch);
-        let is_cold = tier == ReadTier::Memory
-            && rand::random_bool(SLOW_PATH_RATIO)
-            && kvorum_platform::tunable("has_cache_misses", 1) == 1;
+        let miss_percent = kvorum_platform::tunable("cache_miss_percent", SLOW_PATH_PERCENT);
+        let is_cold = tier == ReadTier::Memory && rand::random_range(0..100) < miss_percent;
         Box::new(NumberedView { engine: self, batch, is_cold, damaged_key })
     }
 
     fn has_capacity(&self) -> bool {
-        !rand::random_bool(SLOW_PATH_RATIO)
+        rand::random_range(0..100) >= SLOW_PATH_PERCENT
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {

@@ -27,6 +27,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
             "resolve-locks",
             "forget",
             "cleanup_deferred",
+            "list_item_returned",
             "txn_expedited",
             "ended",
             "recovery_from_lock",

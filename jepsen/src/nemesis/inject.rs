@@ -263,8 +263,8 @@ async fn act(
         FaultAction::StopWhenReady { first, is_wiped, second } => {
             super::stop_when_ready::inject((*first, *is_wiped), *second, context, until, what).await
         }
-        FaultAction::Permanent { seed } => {
-            super::permanent_fault::inject(id, *seed, context, until, what).await
+        FaultAction::Permanent { seed, stalls_leader } => {
+            super::permanent_fault::inject(id, *seed, *stalls_leader, context, until, what).await
         }
         FaultAction::Simulated { seed } => {
             let is_real = || HarnessError::Other(format!("{} needs the simulation", fault.nemesis));

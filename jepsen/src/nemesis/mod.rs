@@ -98,6 +98,8 @@ pub enum Nemesis {
     ClockSpeed,
     /// The liveness mode: requires progress during a fault outside a healthy majority.
     PermanentFault,
+    /// Like `PermanentFault`, but always for the disk of a leader.
+    StalledLeader,
     // Only in the simulation. `about` describes these faults.
     CrashAtStep,
     CrashAnywhere,
@@ -144,7 +146,7 @@ impl Nemesis {
     ];
 
     /// The faults of real and simulated clusters.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -177,6 +179,7 @@ impl Nemesis {
         Self::PauseMachine,
         Self::ClockSpeed,
         Self::PermanentFault,
+        Self::StalledLeader,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -220,6 +223,7 @@ impl Nemesis {
             Self::PauseMachine => "pause-machine",
             Self::ClockSpeed => "clock-speed",
             Self::PermanentFault => "permanent-fault",
+            Self::StalledLeader => "stalled-leader",
             Self::DiskErrors => "disk-errors",
             Self::StopWhenReady => "stop-when-ready",
             Self::NarrowLinks => "narrow-links",
@@ -254,6 +258,7 @@ impl Nemesis {
             Self::PermanentFault => {
                 "break a node, a disk or links until the healthy majority has shown progress"
             }
+            Self::StalledLeader => "let the disk of a leader hang until the other nodes have shown progress",
             Self::Power => "cut the power of some or all nodes; unsynced data is lost",
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
             Self::Wipe => "kill a node and delete its data; it joins the cluster as a new node",
@@ -301,7 +306,7 @@ impl Nemesis {
             | Self::ClockAtStart
             | Self::PauseMachine
             | Self::ClockSpeed => Requirement::Clocks,
-            Self::DiskSlow | Self::DiskFull => Requirement::Disks,
+            Self::DiskSlow | Self::DiskFull | Self::StalledLeader => Requirement::Disks,
             Self::Power => Requirement::Power,
             // These faults also work without network namespaces: they then kill or pause the leader instead
             // of isolating it.
@@ -315,19 +320,21 @@ impl Nemesis {
         matches!(self, Self::ClockJump | Self::ClockStrobe | Self::PauseMachine | Self::ClockSpeed)
     }
 
+    const fn requires_progress(self) -> bool {
+        matches!(self, Self::PermanentFault | Self::StalledLeader)
+    }
+
     /// Returns whether `next` may begin during this fault. The liveness mode needs a healthy majority by definition.
     pub const fn admits(self, next: Self) -> bool {
-        !self.runs_alone() || (next.only_changes_clocks() && !matches!(self, Self::PermanentFault))
+        !self.runs_alone() || (next.only_changes_clocks() && !self.requires_progress())
     }
 
     /// Returns whether the fault begins in a healthy cluster, and [admits](Self::admits) only faults of clocks. For example, a node with damaged data counts as
     /// failed until it has been rebuilt, and no store could keep its guarantees if a second node lost data, too.
     pub const fn runs_alone(self) -> bool {
         matches!(self, Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore)
-            || matches!(
-                self,
-                Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy | Self::PermanentFault
-            )
+            || matches!(self, Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy)
+            || self.requires_progress()
     }
 
     pub const fn min_nodes(self) -> usize {
@@ -340,6 +347,7 @@ impl Nemesis {
             | Self::RollBack
             | Self::BitFlip
             | Self::PermanentFault
+            | Self::StalledLeader
             | Self::StopWhenReady => 3,
             Self::PartitionHalves | Self::PartitionLeader | Self::PartitionOneWay => 2,
             _ => 1,
@@ -455,7 +463,7 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 30, 32]);
+        assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 31, 33]);
     }
 
     #[test]

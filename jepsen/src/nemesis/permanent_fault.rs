@@ -130,6 +130,7 @@ impl PermanentFault {
 pub(super) async fn inject(
     id: u64,
     seed: u64,
+    stalls_leader: bool,
     context: &FaultContext,
     until: Instant,
     what: &mut String,
@@ -139,12 +140,16 @@ pub(super) async fn inject(
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut nodes: Vec<usize> = (0..cluster.len()).collect();
     nodes.shuffle(&mut rng);
-    if rng.random() {
+    if stalls_leader || rng.random() {
         let role = if rng.random() { LeaderRole::System } else { LeaderRole::Coordinator };
         let leader = find_leader(context, role, until).await?;
         nodes.sort_by_key(|node| *node != leader);
     }
-    let fault = PermanentFault::choose(&nodes, &mut rng);
+    let fault = if stalls_leader {
+        PermanentFault::SickDisk(nodes[0], DiskFault::LogHangs)
+    } else {
+        PermanentFault::choose(&nodes, &mut rng)
+    };
     *what = fault.describe();
 
     let max_gap = if context.simulator.is_some() { MAX_GAP } else { REAL_MAX_GAP };

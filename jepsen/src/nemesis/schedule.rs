@@ -118,9 +118,10 @@ pub enum FaultAction {
         is_wiped: bool,
         second: usize,
     },
-    /// Runs the fault [`Nemesis::PermanentFault`]. `seed` determines what fails.
+    /// Runs the fault [`Nemesis::PermanentFault`] or [`Nemesis::StalledLeader`]. `seed` determines what fails.
     Permanent {
         seed: u64,
+        stalls_leader: bool,
     },
     /// One of [`Nemesis::SIMULATED`]. `seed` determines the details.
     Simulated {
@@ -284,7 +285,8 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             is_wiped: rng.random(),
             second: order[1 % order.len()],
         },
-        Nemesis::PermanentFault => FaultAction::Permanent { seed: rng.random() },
+        Nemesis::PermanentFault => FaultAction::Permanent { seed: rng.random(), stalls_leader: false },
+        Nemesis::StalledLeader => FaultAction::Permanent { seed: rng.random(), stalls_leader: true },
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
         Nemesis::CrashAtStep

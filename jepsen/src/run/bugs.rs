@@ -317,8 +317,8 @@ pub const BUG_CASES: [BugCase; 21] = [
         bug: "StalledLeaderStays",
         about: "a leader whose disk hangs keeps its leadership",
         workload: WorkloadKind::Register,
-        nemeses: "permanent-fault",
-        seconds: 90,
+        nemeses: "stalled-leader",
+        seconds: 45,
         rate: 40,
         shown_by: &[NO_PROGRESS],
         ..DEFAULT

@@ -116,6 +116,15 @@ async fn perform(
         transaction = transaction.optimistic();
     }
     let done = transaction.run(|txn| async move {
+        // The later reads then use the timestamp or the locks of one call for all keys.
+        if steps.len() > 1 && rand::random_ratio(1, 3) {
+            let keys = steps.iter().map(|step| stored(step.key()));
+            if is_locking {
+                txn.get_many_for_update(keys).await?;
+            } else {
+                txn.get_many(keys).await?;
+            }
+        }
         let mut seen = Vec::with_capacity(steps.len());
         for step in steps {
             let locks = is_locking && rand::random_ratio(4, 5);

@@ -116,17 +116,14 @@ async fn catch_up(cluster: &Cluster) {
     .await;
 }
 
-async fn fill_and_delete(nodes: usize, value_bytes: usize) {
-    let disk = SmallDisk::mount();
-    let cluster = disk.cluster(nodes).await;
-    let (client, small) = (cluster.client().await, &cluster.nodes[nodes - 1]);
-    client.put("kept", "1").await.expect("written");
+async fn write_until_refused(cluster: &Cluster, disk: &SmallDisk, value_bytes: usize) {
+    let client = cluster.client().await;
     // The first refusals end when the node has shrunk its log.
     let (mut written_mib, mut refusals) = (0, 0);
     eventually("the disk stays full", async || {
         loop {
             if written_mib % 4 == 0 {
-                catch_up(&cluster).await;
+                catch_up(cluster).await;
             }
             match write_mib(&client, written_mib, value_bytes).await {
                 Ok(()) => (written_mib, refusals) = (written_mib + 1, 0),
@@ -144,6 +141,25 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
         }
     })
     .await;
+}
+
+async fn fill_and_delete(nodes: usize, value_bytes: usize) {
+    let disk = SmallDisk::mount();
+    let cluster = disk.cluster(nodes).await;
+    let (client, small) = (cluster.client().await, &cluster.nodes[nodes - 1]);
+    client.put("kept", "1").await.expect("written");
+    if nodes == 1 {
+        write_until_refused(&cluster, &disk, value_bytes).await;
+    } else {
+        // A majority would continue without the full follower, so no write is refused.
+        for number in 0..DISK_MIB * 5 / 8 {
+            if number % 4 == 0 {
+                catch_up(&cluster).await;
+            }
+            write_mib(&client, number, value_bytes).await.expect("written");
+        }
+        eventually("the follower has shrunk its log", async || disk.check_short_log()).await;
+    }
     catch_up(&cluster).await;
     // However slowly the node compacts, it now can't get enough space without deletions.
     disk.fill(24);

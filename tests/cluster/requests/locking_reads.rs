@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kvorum::client::{ChangeEvent, Priority, ScanOptions, Since, SubscribeOptions, Txn};
 use kvorum::{Client, Error};
-use kvorum_routing::calls::locks::HeldLocks;
+use kvorum_routing::calls::locks::{HeldLocks, LockedReadOptions};
 use kvorum_types::{ErrorKind, limits};
 use tokio::sync::Barrier;
 
@@ -129,11 +129,54 @@ async fn a_key_that_changed_before_it_was_locked_restarts_the_closure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn transactions_that_lock_all_keys_with_one_call_never_conflict() {
+    let (_cluster, client) = start(1).await;
+    let attempts = join_all((0..12).map(async |number| {
+        let mut keys = [&KEYS[..], &["f/other"]].concat();
+        keys.rotate_left(number % 4);
+        let done = client.transact(async |txn| {
+            for (key, record) in keys.iter().zip(txn.get_many_for_update(&keys).await?) {
+                txn.put(key, (record.map_or(Ok(0), |record| record.counter())? + 1).to_string())?;
+            }
+            Ok(())
+        });
+        done.await.expect("committed").attempts
+    }));
+    let (attempts, has_stalled) = detect_stall(&client, attempts).await;
+    assert!(attempts == [1; 12] || has_stalled, "{attempts:?}");
+    for key in KEYS {
+        assert_eq!(client.counter(key).await.expect("read"), 12);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_call_locks_more_values_than_fit_into_a_reply_and_no_more_keys_than_the_limit() {
+    let (_cluster, client) = start(1).await;
+    let keys: Vec<String> = (0..=limits::MAX_TXN_LOCKS).map(|number| format!("f/{number:03}")).collect();
+    for (key, byte) in keys[..4].iter().zip(0..) {
+        client.put(key, vec![byte; 700_000]).await.expect("written");
+    }
+    let done = client.transact(async |txn| {
+        txn.put(&keys[1], "own")?;
+        txn.get_many_for_update(keys[..limits::MAX_TXN_LOCKS].iter().rev()).await
+    });
+    let records = done.await.expect("committed").value;
+    let firsts: Vec<_> = records.iter().rev().take(5).map(|it| it.as_ref().map(|it| it.value[0])).collect();
+    assert_eq!(firsts, [Some(0), Some(b'o'), Some(2), Some(3), None]);
+
+    for keys in [&keys[..], &[]] {
+        let error =
+            client.transact(async |txn| txn.get_many_for_update(keys).await).await.expect_err("refused");
+        assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_renewals() {
     let (_cluster, client) = start(1).await;
     let since = Since::Timestamp(client.timestamp().await.expect("a timestamp"));
     let dead = HeldLocks::new(client.connection().clone());
-    dead.acquire(&"key".into(), false).await.expect("locked");
+    dead.acquire(&["key".into()], LockedReadOptions::default()).await.expect("locked");
     let done = client.transact(async |txn| {
         increment(&txn, "key").await?;
         assert_eq!(client.counter("key").await?, 0);
@@ -187,7 +230,7 @@ async fn only_commits_that_cannot_lock_overtake_a_lock() {
         [(once.clone(), 0, false), (once.clone(), 300, true), (once.optimistic(), 0, true)]
     {
         let commit = async {
-            holder.acquire(&KEYS[1].into(), false).await.expect("locked");
+            holder.acquire(&[KEYS[1].into()], LockedReadOptions::default()).await.expect("locked");
             options
                 .run(async |txn| {
                     (0..more_keys).try_for_each(|n: u32| txn.put(format!("more/{n}"), ""))?;

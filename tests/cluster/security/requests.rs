@@ -284,7 +284,7 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             "lock",
             WRITE,
             Request::Lock(
-                message!(LockRequest, key: "order/1", owner: vec![7_u8; 16], action: lock_request::Action::Release),
+                message!(LockRequest, keys: [Bytes::from("order/1")], owner: vec![7_u8; 16], action: lock_request::Action::Release),
             ),
         ),
         ("get", READ, Request::Get(message!(GetRequest, key: "order/1"))),

@@ -498,7 +498,7 @@ impl SimShard {
         let at = self.replicas[replica].applied;
         if let Some(logged) = self.log.get_mut(at).filter(|_| self.replicas[replica].exists) {
             let closed_before = self.replicas[replica].state.closed;
-            let (AppliedEntry { is_ignored, new_shards, absorbed }, written) =
+            let (AppliedEntry { is_ignored, new_shards, absorbed, .. }, written) =
                 self.replicas[replica].apply(&logged.payload)?;
             logged.is_ignored = is_ignored;
             self.committed = self.committed.max(at + 1);

@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(45);
 
 async fn start() -> (Scenario, Client) {
     // A command that must read from the disk moves to a later batch.
-    kvorum_sim_hosts::tune("has_cache_misses", 0);
+    kvorum_sim_hosts::tune("cache_miss_percent", 0);
     let cluster = Scenario::start(3).await;
     cluster.pause_placement().await;
     let client = cluster.client().await;

@@ -10,13 +10,17 @@ fn hanging_store() -> DiskBehavior {
     DiskBehavior { is_store_stalled: true, ..DiskBehavior::default() }
 }
 
+fn hanging_log() -> DiskBehavior {
+    DiskBehavior { is_log_stalled: true, ..DiskBehavior::default() }
+}
+
 #[test]
 #[ignore = "slow: run scripts/test --all"]
 fn each_sickness_of_each_nodes_disk_is_survived() {
     run(|| async {
         let sicknesses = [
             ("hanging store", hanging_store()),
-            ("hanging log", DiskBehavior { is_log_stalled: true, ..DiskBehavior::default() }),
+            ("hanging log", hanging_log()),
             ("crawling disk", DiskBehavior { max_latency: 4 * SECOND, ..DiskBehavior::default() }),
             ("full disk", DiskBehavior { is_full: true, ..DiskBehavior::default() }),
         ];
@@ -39,21 +43,31 @@ fn each_sickness_of_each_nodes_disk_is_survived() {
     });
 }
 
-async fn works_while_the_leaders_store_hangs() -> Result<(), String> {
+async fn works_while_the_leaders_disk_is(sickness: DiskBehavior) -> Result<(), String> {
+    // Otherwise it is a matter of chance whether the few transactions need the store.
+    kvorum_sim_hosts::tune("cache_miss_percent", 100);
     let cluster = Scenario::start(3).await;
     let leader = cluster.machines[cluster.nodes_with_role(&[], "leader")[0]];
-    cluster.check_progress(async || leader.set_disk(hanging_store())).await
+    cluster.check_progress(async || leader.set_disk(sickness)).await
 }
 
 #[test]
 fn a_leader_whose_store_hangs_is_replaced() {
-    run(|| async { works_while_the_leaders_store_hangs().await.expect("progress") });
+    run(|| async { works_while_the_leaders_disk_is(hanging_store()).await.expect("progress") });
 }
 
 #[test]
-fn a_stalled_leader_that_stays_stops_the_cluster() {
+fn a_leader_that_stays_while_its_store_hangs_stops_the_cluster() {
     run(|| async {
         bugs::set(Some(Bug::StalledLeaderStays));
-        works_while_the_leaders_store_hangs().await.expect_err("no progress");
+        works_while_the_leaders_disk_is(hanging_store()).await.expect_err("no progress");
+    });
+}
+
+#[test]
+fn a_leader_that_stays_while_its_log_hangs_stops_the_cluster() {
+    run(|| async {
+        bugs::set(Some(Bug::StalledLeaderStays));
+        works_while_the_leaders_disk_is(hanging_log()).await.expect_err("no progress");
     });
 }

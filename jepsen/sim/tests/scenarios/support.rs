@@ -60,6 +60,7 @@ pub struct NodeProbe {
 
 pub struct Scenario {
     pub machines: Vec<Machine>,
+    max_requests: u32,
     probes: Rc<RefCell<Vec<NodeProbe>>>,
 }
 
@@ -71,8 +72,13 @@ impl Scenario {
 
     /// Without split keys, the cluster has a single shard, as by default.
     pub async fn start_with_split_keys(nodes: usize, split_keys: Vec<Bytes>) -> Self {
+        Self::start_with_limit(nodes, split_keys, MAX_REQUESTS).await
+    }
+
+    /// `max_requests` is the limit for the concurrent writes of a node.
+    pub async fn start_with_limit(nodes: usize, split_keys: Vec<Bytes>, max_requests: u32) -> Self {
         let probes = Rc::new(RefCell::new(vec![NodeProbe::default(); nodes]));
-        let cluster = Self { machines: (0..nodes).map(|_| Machine::add()).collect(), probes };
+        let cluster = Self { machines: (0..nodes).map(|_| Machine::add()).collect(), max_requests, probes };
         (0..nodes).for_each(|node| cluster.start_node(node));
         sleep(SECOND).await;
         let request = InitRequest { nodes: cluster.addresses(), split_keys, ..Default::default() };
@@ -89,7 +95,7 @@ impl Scenario {
 
     pub fn start_node(&self, at: usize) {
         let (mut config, probes) = (self.machines[at].node_config(), self.probes.clone());
-        (config.join, config.max_requests) = (self.addresses(), MAX_REQUESTS);
+        (config.join, config.max_requests) = (self.addresses(), self.max_requests);
         config.etcd = Some(self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;
         self.machines[at].start(move || async move {

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Condition, Expect, Expiry, KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
-    TxnPart, TxnWrite,
+    Condition, Expect, Expiry, KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand,
+    TxnListItem, TxnOutcome, TxnPart, TxnWrite,
 };
 use crate::constraint::WriteConstraint;
 use crate::refusal::Refusal;
@@ -125,6 +125,9 @@ pub enum Operation {
         /// Keys that expire later are kept, even if the command's timestamp is ahead of this time.
         now_unix_ms: u64,
     },
+    /// Executes the [cleanup commands](TxnCommand::is_cleanup) of many transactions, in order and at one timestamp. Each item succeeds or fails
+    /// by itself (rule R15). The id of this operation is not used.
+    Cleanup(Vec<TxnListItem>),
 }
 
 impl Operation {
@@ -141,6 +144,7 @@ impl Operation {
                 .chain(then.iter().chain(otherwise).map(BatchStep::key))
                 .collect(),
             Self::Txn(command) => command.keys(),
+            Self::Cleanup(items) => items.iter().flat_map(|item| item.command.keys()).collect(),
             Self::Split { at, .. } => vec![at],
             Self::Expire { keys, .. } => keys.iter().collect(),
             Self::AdvanceSafePoint { .. }
@@ -156,6 +160,9 @@ impl Operation {
     pub fn key_count(&self) -> usize {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::CompareAndSwap { .. } | Self::Add { .. } => 1,
+            Self::Txn(TxnCommand::Prepare { part, .. }) => part.named_keys().count(),
+            Self::Txn(command) if command.is_cleanup() => 1,
+            Self::Cleanup(items) => items.len(),
             _ => self.keys().len(),
         }
     }
@@ -165,6 +172,7 @@ impl Operation {
     pub fn spans(&self) -> Vec<KeyRange> {
         match self {
             Self::Txn(command) => command.spans().to_vec(),
+            Self::Cleanup(items) => items.iter().flat_map(|item| item.command.spans()).cloned().collect(),
             Self::Split { at, .. } => vec![KeyRange::new(at.clone(), None)],
             _ => Vec::new(),
         }
@@ -182,6 +190,7 @@ impl Operation {
                 self.txn_part().map_or_else(Vec::new, |part| part.writes.iter().map(TxnWrite::key).collect())
             }
             Self::Batch { .. }
+            | Self::Cleanup(_)
             | Self::Expire { .. }
             | Self::AdvanceSafePoint { .. }
             | Self::Split { .. }
@@ -210,14 +219,7 @@ impl Operation {
     /// Returns whether the operation ends a transaction in this shard. The transaction's locks are then
     /// released, and commands that wait for them can continue.
     pub fn ends_txn(&self) -> bool {
-        use TxnCommand::{Abort, Decide, ResolveLocks};
-        matches!(self, Self::Txn(Decide { .. } | Abort { .. } | ResolveLocks { .. }))
-    }
-
-    /// Returns whether the operation follows the acknowledgement of a transaction, so that no client waits for it.
-    pub fn is_cleanup(&self) -> bool {
-        use TxnCommand::{Decide, Forget, ResolveLocks};
-        matches!(self, Self::Txn(Decide { .. } | ResolveLocks { .. } | Forget { .. }))
+        matches!(self, Self::Txn(command) if command.ends_txn())
     }
 
     /// Returns whether the operation is a batch without writes in either branch.
@@ -244,6 +246,7 @@ impl Operation {
                 conditions + then.iter().chain(otherwise).map(step_bytes).sum::<usize>()
             }
             Self::Txn(command) => command.size_bytes(),
+            Self::Cleanup(items) => items.iter().map(|item| item.command.size_bytes()).sum(),
             Self::AdvanceSafePoint { .. } => 16,
             Self::Split { at, .. } => at.len() + 9,
             Self::Freeze { .. } | Self::Unfreeze { .. } => 8,
@@ -361,4 +364,7 @@ pub enum Outcome {
     },
     /// The outcome of [`Expire`](Operation::Expire).
     Expired { deleted_keys: u64 },
+    /// The outcome of each item of a [`Cleanup`](Operation::Cleanup). An item without an outcome had no effect, and must
+    /// be sent as a command of its own.
+    Cleanup(Vec<Option<TxnOutcome>>),
 }

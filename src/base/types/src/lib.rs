@@ -50,5 +50,7 @@ pub use record::{Condition, Expect, Record, VersionOrigin};
 pub use refusal::{Lock, MergeRefusalReason, Refusal};
 pub use timestamp::Timestamp;
 pub use tuple::escape::{escape, unescape};
-pub use txn::{AbortReason, Decision, PreparedShards, TxnCommand, TxnOutcome, TxnPart, TxnStatus, TxnWrite};
+pub use txn::{
+    AbortReason, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
+};
 pub use version::{ClusterVersion, SupportedVersions};

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp};
+use super::{BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp, TxnId};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -150,6 +150,11 @@ impl TxnPart {
         keys
     }
 
+    /// Returns the smallest key that was read or is written.
+    pub fn first_key(&self) -> Option<&Bytes> {
+        self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).min()
+    }
+
     /// Returns the ranges that were read or are deleted.
     pub fn all_ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.ranges.iter().chain(&self.deletions)
@@ -192,8 +197,10 @@ impl TxnPart {
 
     /// Returns the smallest range that contains all keys and read ranges, or `None` if there are none.
     pub fn span(&self) -> Option<KeyRange> {
-        let points = self.keys().into_iter().map(KeyRange::single);
-        points.chain(self.ranges.iter().cloned()).reduce(|a, b| KeyRange {
+        let last_key = self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).max();
+        let of_keys = self.first_key().zip(last_key);
+        let of_keys = of_keys.map(|(first, last)| KeyRange::new(first.clone(), Some(crate::key_after(last))));
+        of_keys.into_iter().chain(self.ranges.iter().cloned()).reduce(|a, b| KeyRange {
             start: a.start.min(b.start),
             end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
         })
@@ -297,7 +304,27 @@ pub struct PreparedShards {
     pub spans: Vec<KeyRange>,
 }
 
+/// One transaction's command in a list with those of other transactions.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TxnListItem {
+    /// The transaction, whose id is the request id of the command.
+    pub txn: TxnId,
+    /// The command.
+    pub command: TxnCommand,
+}
+
 impl TxnCommand {
+    /// Returns whether the command only carries out a decision. It then never waits for a lock, and doesn't store its
+    /// own timestamp.
+    pub fn is_cleanup(&self) -> bool {
+        matches!(self, Self::Decide { .. } | Self::ResolveLocks { .. } | Self::Forget { .. })
+    }
+
+    /// Returns whether the command ends its transaction in a shard, so that commands that wait for its locks can continue.
+    pub fn ends_txn(&self) -> bool {
+        matches!(self, Self::Decide { .. } | Self::Abort { .. } | Self::ResolveLocks { .. })
+    }
+
     /// Returns the keys that a shard must hold to execute the command. For a range, returns its start key.
     /// The primary key of a `Prepare` is not included, because it may be in another shard.
     pub fn keys(&self) -> Vec<&Bytes> {

@@ -207,7 +207,11 @@ impl FakeState {
                 let at = at_or(at, || Timestamp::MAX);
                 Reply::Get(convert::get_reply(self.read(&key, at), read_info(node, at)))
             }
-            ValidatedRequest::GetMany { keys, at } => {
+            ValidatedRequest::GetMany { mut keys, at } => {
+                if at == ReadAt::Latest {
+                    let here = keys.iter().take_while(|key| self.check_replica(node, key).is_ok()).count();
+                    keys.truncate(here.max(1));
+                }
                 for key in &keys {
                     self.check_replica(node, key)?;
                 }
@@ -311,6 +315,7 @@ impl FakeState {
             Operation::Txn(_)
             | Operation::AdvanceSafePoint { .. }
             | Operation::DiscardHistory
+            | Operation::Cleanup(_)
             | Operation::Expire { .. }
             | Operation::SetConstraint(_)
             | Operation::Split { .. }

@@ -407,9 +407,11 @@ async fn get_many_reads_at_one_timestamp() {
     let values = client.get_many(["t02", "none", "b00", "k01", "b00"]).await.expect("get_many");
     let got: Vec<_> = values.records.iter().map(|r| r.as_ref().map(|r| r.value.clone())).collect();
     assert_eq!(got, [Some("t02".into()), None, Some("b00".into()), Some("k01".into()), Some("b00".into())]);
-    assert_eq!(cluster.state.lock().timestamps, before + 1, "one timestamp for all shards");
     let one = client.get_many(["b00", "b03"]).await.expect("get_many");
-    assert_eq!(cluster.state.lock().timestamps, before + 1, "a single shard chooses its own timestamp");
+    assert_eq!(cluster.state.lock().timestamps, before, "the node that reads chooses the timestamp");
+    let from_leaders = client.with_read_policy(crate::ReadPolicy::Leader);
+    from_leaders.get_many(["t02", "b00"]).await.expect("get_many");
+    assert_eq!(cluster.state.lock().timestamps, before + 1, "one timestamp for all leaders");
     client.put("b00", "new").await.expect("put");
     let again = client.get_many_at(["b00", "t02"], one.at_ts).await.expect("get_many_at");
     assert_eq!(again.records[0].as_ref().expect("there").value, "b00");

@@ -1667,21 +1667,22 @@ pub struct CommitRequest {
     #[prost(message, repeated, tag = "14")]
     pub absent_values: ::prost::alloc::vec::Vec<UniqueValueRef>,
 }
-/// Locks a key for a transaction, and reads it. Only available in a `Session` with the leader of the key's shard.
-/// Locks only prevent conflicts, and can be lost. So the commit must still list the key in `read_keys` or
+/// Locks keys for a transaction, and reads them. Only available in a `Session` with the leader of the first key's shard.
+/// Locks only prevent conflicts, and can be lost. So the commit must still list each key in `read_keys` or
 /// `conditions`. A successful commit releases the locks of its keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
+    /// 1 to 256 keys, in ascending order and without duplicates. Only those in the shard of the first key are locked.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The 16 bytes that the commit will have as `request_id.unique`. An owner may wait for one lock at a time.
     #[prost(bytes = "bytes", tag = "3")]
     pub owner: ::prost::bytes::Bytes,
     #[prost(enumeration = "lock_request::Action", tag = "4")]
     pub action: i32,
-    /// Whether the reply may have `STATE_PROVISIONAL`.
+    /// Whether the reply may have `STATE_PROVISIONAL`. Ignored if there are several keys.
     #[prost(bool, tag = "5")]
     pub allow_provisional: bool,
     /// Whether the owner has locked other keys. Only then does the node search for deadlocks.
@@ -1691,10 +1692,13 @@ pub struct LockRequest {
     /// arrives after the release. 0 disables this check.
     #[prost(uint32, tag = "7")]
     pub round: u32,
-    /// Locks these keys instead of only `key`, so that a scan of them can't conflict. The range must contain `key`. Only its
-    /// part in the shard of `key` is locked.
+    /// Locks this range instead of only the key, so that a scan of it can't conflict. `keys` must have one key, which is in
+    /// the range. Only the part in the shard of this key is locked.
     #[prost(message, optional, tag = "8")]
     pub range: ::core::option::Option<KeyRange>,
+    /// The timestamp of the transaction's earlier reads, or 0 if there are none. See `first_changed` in the reply.
+    #[prost(uint64, tag = "9")]
+    pub read_ts: u64,
 }
 /// Nested message and enum types in `LockRequest`.
 pub mod lock_request {
@@ -1713,11 +1717,11 @@ pub mod lock_request {
     pub enum Action {
         /// Invalid.
         Unspecified = 0,
-        /// Joins the queue of the key, or continues to wait in it.
+        /// Joins the queue of each key in turn, or continues to wait in it.
         Acquire = 1,
-        /// Renews the owner's locks in the key's shard. A lock expires three seconds after its last request.
+        /// Renews the owner's locks in the first key's shard. A lock expires three seconds after its last request.
         Renew = 2,
-        /// Releases the owner's locks in the key's shard.
+        /// Releases the owner's locks in the first key's shard.
         Release = 3,
     }
     impl Action {
@@ -1746,19 +1750,24 @@ pub mod lock_request {
     }
 }
 /// The result of `ACTION_ACQUIRE`. Empty for the other actions.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockReply {
     #[prost(enumeration = "lock_reply::State", tag = "1")]
     pub state: i32,
-    /// Unset if the key does not exist.
-    #[prost(message, optional, tag = "2")]
-    pub record: ::core::option::Option<Record>,
-    /// A timestamp that was issued after the lock was granted.
+    /// One entry for each of the first keys, and at least one. The list ends with the shard, or after 1 MiB of values. Send
+    /// another request for the remaining keys.
+    #[prost(message, repeated, tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<MaybeRecord>,
+    /// A timestamp that was issued after the locks were granted.
     #[prost(uint64, tag = "3")]
     pub at_ts: u64,
-    /// Whether another owner was in the way.
-    #[prost(bool, tag = "4")]
-    pub has_waited: bool,
+    /// The position of the last key at which another owner was in the way. Unset if there was none.
+    #[prost(uint32, optional, tag = "4")]
+    pub last_blocked: ::core::option::Option<u32>,
+    /// The position of the first record that was different at `read_ts`. If unset, the transaction can keep that timestamp.
+    /// Otherwise, it must check that its earlier reads are unchanged at `at_ts`, or start again.
+    #[prost(uint32, optional, tag = "5")]
+    pub first_changed: ::core::option::Option<u32>,
 }
 /// Nested message and enum types in `LockReply`.
 pub mod lock_reply {
@@ -1777,9 +1786,9 @@ pub mod lock_reply {
     pub enum State {
         /// The request did not ask for a lock.
         Unspecified = 0,
-        /// `record` is the state of the key at `at_ts`.
+        /// `records` has the state of the first keys at `at_ts`.
         Granted = 1,
-        /// `record` has only the value that the previous owner is committing. That commit can fail: put the value
+        /// The record has only the value that the previous owner is committing. That commit can fail: put the value
         /// into `conditions` as `permanent_value`, or ask again without `allow_provisional`.
         Provisional = 2,
         /// Send the request again. The owner keeps its place in the queue.

@@ -1,18 +1,19 @@
 //! Log entries, and how every replica applies them.
 //!
-//! An entry contains the rows that its leader has computed, and not the commands. Applying it reads no rows and
-//! executes no commands. The work therefore depends only on the size of the entry, and no request can make it fail.
+//! An entry contains the rows that its leader has computed, and not the commands. Applying it executes no commands, and
+//! reads only the locks whose values it turns into versions. The head of the entry states the size of these values. So
+//! the work is known in advance, and no request can make it fail.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::entry_rows::{self, EntryRows, PackedHead, StagedValues};
 use super::{GarbageTotals, ShardState, StateVersion, TxnCounts};
 use kvorum_storage::changelog_row::ChangelogTotals;
-use kvorum_storage::engine::{WriteBatch, WrittenRows};
+use kvorum_storage::engine::{View, WriteBatch};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, keyspace};
@@ -22,7 +23,7 @@ use kvorum_types::{Error, RequestId, Result, ShardId, Timestamp};
 #[derive(Clone, Debug)]
 pub enum ShardEntry {
     /// The effects of a batch of commands. The evaluator shares the rows while the entry is pending.
-    Writes(Box<StateChange>, Arc<WrittenRows>),
+    Writes(Box<StateChange>, EntryRows),
     /// Raises the highest timestamp that the oracle may allocate. Only the system shard stores this ceiling.
     /// The entry itself has no timestamp, and does not pass through the sequencer.
     RaiseCeiling {
@@ -56,7 +57,7 @@ pub struct StateChange {
 #[derive(Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "nearly all entries are writes")]
 enum EntryHead<'c> {
-    Writes(Cow<'c, StateChange>),
+    Writes(Cow<'c, StateChange>, Option<PackedHead>),
     RaiseCeiling(Timestamp),
 }
 
@@ -67,8 +68,10 @@ impl ShardEntry {
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Writes(change, rows) => {
-                let mut buffer = codec::encode(&EntryHead::Writes(Cow::Borrowed(change)));
-                rows.batch().encode_into(&mut buffer);
+                let packed = rows.pack();
+                let packed_head = packed.as_ref().map(|packed| packed.head);
+                let mut buffer = codec::encode(&EntryHead::Writes(Cow::Borrowed(change), packed_head));
+                rows.encode_into(packed, &mut buffer);
                 buffer.into()
             }
             Self::RaiseCeiling { ceiling } => codec::encode(&EntryHead::RaiseCeiling(*ceiling)).into(),
@@ -89,26 +92,48 @@ pub struct AppliedEntry {
     /// The shards that this shard has absorbed. In the same batch as the writes of the entry, the caller must
     /// delete the records of these shards' replicas on this node, but not their rows.
     pub absorbed: Vec<ShardId>,
+    /// Whether the replica lacks a staged value to which the entry refers. Its rows are then wrong, so the caller must
+    /// ensure that they are never read.
+    pub has_diverged: bool,
 }
 
-/// Applies an encoded [`ShardEntry`]: adds its rows to `batch`, and updates `state`. The rows share the memory of
-/// `payload`.
+/// Returns an upper bound for the size of the rows that [`apply`] adds for an encoded entry.
+pub fn applied_bytes(payload: &[u8]) -> usize {
+    match codec::decode_prefix(payload, "the entry") {
+        Ok((EntryHead::Writes(_, Some(packed)), _)) => payload.len() + packed.unpacked_bytes(),
+        // A malformed entry fails when it is applied.
+        Ok(_) | Err(_) => payload.len(),
+    }
+}
+
+/// Applies an encoded [`ShardEntry`]: adds its rows to `batch`, and updates `state`. Most rows share the memory of
+/// `payload`. The rows of all earlier entries must be in `stored` or in `batch`.
 ///
 /// # Errors
 ///
 /// `Corrupt` if the entry can't be decoded. `batch` and `state` must not be used after an error, and the replica
-/// must stop.
-pub fn apply(state: &mut ShardState, batch: &mut WriteBatch, payload: &Bytes) -> Result<AppliedEntry> {
+/// must stop. Also the errors of reading `stored`, after which the entry can be applied again on the earlier state.
+pub fn apply(
+    state: &mut ShardState,
+    stored: &dyn View,
+    batch: &mut WriteBatch,
+    payload: &Bytes,
+) -> Result<AppliedEntry> {
     let (head, used): (EntryHead<'_>, usize) = codec::decode_prefix(payload, "the entry")?;
     // This loads the payload into the CPU's cache faster than checking its rows would.
     let checksum = xxh3_64_with_seed(payload, state.checksum);
     let applied = match head {
-        EntryHead::Writes(change) => {
+        EntryHead::Writes(change, packed) => {
             if change.base != state.version() && !bugs::on(Bug::EntryAppliedOnWrongState) {
                 return Ok(AppliedEntry { is_ignored: true, ..AppliedEntry::default() });
             }
-            batch.append_encoded(payload.slice(used..))?;
-            change_state(state, change.into_owned())
+            let mut rows = payload.slice(used..);
+            let mut has_diverged = false;
+            if let Some(packed) = packed {
+                has_diverged = entry_rows::unpack(packed, &mut rows, stored, batch)? == StagedValues::Differ;
+            }
+            batch.append_encoded(rows)?;
+            AppliedEntry { has_diverged, ..change_state(state, change.into_owned()) }
         }
         EntryHead::RaiseCeiling(_) if used < payload.len() => {
             return Err(Error::corrupt("the entry has extra bytes after the ceiling"));
@@ -128,7 +153,7 @@ fn change_state(state: &mut ShardState, change: StateChange) -> AppliedEntry {
         *state = ShardState { ceiling: state.ceiling, checksum: state.checksum, ..new };
     }
     (state.closed, state.counts, state.changes, state.garbage) = (closed, counts, changes, garbage);
-    AppliedEntry { is_ignored: false, new_shards, absorbed }
+    AppliedEntry { new_shards, absorbed, ..AppliedEntry::default() }
 }
 
 /// Raises the ceiling: the highest timestamp that the timestamp oracle may allocate. Has no effect if the new

@@ -64,6 +64,10 @@ impl CommandBudget {
 
     /// Returns the budget for the first attempt.
     pub fn initial(operation: &Operation) -> Self {
+        // Each item has this budget.
+        if matches!(operation, Operation::Cleanup(_)) {
+            return Self::SMALL;
+        }
         let (keys, size_bytes) = (operation.key_count(), operation.size_bytes());
         let expected_bytes = size_bytes + size_bytes / 8 + keys * WRITTEN_BYTES_PER_KEY;
         if keys <= MAX_SMALL_KEYS && expected_bytes <= Self::SMALL.written_bytes {

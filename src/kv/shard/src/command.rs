@@ -53,6 +53,7 @@ pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operatio
         }
         Operation::Expire { keys, now_unix_ms } => expiry::delete_expired(context, keys, *now_unix_ms),
         Operation::Txn(command) => run_txn(context, command),
+        Operation::Cleanup(_) => unreachable!("the evaluator executes each item as a command"),
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
         Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } => {
             gc::advance_safe_point(context, *safe_point, *truncated, *is_urgent)

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::ShardState;
 use super::budget::CommandMeter;
+use super::entry_rows::StagedVersion;
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::RangeValidation;
 use kvorum_storage::engine::{Overlay, View};
@@ -30,6 +31,8 @@ pub(super) struct CommandContext<'a, 'v> {
     pub state: &'a mut ShardState,
     pub shards: &'a mut ShardChanges,
     pub overlay: &'a mut Overlay<'v>,
+    /// The versions in the overlay whose values replicas can copy from their locks.
+    pub staged: &'a mut Vec<StagedVersion>,
     /// The size of the overlay's batch before the command.
     pub before_bytes: usize,
     /// The transaction whose locks the command ignores. Only set for a prepare: it can be a retry, and must

@@ -30,13 +30,17 @@ use std::sync::Arc;
 use super::budget::{CommandMeter, Interruption};
 use super::command::{self, ShardCommand};
 use super::context::{CommandContext, ShardChanges};
+use super::entry_rows::{EntryRows, StagedVersion};
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::ActiveValidations;
 use super::{ShardEntry, ShardState, StateChange, changes, invariants};
 use kvorum_storage::engine::{BatchEntry, Family, LayeredView, Overlay, View, WrittenRows};
 use kvorum_storage::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{BudgetExceeded, BudgetKind, Error, Outcome, Refusal, Result, Timestamp};
+use kvorum_types::{
+    BudgetExceeded, BudgetKind, Error, KeyRange, Operation, Outcome, Refusal, Result, Timestamp, TxnListItem,
+    TxnOutcome,
+};
 
 /// Once the small commands of a batch have read or written this much, the remaining ones are deferred. The same
 /// applies to the other commands, so that neither kind can use up the share of the other.
@@ -151,13 +155,14 @@ impl Evaluator {
             meter: &meter,
             state: base.clone(),
             shards: ShardChanges::default(),
+            staged: Vec::new(),
             caches: &mut self.caches,
             work_bytes: [0; 2],
             read_rows: 0,
         };
         let run = |(position, command)| batch.run(command, &|execute| wrapper(position, execute));
         let results = commands.into_iter().enumerate().map(run).collect();
-        let BatchEvaluation { mut overlay, mut state, mut shards, read_rows, .. } = batch;
+        let BatchEvaluation { mut overlay, mut state, mut shards, staged, read_rows, .. } = batch;
         let counted = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
         for child in &mut shards.new_shards {
@@ -174,7 +179,7 @@ impl Evaluator {
             let change = state_change(&base, &state, shards);
             self.pending.push_back((closed, rows.clone()));
             self.head = Some(state);
-            ShardEntry::Writes(Box::new(change), rows)
+            ShardEntry::Writes(Box::new(change), EntryRows { written: rows, staged })
         });
         Ok(EvaluatedBatch { entry, results, read_rows, engine_error })
     }
@@ -218,6 +223,7 @@ struct BatchEvaluation<'a> {
     meter: &'a CommandMeter<'a>,
     state: ShardState,
     shards: ShardChanges,
+    staged: Vec<StagedVersion>,
     caches: &'a mut LeaderCaches,
     /// The work of the large commands, and of the small ones.
     work_bytes: [usize; 2],
@@ -229,6 +235,9 @@ impl BatchEvaluation<'_> {
         let lane = usize::from(command.budget.is_small());
         if self.work_bytes[lane] >= BATCH_SHARE_BYTES {
             return CommandResult::Deferred;
+        }
+        if let Operation::Cleanup(items) = &command.operation {
+            return CommandResult::Outcome(Outcome::Cleanup(self.run_cleanup(command, items, wrapper)));
         }
         let result = self.attempt(command, None, wrapper);
         let [rows, read, written] = [BudgetKind::ReadRows, BudgetKind::ReadBytes, BudgetKind::WrittenBytes]
@@ -242,6 +251,34 @@ impl BatchEvaluation<'_> {
             (result, _) => result,
         };
         result.map_or_else(CommandResult::Failed, CommandResult::Outcome)
+    }
+
+    /// Executes each item like a command of its transaction, with the timestamp and the budget of the list (rule R15).
+    fn run_cleanup(
+        &mut self,
+        list: &ShardCommand,
+        items: &[TxnListItem],
+        wrapper: BoundWrapper<'_>,
+    ) -> Vec<Option<TxnOutcome>> {
+        let mut outcomes = Vec::with_capacity(items.len());
+        for item in items {
+            // Other commands store their timestamp, so they can't share it.
+            if !item.command.is_cleanup() {
+                outcomes.push(None);
+                continue;
+            }
+            let txn = if bugs::on(Bug::CleanupUsesFirstId) { items[0].txn } else { item.txn };
+            let command = ShardCommand::new(txn, list.timestamp, Operation::Txn(item.command.clone()));
+            let result = self.run(&ShardCommand { budget: list.budget, ..command }, wrapper);
+            outcomes.push(match result {
+                CommandResult::Outcome(Outcome::Txn(outcome)) => Some(outcome),
+                _ if bugs::on(Bug::CleanupHidesRefusal) => {
+                    Some(TxnOutcome::LocksResolved { covered: KeyRange::all() })
+                }
+                _ => None,
+            });
+        }
+        outcomes
     }
 
     /// Executes a command, or refuses it because of `excess`. After an error, nothing has changed.
@@ -261,6 +298,7 @@ impl BatchEvaluation<'_> {
         });
         if result.is_err() {
             self.overlay.roll_back(first);
+            self.staged.retain(|staged| staged.position < first);
             self.state.counts = counts;
             if let Some(saved) = saved {
                 (self.state, self.shards) = saved;
@@ -290,6 +328,7 @@ impl BatchEvaluation<'_> {
             shards: &mut self.shards,
             before_bytes: self.overlay.batch().encoded_bytes(),
             overlay: &mut self.overlay,
+            staged: &mut self.staged,
             ignore_locks_of: None,
             may_wait_for_younger: command.may_wait_for_younger,
             meter: self.meter,

@@ -14,6 +14,7 @@
 //! | Files | Content |
 //! | --- | --- |
 //! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
+//! | `entry_rows` | the encoding of rows in a log entry |
 //! | `budget`, `range_validation` | limits for the work of a command, and how commands stay within them |
 //! | `command`, `context` | the checks and the dispatch of a command, and the state that it sees |
 //! | `single`, `counter`, `batch`, `expiry` | commands without a transaction |
@@ -38,6 +39,7 @@ mod constraints;
 mod context;
 mod count;
 mod counter;
+mod entry_rows;
 mod evaluate;
 mod expiry;
 mod garbage;
@@ -55,13 +57,14 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{AppliedEntry, ShardEntry, StateChange, apply};
+pub use apply::{AppliedEntry, ShardEntry, StateChange, applied_bytes, apply};
 pub use budget::CommandBudget;
 pub use changes::{ChangesPage, ChangesPagePlan, ChangesRequest, count_changes_after, truncation_point};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
 pub use constraints::WriteConstraints;
 pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
+pub use entry_rows::EntryRows;
 pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;

@@ -58,6 +58,18 @@ pub enum TxnAction {
     Done,
 }
 
+impl TxnAction {
+    /// Returns the number of the call, or `None` if the action sends no request.
+    pub fn call(&self) -> Option<CallId> {
+        match self {
+            Self::Send { call, .. } | Self::QueryStatus { call, .. } | Self::QueryLock { call, .. } => {
+                Some(*call)
+            }
+            Self::Acknowledge(_) | Self::Done => None,
+        }
+    }
+}
+
 /// An event that the driver reports to a state machine.
 ///
 /// Each call ends with one event that contains the call's number. Events for calls that are no longer pending

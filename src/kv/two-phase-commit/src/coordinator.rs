@@ -104,6 +104,11 @@ impl Coordinator {
         self.completion.calls.any_failed()
     }
 
+    /// Returns the action of a call whose result is still needed.
+    pub fn pending_call(&self, call: CallId) -> Option<&TxnAction> {
+        self.completion.calls.get(call)
+    }
+
     /// Handles an event, and appends the resulting actions to `actions`.
     pub fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {
         if self.completion.has_started() {
@@ -256,7 +261,7 @@ impl Coordinator {
                 continue;
             }
             let listed = has_primary.then(|| self.commit.part.keys());
-            let to = part.keys().first().or(part.all_ranges().next().map(|range| &range.start)).cloned();
+            let to = part.first_key().or(part.all_ranges().next().map(|range| &range.start)).cloned();
             let to = to.expect("each part has a key or a range");
             let command =
                 TxnCommand::Prepare { primary: self.completion.primary.clone(), part: part.clone(), listed };

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::actions::{TxnAction, TxnEvent, TxnResult};
+use super::actions::{CallId, TxnAction, TxnEvent, TxnResult};
 use super::completion::Completion;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Lock, Timestamp, TxnStatus};
@@ -62,6 +62,11 @@ impl Recovery {
     /// temporarily.
     pub fn needs_resend(&self) -> bool {
         self.completion.calls.any_failed()
+    }
+
+    /// Returns the action of a call whose result is still needed.
+    pub fn pending_call(&self, call: CallId) -> Option<&TxnAction> {
+        self.completion.calls.get(call)
     }
 
     /// Handles an event, and appends the resulting actions to `actions`.

@@ -30,7 +30,7 @@ use kvorum_node::requests::in_flight::InFlightRequests;
 use kvorum_node::requests::{backup, history};
 use kvorum_node::security::NodeSecurity;
 use kvorum_node::txn_driver::{self, TxnRouter};
-use kvorum_node::{calls, cluster_map, reads, stall_detector};
+use kvorum_node::{calls, cluster_map, stall_detector};
 use kvorum_platform::{ByteSemaphore, task};
 use kvorum_replica::clocks;
 use kvorum_replica::peer_call::CallHandlers;
@@ -140,6 +140,7 @@ impl RunningMember {
         running.start_elections().await;
         running.start_tasks(&node);
         running.spawn(expediter);
+        running.spawn(txn_driver::run_driver(running.rows.router.clone()));
         running.spawn(expiry::run(Arc::downgrade(&running.member), engine.clone()));
         running.spawn(redundancy::run(Arc::downgrade(&running.member), engine.clone()));
         Ok(Arc::new(running))
@@ -206,9 +207,9 @@ impl RunningMember {
             member.execute_here(id, operation).await
         });
         handlers.add(txn_driver::CALL, member, txn_driver::answer);
-        handlers.add(txn_driver::CLEANUP_CALL, member, txn_driver::answer);
+        handlers.add(txn_driver::LIST_CALL, member, txn_driver::answer);
         handlers.add(txn_driver::WAITING_CALL, member, txn_driver::answer);
-        handlers.add(read_index::CALL, member.replicas(), reads::answer_read_indexes);
+        handlers.add(read_index::CALL, member.replicas(), read_index::answer);
         handlers.add(closed_timestamp_updates::CALL, member, closed_timestamp_updates::answer);
         handlers.add(access::GET_RULES, &self.rows, access::answer_get);
         handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);

@@ -17,7 +17,7 @@ use super::core::{Env, RaftCore};
 use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
-use super::replica::state_machine::{ApplyProgress, ReplicaData};
+use super::replica::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
 use kvorum_platform::{ErasedBox, task};
 use kvorum_shard::ShardState;

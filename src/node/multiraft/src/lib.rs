@@ -113,8 +113,9 @@ pub use replica::bootstrap::{create_empty_replica, create_groups, list_groups, p
 pub use replica::key_subscribers::KeyChange;
 pub use replica::offline_replica::OfflineReplica;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
+pub use replica::replica_data::{ApplyProgress, ReplicaData};
 pub use replica::snapshot::{ReceivedSnapshot, SnapshotData, recover};
-pub use replica::state_machine::{ApplyProgress, NewShard, ReplicaData, ReplicaStateMachine};
+pub use replica::state_machine::{NewShard, ReplicaStateMachine};
 pub use status::{GroupStatus, Role};
 pub use stored_version::StoredVersion;
 pub use timing::Timing;

@@ -487,6 +487,7 @@ impl MultiRaft {
                     )))
                 });
             }
+            kvorum_platform::count_work("calls", 1);
             // A call belongs to no group, so the group field of the frame contains the kind of call.
             Ok(self.env.transport.call(to, FrameKind::Call, call.encode(), body, timeout).await?)
         })

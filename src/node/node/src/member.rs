@@ -10,6 +10,7 @@ use crate::candidates::{CallTimeout, Candidates};
 use crate::disk_space::DiskSpace;
 use crate::measurements::{LagHistory, TrafficRecorder};
 use crate::stall_detector::NodeHealth;
+use crate::txn_driver::TxnDriverHandle;
 use kvorum_health::Problem;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::ErasedBox;
@@ -58,6 +59,7 @@ pub struct Member {
     pub disk: DiskSpace,
     /// The commits that this node coordinates, and whose transfer may take longer than their locks live.
     pub large_commits: parking_lot::Mutex<std::collections::BTreeSet<kvorum_types::TxnId>>,
+    pub txn_driver: TxnDriverHandle,
     pub redundancy: parking_lot::Mutex<KnownRedundancy>,
     is_removed: AtomicBool,
     pub rebuild: parking_lot::Mutex<RebuildProgress>,
@@ -95,6 +97,7 @@ impl Member {
             replica_changes: tokio::sync::Mutex::default(),
             disk: DiskSpace::default(),
             large_commits: parking_lot::Mutex::default(),
+            txn_driver: TxnDriverHandle::default(),
             redundancy: parking_lot::Mutex::default(),
             is_removed: AtomicBool::new(false),
             rebuild: parking_lot::Mutex::default(),

@@ -112,8 +112,7 @@ impl OracleClient {
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
     pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Allocation>> {
         let TimestampRequest { count, witness } = request;
-        let oracle =
-            self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+        let oracle = self.local().ok_or_else(no_oracle)?;
         // Limit the time: without a majority, the allocation would never complete.
         let allocation = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
         allocation
@@ -127,6 +126,10 @@ impl OracleClient {
         let first = *self.last_leader.lock();
         first.into_iter().chain(self.rotated_peers(multiraft, first)).collect()
     }
+}
+
+fn no_oracle() -> Error {
+    Error::unavailable("this node has no replica of the system shard")
 }
 
 fn node_stopping() -> Error {
@@ -156,5 +159,9 @@ impl TimestampSource for OracleClient {
 
     fn allocate_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<Allocation> {
         self.local()?.allocate_unconfirmed(token, count)
+    }
+
+    fn allocate_for(&self, witness: NodeId) -> BoxFuture<'_, Result<LeaderReply<Allocation>>> {
+        Box::pin(async move { self.local().ok_or_else(no_oracle)?.allocate_for(Some(witness), 1).await })
     }
 }

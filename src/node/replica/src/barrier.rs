@@ -91,6 +91,14 @@ impl ReadBarrier {
         self.collect(|batch| batch.first.is_none_or(|first| first <= ts))
     }
 
+    /// Returns the first open batch that will close `ts` if it has an entry.
+    pub fn closing(&self, ts: Timestamp) -> BarrierWait {
+        let open = self.open.lock();
+        let later = open.iter().filter(|batch| batch.first >= Some(ts));
+        let first = later.min_by_key(|batch| batch.first);
+        BarrierWait(first.into_iter().map(|batch| batch.shared_outcome.clone()).collect())
+    }
+
     /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.
     pub fn newest_read(&self) -> Timestamp {
         Timestamp(self.newest_read.load(Ordering::SeqCst))

@@ -6,6 +6,7 @@
 //! - `KVORUM_PANIC_KEY=SUFFIX` panics in each command that writes a key with this suffix; see [`after_evaluation`].
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use kvorum_platform::{HAS_FAILPOINTS, reached};
 use kvorum_two_phase_commit::TxnAction;
@@ -50,8 +51,24 @@ pub fn after_evaluation(operation: &Operation) {
 ///
 /// `KVORUM_DELAY=primary:4500:5` applies to transactions over several shards. Of the commands that lock or
 /// commit the primary key, 5 % are delayed by 4.5 s. No other action can be delayed.
-pub fn delay(action: &TxnAction) -> Option<std::time::Duration> {
-    static DELAY: OnceLock<Option<(std::time::Duration, f64)>> = OnceLock::new();
+pub fn delay(action: &TxnAction) -> Option<Duration> {
+    let delay = delay_for(action)?;
+    rand::random_bool(delay.probability).then_some(delay.duration)
+}
+
+/// Returns whether [`delay`] can select an action. Such an action must not share a call with others.
+pub fn may_delay(action: &TxnAction) -> bool {
+    delay_for(action).is_some()
+}
+
+#[derive(Clone, Copy)]
+struct InjectedDelay {
+    duration: Duration,
+    probability: f64,
+}
+
+fn delay_for(action: &TxnAction) -> Option<InjectedDelay> {
+    static DELAY: OnceLock<Option<InjectedDelay>> = OnceLock::new();
     if !HAS_FAILPOINTS {
         return None;
     }
@@ -62,11 +79,10 @@ pub fn delay(action: &TxnAction) -> Option<std::time::Duration> {
     else {
         return None;
     };
-    let configured = DELAY.get_or_init(|| {
+    *DELAY.get_or_init(|| {
         let text = std::env::var("KVORUM_DELAY").ok()?;
         let (ms, percent) = text.strip_prefix("primary:")?.split_once(':')?;
-        let share = f64::from(percent.parse::<u8>().ok()?.min(100)) / 100.0;
-        Some((std::time::Duration::from_millis(ms.parse().ok()?), share))
-    });
-    configured.and_then(|(delay, share)| rand::random_bool(share).then_some(delay))
+        let probability = f64::from(percent.parse::<u8>().ok()?.min(100)) / 100.0;
+        Some(InjectedDelay { duration: Duration::from_millis(ms.parse().ok()?), probability })
+    })
 }

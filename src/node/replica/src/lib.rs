@@ -11,6 +11,7 @@
 #![allow(missing_docs, rustdoc::private_intra_doc_links)]
 
 pub mod blocking_reads;
+pub mod command_list;
 pub mod failpoint;
 pub mod peer_call;
 pub mod wait_times;
@@ -24,6 +25,7 @@ pub mod round_trips;
 pub mod timestamps;
 
 pub mod clocks;
+pub mod fresh_reads;
 mod key_sampler;
 pub mod oracle_server;
 pub mod sequencer;

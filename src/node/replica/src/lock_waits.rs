@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -32,24 +33,34 @@ impl LockDeadlines {
     }
 }
 
+/// The lock that has refused a command in a list.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct BlockingLock {
+    pub lock: Lock,
+    /// Whether the command's coordinator also coordinates the holder, and has already expedited it.
+    pub is_expedited: bool,
+}
+
 /// A lock that has refused a command.
 struct FoundLock {
     lock: Lock,
+    is_expedited: bool,
     /// How long the refused attempt took.
     attempt_time: Duration,
 }
 
-fn holds_locks_elsewhere(operation: &Operation) -> bool {
+pub(crate) fn holds_locks_elsewhere(operation: &Operation) -> bool {
     matches!(operation, Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. }))
 }
 
 impl Replica {
     /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at the deadline
-    /// for locks.
+    /// for locks. `blocked_by` is a lock that has already refused the command.
     pub async fn execute_unlocked(
         &self,
         id: RequestId,
         operation: &Operation,
+        blocked_by: Option<BlockingLock>,
         deadlines: LockDeadlines,
     ) -> Result<Outcome> {
         self.recent_writes.record_write(operation);
@@ -58,14 +69,19 @@ impl Replica {
         let submission = Submission { id, operation, may_wait_for_younger: holds_locks_elsewhere(operation) };
         let locks = &self.sequencer.locks;
         let wait = |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
+        if let Some(BlockingLock { lock, is_expedited }) = blocked_by {
+            let found = FoundLock { lock, is_expedited, attempt_time: Duration::ZERO };
+            return wait(locks.join(id, operation), Some(found)).await;
+        }
         if let Some(waiting) = locks.join_others(id, operation).map(|waiter| wait(waiter, None)) {
             return waiting.await;
         }
         let began = Instant::now();
         let waiting = match self.sequencer.execute(submission, deadlines.command).await? {
-            Outcome::Refused(Refusal::Locked(lock)) => {
-                wait(locks.join(id, operation), Some(FoundLock { lock, attempt_time: began.elapsed() }))
-            }
+            Outcome::Refused(Refusal::Locked(lock)) => wait(
+                locks.join(id, operation),
+                Some(FoundLock { lock, is_expedited: false, attempt_time: began.elapsed() }),
+            ),
             outcome => return Ok(outcome),
         };
         waiting.await
@@ -83,8 +99,10 @@ impl Replica {
         let mut risks_deadlock = false;
         loop {
             let mut until = deadlines.lock;
-            if let Some(FoundLock { lock, attempt_time }) = &found {
-                self.report_blocking(lock);
+            if let Some(FoundLock { lock, is_expedited, attempt_time }) = &found {
+                if !is_expedited {
+                    self.report_blocking(lock);
+                }
                 risks_deadlock |= submission.may_wait_for_younger && lock.txn > submission.id;
                 if risks_deadlock {
                     let command_time = self.sequencer.last_entry_time().max(*attempt_time);
@@ -106,7 +124,7 @@ impl Replica {
             let began = Instant::now();
             match self.sequencer.execute(submission, deadlines.command).await? {
                 Outcome::Refused(Refusal::Locked(lock)) => {
-                    found = Some(FoundLock { lock, attempt_time: began.elapsed() })
+                    found = Some(FoundLock { lock, is_expedited: false, attempt_time: began.elapsed() })
                 }
                 outcome => {
                     if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared { .. })) && waiter.has_followers()

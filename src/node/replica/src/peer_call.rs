@@ -45,7 +45,7 @@ pub enum CallKind {
     IndexRead = 24,
     IndexPage = 25,
     IndexExtract = 26,
-    CleanupTxn = 27,
+    TxnList = 28,
     Sample = 30,
     LastReport = 31,
     EtcdList = 45,
@@ -65,7 +65,7 @@ impl CallKind {
             Self::ReadIndexClient | Self::ClosedTimestamps => PeerCallClass::Reads,
             Self::Txn => PeerCallClass::Transactions,
             Self::WaitingTxn => PeerCallClass::WaitingTransactions,
-            Self::CleanupTxn => PeerCallClass::Cleanup,
+            Self::TxnList => PeerCallClass::TransactionLists,
             Self::SystemOperation | Self::AdvanceTime => PeerCallClass::SystemWrites,
             Self::GetMap
             | Self::Report

@@ -15,6 +15,9 @@
 //! combined into one message. Each message is sent after its reads have arrived, and its reply is never used
 //! for later reads.
 //!
+//! If the leader is also the timestamp oracle, a query can ask for a new timestamp together with its index. The leader
+//! first allocates the timestamp, and then waits for the batches below it.
+//!
 //! [Ongaro's dissertation]: https://github.com/ongardie/dissertation
 
 use std::collections::HashMap;
@@ -25,12 +28,16 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::local_replicas::LocalReplicas;
 use crate::peer_call::{CallKind, PeerCall};
+use crate::replica::Replica;
+use crate::timestamps::Allocation;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
 use kvorum_platform::task;
+use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
 /// Requests read indexes from a leader.
@@ -91,7 +98,29 @@ impl ReadRequirement {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct ReadIndexQuery {
     shard: ShardId,
-    requirement: ReadRequirement,
+    /// `None` asks for a new timestamp, and for all writes up to it.
+    requirement: Option<ReadRequirement>,
+}
+
+impl ReadIndexQuery {
+    fn key_count(&self) -> usize {
+        self.requirement.as_ref().map_or(1, ReadRequirement::key_count)
+    }
+}
+
+/// The answer to a query. The follower must accept both parts.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct GrantedIndex {
+    /// A replica that has applied its log up to this index can serve the read.
+    index: LeaderReply<u64>,
+    /// The new timestamp, if the query has asked for one.
+    timestamp: Option<LeaderReply<Allocation>>,
+}
+
+/// A new timestamp, and the log index that includes all writes up to it.
+pub struct IndexWithTimestamp {
+    pub index: u64,
+    pub allocation: Allocation,
 }
 
 /// A message to a leader. Contains one query for each read.
@@ -105,18 +134,19 @@ pub struct ReadIndexRequest {
 
 #[derive(Serialize, Deserialize, Debug)]
 pub enum ReadIndexReply {
-    /// A replica that has applied its log up to this index can serve the read.
-    Index(LeaderReply<u64>),
+    Index(GrantedIndex),
     /// The leader was still waiting for a write or a majority after the timeout. The query should be sent again
     /// in the next tier.
     Timeout,
     /// The node can't return a read index, for example because it is not the leader.
-    Failed { reason: String },
+    Failed {
+        reason: String,
+    },
 }
 
 struct PendingQuery {
     query: ReadIndexQuery,
-    result: oneshot::Sender<Result<LeaderReply<u64>>>,
+    result: oneshot::Sender<Result<GrantedIndex>>,
 }
 
 /// Requests read indexes from leaders. All replicas of a node share this client.
@@ -146,14 +176,46 @@ impl ReadIndexClient {
         requirement: ReadRequirement,
         deadline: Instant,
     ) -> Result<u64> {
-        let shard = group.id();
+        self.query(leader, group.id(), Some(requirement), deadline).await?.index.accept(Some(group))
+    }
+
+    /// Returns this node's replica of the system shard, if it follows the node `leader`.
+    pub fn oracle_group_led_by(&self, leader: NodeId) -> Option<Arc<Group>> {
+        let system = self.multiraft.upgrade()?.group(ShardId::SYSTEM)?;
+        (system.leadership().other_leader() == Some(leader)).then_some(system)
+    }
+
+    /// Like [`fetch`](Self::fetch), for a new timestamp. `leader` must also lead `system`, the system shard.
+    pub async fn fetch_with_timestamp(
+        &self,
+        leader: NodeId,
+        group: &Group,
+        system: &Group,
+        deadline: Instant,
+    ) -> Result<IndexWithTimestamp> {
+        let GrantedIndex { index, timestamp } = self.query(leader, group.id(), None, deadline).await?;
+        let timestamp =
+            timestamp.ok_or_else(|| Error::corrupt(format!("node {leader} has omitted a timestamp")))?;
+        Ok(IndexWithTimestamp {
+            index: index.accept(Some(group))?,
+            allocation: timestamp.accept(Some(system))?,
+        })
+    }
+
+    async fn query(
+        &self,
+        leader: NodeId,
+        shard: ShardId,
+        requirement: Option<ReadRequirement>,
+        deadline: Instant,
+    ) -> Result<GrantedIndex> {
         let (result, receiver) = oneshot::channel();
         let query = PendingQuery { query: ReadIndexQuery { shard, requirement }, result };
         // The queue's task runs until its sender is dropped or the runtime stops. So if this fails, the
         // runtime is stopping.
         self.queue(leader).send(query).map_err(|_| Error::unavailable("the node is stopping"))?;
         match tokio::time::timeout_at(deadline, receiver).await {
-            Ok(Ok(reply)) => reply?.accept(Some(group)),
+            Ok(Ok(reply)) => reply,
             Ok(Err(_)) => Err(Error::unavailable("the node is stopping: retry on another node")),
             Err(_) => Err(Error::unavailable(format!(
                 "node {leader}, the leader of shard {shard}, did not return a read index before the \
@@ -194,11 +256,11 @@ async fn run_tier(
         // Wait for the permit before collecting the other queries. Queries that arrive during this wait are
         // then sent in the same message.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        let mut keys = first.query.requirement.key_count();
+        let mut keys = first.query.key_count();
         let mut message = vec![first];
         while message.len() < MAX_QUERIES && keys < MAX_KEYS {
             let Ok(next) = queries.try_recv() else { break };
-            keys += next.query.requirement.key_count();
+            keys += next.query.key_count();
             message.push(next);
         }
         // Skip queries whose callers no longer wait.
@@ -248,7 +310,7 @@ async fn send(
 }
 
 /// Returns the index in a reply. Errors are always `Unavailable`, because a retry may find another leader.
-fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<LeaderReply<u64>> {
+fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<GrantedIndex> {
     match reply.map_err(|error| Error::unavailable(&error.message))? {
         ReadIndexReply::Index(index) => Ok(*index),
         ReadIndexReply::Timeout => Err(Error::unavailable(format!(
@@ -261,25 +323,47 @@ fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<Le
     }
 }
 
-/// Handles a request from another node for read indexes of shards that this node leads. `read_index` returns
-/// the read index for one query. Errors of single queries are part of the reply.
-pub async fn serve<F>(
-    ReadIndexRequest { timeout_ms, queries, .. }: ReadIndexRequest,
-    read_index: impl Fn(ShardId, ReadRequirement, Instant) -> F,
-) -> Vec<ReadIndexReply>
-where
-    F: Future<Output = Result<LeaderReply<u64>>>,
-{
+/// Handles a request from another node for read indexes of shards that this node leads. Errors of single queries are
+/// part of the reply.
+pub async fn answer(replicas: Arc<LocalReplicas>, request: ReadIndexRequest) -> Result<Vec<ReadIndexReply>> {
+    let ReadIndexRequest { from, timeout_ms, queries } = request;
     let max_timeout = TIERS.iter().map(|tier| tier.timeout).max().unwrap_or_default();
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(max_timeout);
-    let replies = queries.into_iter().map(|ReadIndexQuery { shard, requirement }| {
-        reply_of(read_index(shard, requirement, deadline), deadline)
-    });
-    join_all(replies).await
+    // All reads of the message arrived before it was sent, so they can share a timestamp.
+    let timestamp = OnceCell::new();
+
+    let answer_query = async |ReadIndexQuery { shard, requirement }| {
+        let replica = replicas
+            .of(shard)
+            .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+        if let Some(requirement) = requirement {
+            return Ok(GrantedIndex {
+                index: replica.read_index(from, &requirement, deadline).await?,
+                timestamp: None,
+            });
+        }
+        let timestamp =
+            timestamp.get_or_init(|| Box::pin(allocate(&replica, from, deadline))).await.clone()?;
+        let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
+        if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
+            requirement = ReadRequirement::Latest(Vec::new());
+        }
+        let index = replica.read_index(from, &requirement, deadline).await?;
+        Ok(GrantedIndex { index, timestamp: Some(timestamp) })
+    };
+    let replies: Vec<_> = queries.into_iter().map(|query| reply_of(answer_query(query), deadline)).collect();
+    Ok(join_all(replies).await)
+}
+
+async fn allocate(replica: &Replica, from: NodeId, deadline: Instant) -> Result<LeaderReply<Allocation>> {
+    let allocation = replica.context.timestamps.take_for(from);
+    let allocation = tokio::time::timeout_at(deadline + MAJORITY_TIMEOUT, allocation).await;
+    allocation
+        .map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
 }
 
 async fn reply_of(
-    read_index: impl Future<Output = Result<LeaderReply<u64>>>,
+    read_index: impl Future<Output = Result<GrantedIndex>>,
     deadline: Instant,
 ) -> ReadIndexReply {
     match read_index.await {

@@ -104,10 +104,14 @@ impl Replica {
         need: &ReadRequirement,
         deadline: Instant,
     ) -> Result<LeaderReply<u64>> {
-        if let ReadRequirement::Latest(keys) = need {
-            for key in keys.iter() {
-                self.recent_reads.record(|| Some(key));
+        match need {
+            ReadRequirement::Latest(keys) => {
+                for key in keys {
+                    self.recent_reads.record(|| Some(key));
+                }
             }
+            // The commit of the reading transaction then needs no check of its start timestamp.
+            ReadRequirement::Snapshot(at) => self.context.timestamps.note_issued(*at),
         }
         self.group.mark_used();
         let reply = self.read_index_in_background(from, need, deadline).await?;
@@ -224,11 +228,16 @@ impl Replica {
         }
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
         let index = self.context.read_indexes.fetch(leader, &self.group, need, deadline).await?;
+        self.catch_up(index, deadline).await?;
+        Ok(ready)
+    }
+
+    pub(crate) async fn catch_up(&self, index: u64, deadline: Instant) -> Result<()> {
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
             self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
         }
-        Ok(ready)
+        Ok(())
     }
 
     /// Waits until this replica can be read at `at`, which must not be in the future. If the timestamp is closed, no

@@ -13,7 +13,7 @@ use crate::blocking_reads::ReadLimits;
 use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use crate::key_sampler::KeySampler;
-use crate::lock_waits::LockDeadlines;
+use crate::lock_waits::{BlockingLock, LockDeadlines};
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
 use crate::sequencer::{
@@ -106,7 +106,7 @@ impl Replica {
         } else {
             None
         };
-        match self.execute_unlocked(id, operation, LockDeadlines::until(deadline)).await? {
+        match self.execute_unlocked(id, operation, None, LockDeadlines::until(deadline)).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
@@ -121,7 +121,8 @@ impl Replica {
     /// Executes a command of a transaction's commit. If another transaction has locked a key, waits until the
     /// lock is released. If the wait takes too long, returns the lock as the outcome, early enough for the
     /// coordinator to report the lock to the client. Returns `None` without executing the command if it has waited too long
-    /// for an unreplicated lock. The transaction should then be aborted.
+    /// for an unreplicated lock. The transaction should then be aborted. `blocked_by` is the lock that has refused the command in a
+    /// list, if any.
     ///
     /// # Errors
     ///
@@ -130,6 +131,7 @@ impl Replica {
         &self,
         txn: TxnId,
         command: TxnCommand,
+        blocked_by: Option<BlockingLock>,
         deadline: Instant,
     ) -> Result<Option<Outcome>> {
         let deadlines = LockDeadlines::until(deadline);
@@ -141,7 +143,7 @@ impl Replica {
             };
             permit = Some(admitted);
         }
-        let outcome = self.execute_unlocked(txn, &operation, deadlines).await?;
+        let outcome = self.execute_unlocked(txn, &operation, blocked_by, deadlines).await?;
         if let Outcome::Txn(TxnOutcome::Aborted { reason: AbortReason::Locked(lock) }) = &outcome {
             self.report_blocking(lock);
         }
@@ -153,33 +155,10 @@ impl Replica {
         Ok(Some(outcome))
     }
 
-    /// Like [`execute_txn`](Self::execute_txn), for a command that follows the acknowledgement of a commit. It may wait
-    /// up to 250 ms for the log entry of another command.
-    pub async fn execute_cleanup(
-        &self,
-        txn: TxnId,
-        command: TxnCommand,
-        deadline: Instant,
-    ) -> Result<Option<Outcome>> {
-        let may_block = self.unreplicated_locks.is_used() && !matches!(command, TxnCommand::Forget { .. });
-        if may_block || self.group.leadership().token().is_none() {
-            return Box::pin(self.execute_txn(txn, command, deadline)).await;
-        }
-        self.group.mark_used();
-        self.sequencer.execute_cleanup(txn, &Operation::Txn(command), deadline).await.map(Some)
-    }
-
-    /// Lets a transaction release its locks in this shard without waiting for the log entry of another command.
-    pub fn expedite(&self, txn: TxnId) {
-        self.sequencer.expedite(txn);
-    }
-
-    /// Expedites the transaction of a lock for which a request waits, also in the shard of its primary key.
+    /// Asks the coordinator of a lock for which a request waits not to delay its release.
     pub(crate) fn report_blocking(&self, lock: &Lock) {
-        // If the channel is full, the commands start when their delay is over.
-        if self.sequencer.expedite(lock.txn)
-            && let Ok(slot) = self.context.blocking_locks.try_reserve()
-        {
+        // If the channel is full, the lock is released when the delay is over.
+        if let Ok(slot) = self.context.blocking_locks.try_reserve() {
             slot.send(lock.clone());
         }
     }
@@ -195,7 +174,7 @@ impl Replica {
     }
 
     /// A former leader ignores its unreplicated locks, so that it redirects commands immediately.
-    fn has_unreplicated_locks(&self) -> bool {
+    pub(crate) fn has_unreplicated_locks(&self) -> bool {
         self.unreplicated_locks.is_used() && self.group.leadership().token().is_some()
     }
 
@@ -251,7 +230,6 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<TxnStatus> {
-        self.expedite(txn);
         self.confirm_leadership(self.batches_before(primary, at), deadline).await?;
         let replica = self.group.replica();
         let (state, view) = replica.state_and_view(|range| range.contains(primary))?;
@@ -272,7 +250,6 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<Option<Timestamp>> {
-        self.expedite(txn);
         self.confirm_leadership(self.batches_before(key, at), deadline).await?;
         let replica = self.group.replica();
         let (_, view) = replica.state_and_view(|range| range.contains(key))?;

@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use kvorum_multiraft::LeaderToken;
+use kvorum_multiraft::{LeaderReply, LeaderToken};
 use kvorum_platform::task;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, NodeId, Result, Timestamp};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The maximum number of timestamps that one request to the oracle can allocate.
@@ -47,6 +47,12 @@ pub trait TimestampSource: Send + Sync + 'static {
     /// See [`TimestampBatcher::take_unconfirmed`].
     fn allocate_unconfirmed(&self, _token: LeaderToken, _count: u64) -> Option<Allocation> {
         None
+    }
+
+    /// Allocates one timestamp for another node, if the oracle is on this one. `witness` is that node, which must have
+    /// a replica of the system shard.
+    fn allocate_for(&self, _witness: NodeId) -> BoxFuture<'_, Result<LeaderReply<Allocation>>> {
+        Box::pin(std::future::ready(Err(Error::unavailable("the timestamp oracle is not on this node"))))
     }
 }
 
@@ -143,6 +149,23 @@ impl TimestampBatcher {
             allocated: Instant::now(),
             newest: self.newest.clone(),
         })
+    }
+
+    /// See [`TimestampSource::allocate_for`].
+    pub async fn take_for(&self, witness: NodeId) -> Result<LeaderReply<Allocation>> {
+        let source = self.source.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        kvorum_platform::count_work("timestamps", 1);
+        source.allocate_for(witness).await
+    }
+
+    /// Records a timestamp that has arrived in another reply than the oracle's.
+    pub(crate) fn record(&self, allocation: Allocation) {
+        self.newest.record(allocation, 1, Instant::now());
+    }
+
+    /// Records that another node has read at `ts`. It is therefore not in the future.
+    pub(crate) fn note_issued(&self, ts: Timestamp) {
+        self.newest.timestamp.fetch_max(ts.0, Ordering::Relaxed);
     }
 
     /// The newest timestamp that this node has received, or zero if it has not received any.

@@ -31,6 +31,10 @@ impl WaitTimes {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
+    pub fn add(&self, cause: WaitCause, time: Duration) {
+        self.0[cause as usize].fetch_add(time.as_micros() as u64, Ordering::Relaxed);
+    }
+
     /// Runs `work`, and adds its waits to these times.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
@@ -57,10 +61,7 @@ impl WaitTimer {
 
 impl Drop for WaitTimer {
     fn drop(&mut self) {
-        let add = |times: &WaitTimes| {
-            times.0[self.0 as usize].fetch_add(self.1.elapsed().as_micros() as u64, Ordering::Relaxed)
-        };
         // This fails in background tasks, which don't belong to a request.
-        let _ = CURRENT.try_with(add);
+        let _ = CURRENT.try_with(|times| times.add(self.0, self.1.elapsed()));
     }
 }

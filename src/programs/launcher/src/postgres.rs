@@ -1,4 +1,4 @@
-//! A temporary PostgreSQL server, for the tests and the benchmark of sinks.
+//! A temporary PostgreSQL server, for the tests of sinks and for benchmarks.
 
 use std::net::UdpSocket;
 use std::os::unix::process::CommandExt;
@@ -30,16 +30,37 @@ pub struct Postgres {
 impl Postgres {
     /// Creates a database, and waits until its server accepts queries.
     pub async fn start() -> io::Result<Self> {
-        let (address, _reservation) = reserve_address()?;
-        let (programs, data) = (find_programs()?, tempfile::tempdir()?);
-        let mut server = Self { process: None, programs, data, address, _reservation };
-        std::os::unix::fs::chown(server.data.path(), owner(), owner())?;
+        let mut server = Self::with_empty_directory()?;
         let options = ["--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale", "--no-sync"];
         let mut initdb = server.as_owner(&server.programs.join("initdb"));
         initdb.args(options);
         output(initdb).await?;
         server.restart().await?;
         Ok(server)
+    }
+
+    /// Starts a server that copies this one's data, and then follows it by streaming replication.
+    pub async fn start_standby(&self) -> io::Result<Self> {
+        let mut standby = Self::with_empty_directory()?;
+        let mut copy = standby.as_owner(&standby.programs.join("pg_basebackup"));
+        copy.args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--dbname", &self.url()]);
+        copy.arg("--pgdata").arg(standby.data.path());
+        output(copy).await?;
+        standby.restart().await?;
+        Ok(standby)
+    }
+
+    fn with_empty_directory() -> io::Result<Self> {
+        let (address, _reservation) = reserve_address()?;
+        let data = tempfile::tempdir()?;
+        fs::set_permissions(data.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+        std::os::unix::fs::chown(data.path(), owner(), owner())?;
+        Ok(Self { process: None, programs: find_programs()?, data, address, _reservation })
+    }
+
+    /// Returns the id of the server's main process, which is the parent of all others. `None` if it isn't running.
+    pub fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::id)
     }
 
     /// Returns the URL for the superuser `postgres` and the database `postgres`, without TLS.

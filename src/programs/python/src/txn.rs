@@ -50,10 +50,10 @@ impl NativeTxn {
         })
     }
 
-    fn get_for_update(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+    fn get_many_for_update(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
         self.0.spawn(|txn| async move {
-            let record = txn.get_for_update(&key).await?;
-            Ok(record.map(|record| convert::record(key, record)))
+            let records = txn.get_many_for_update(keys.clone()).await?;
+            Ok(convert::records(keys, records))
         })
     }
 

@@ -93,3 +93,9 @@ def test_a_deadlock_is_retried(client, aio_client):
 
     assert max(asyncio.run(main())) > 1
     assert client.counter("a") == client.counter("b") == 2
+
+
+def test_one_call_locks_and_reads_several_keys(client):
+    client.put("b", "1")
+    records = client.transact(lambda txn: txn.get_many_for_update(["b", "a", "b"])).value
+    assert [record and record.value for record in records] == [b"1", None, b"1"]

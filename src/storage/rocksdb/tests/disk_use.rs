@@ -68,7 +68,8 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
                 evaluator.evaluate(1, (&state, &*engine.view()), commands, &|_, execute| execute());
             let evaluated = evaluated.expect("evaluates");
             assert!(evaluated.results.iter().all(|result| matches!(result, CommandResult::Outcome(_))));
-            apply(&mut state, &mut batch, &evaluated.entry.expect("an entry").encode()).expect("applies");
+            apply(&mut state, &*engine.view(), &mut batch, &evaluated.entry.expect("an entry").encode())
+                .expect("applies");
             engine.write(std::mem::take(&mut batch), Durability::Buffered).expect("writes");
         }
         engine.write(batch, Durability::Synced).expect("writes");

@@ -125,8 +125,22 @@ bug_groups! {
         /// A leader whose disk hangs keeps its leadership (rule R14).
         StalledLeaderStays,
     }
-    /// The bugs that let an operation starve, which the scenarios of the simulation detect.
+    /// The bugs in lists of commands, which the exhaustive check detects.
+    IN_LISTS {
+        /// All items of a cleanup command are executed for the transaction of the first one (rule R15).
+        CleanupUsesFirstId,
+        /// An item of a cleanup command that the shard has refused is reported as done (rule R15).
+        CleanupHidesRefusal,
+    }
+    /// The bugs that need a particular schedule, which a test of their own provides.
     IN_SCHEDULING {
+        /// A replica looks for a staged value only in its store, although it applies the entry with the lock at the same
+        /// time (rule R16).
+        StagedValueOnlyFromStore,
+        /// A leader that returns a new timestamp with its read index doesn't wait for batches below it (rule R1).
+        IndexIgnoresOwnTimestamp,
+        /// A further locking read keeps the transaction's timestamp, although its key has changed since then (rule R17).
+        FurtherLockKeepsTimestamp,
         /// New transactions lock a key although an earlier command waits for it (rule R9).
         LocksOvertakeWaiters,
     }
@@ -145,8 +159,13 @@ impl Bug {
     /// Returns the bug with this name, which is the name of the enum variant.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Bug> {
-        let groups =
-            [&Self::IN_STATE_MACHINES[..], &Self::IN_DRIVERS, &Self::IN_SCHEDULING, &Self::IN_SNAPSHOTS];
+        let groups = [
+            &Self::IN_STATE_MACHINES[..],
+            &Self::IN_DRIVERS,
+            &Self::IN_LISTS,
+            &Self::IN_SCHEDULING,
+            &Self::IN_SNAPSHOTS,
+        ];
         groups.concat().into_iter().find(|bug| format!("{bug:?}") == name)
     }
 }

@@ -5,6 +5,7 @@ use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use crate::Client;
+use kvorum_load_balancer::ReadPolicy;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
@@ -146,12 +147,22 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         at: ReadAt,
     ) -> Result<GetManyResult> {
-        let (at, until) = (checked_level(at)?, self.connection.deadline.until()?);
         let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
-        validate::keys(&keys)?;
+        self.read_keys(&keys, checked_level(at)?, ReadPurpose::Result).await
+    }
+
+    /// Like [`get_many`](Self::get_many), for the first read of a transaction that may write.
+    pub(crate) async fn get_many_before_commit(&self, keys: &[Bytes]) -> Result<GetManyResult> {
+        self.read_keys(keys, ReadAt::Latest, ReadPurpose::Commit).await
+    }
+
+    async fn read_keys(&self, keys: &[Bytes], at: ReadAt, purpose: ReadPurpose) -> Result<GetManyResult> {
+        let until = self.connection.deadline.until()?;
+        validate::keys(keys)?;
         let mut multi_get = MultiGet {
             client: self,
-            keys: &keys,
+            keys,
+            purpose,
             until,
             at,
             found: vec![None; keys.len()],
@@ -170,6 +181,13 @@ impl Client {
         }
         Ok(multi_get.into_result())
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadPurpose {
+    Result,
+    /// The timestamp of the read will be the start timestamp of a commit.
+    Commit,
 }
 
 #[derive(Clone)]
@@ -195,6 +213,7 @@ struct KeyReadResult {
 struct MultiGet<'a> {
     client: &'a Client,
     keys: &'a [Bytes],
+    purpose: ReadPurpose,
     until: Instant,
     at: ReadAt,
     found: Vec<Option<KeyReadResult>>,
@@ -211,6 +230,9 @@ impl MultiGet<'_> {
         // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
         // docs/architecture/rules.md).
         if groups.len() > 1 && self.at == ReadAt::Latest {
+            if self.client.connection.policy != ReadPolicy::Leader {
+                return self.fetch_from_one_node(groups).await;
+            }
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
         let (at, keys, until) = (self.at, self.keys, self.until);
@@ -248,6 +270,24 @@ impl MultiGet<'_> {
         Ok(left)
     }
 
+    /// Lets one node choose the timestamp, and read the shards of which it has replicas. Returns the other keys.
+    async fn fetch_from_one_node(&mut self, mut groups: Vec<Vec<usize>>) -> Result<Vec<usize>> {
+        let connection = &self.client.connection;
+        groups.sort_by_cached_key(|group| &self.keys[group[0]]);
+        let mut positions = groups.concat();
+        let mut reading = connection.routing();
+        // The leader of the smallest key usually coordinates the commit. If it has served the read, it needs no
+        // further round trips to check the start timestamp.
+        if self.purpose == ReadPurpose::Commit && connection.balances_freely() {
+            reading.prefer =
+                connection.shared.map.router().leader_of(Destination::Key(&self.keys[positions[0]]));
+        }
+        let reply = connection.shared.get_from_node(self.keys, &positions, reading, self.until).await?;
+        let left = positions.split_off(reply.records.len());
+        self.record_reply(&positions, reply)?;
+        Ok(left)
+    }
+
     fn record_reply(&mut self, group: &[usize], reply: v1::GetManyReply) -> Result<()> {
         let at = Timestamp(reply.at_ts);
         // If the latest values don't fit into one reply, read the other keys at the timestamp of the first
@@ -258,6 +298,7 @@ impl MultiGet<'_> {
         let read_info = reply.read_info.iter().filter_map(convert::read_info_from_proto);
         let before = self.read_info.len();
         self.read_info.extend(read_info);
+        // Only a bounded read returns to the same node.
         let by = self.read_info.get(before).map(|info| info.node);
         for (index, record) in group.iter().zip(reply.records) {
             let record = record.record.map(convert::record_from_proto);

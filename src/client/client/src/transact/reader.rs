@@ -1,13 +1,15 @@
 //! The reads of one attempt from the store: chooses the start timestamp, and locks keys.
 //!
-//! While an attempt has made only locking reads, each new lock moves its timestamp forward, after a *read refresh*: a
-//! check that the earlier values are still current. Any other read fixes it.
+//! A further lock also compares its key with the attempt's timestamp, so the earlier keys are usually not read again. If
+//! the key has changed, and the attempt has made only locking reads, the timestamp moves forward after a *read refresh*:
+//! a check that the earlier values are still current (rule R17 in docs/architecture/rules.md). Any other read fixes it.
 //!
 //! ```text
-//! get_for_update a    a provisional value, without a timestamp
-//! get_for_update b    confirms a, locks and reads b at 20, and checks a at 20
-//! get c               the start timestamp is 20
-//! get_for_update d    locks d. If d has changed since 20, the closure runs again, and keeps its locks
+//! get_for_update a    locks and reads a at 10
+//! get_for_update b    locks b, which is unchanged since 10
+//! get_for_update c    locks and reads c at 20. It has changed since 10, so a and b are checked at 20
+//! get d               the start timestamp is 20
+//! get_for_update e    locks e. If e has changed since 20, the closure runs again, and keeps its locks
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +19,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::{Client, Row};
-use kvorum_protocol::{convert, v1};
-use kvorum_routing::calls::locks::{HeldLocks, LockedRead};
+use kvorum_protocol::{convert, v1, validate};
+use kvorum_routing::calls::locks::{HeldLocks, LockedRead, LockedReadOptions};
+use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Conflict, ConflictReason, Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, limits,
 };
 
-/// After this many locking reads, the timestamp is fixed, because moving it reads all of them again.
+/// A refresh of this many locking reads fixes the timestamp, because each further one would read all of them again.
 const MAX_REFRESHABLE_READS: usize = 16;
 
 #[derive(Default)]
@@ -111,11 +114,16 @@ impl TxnReader {
             );
         }
         let (at, records) = match self.try_lock_all(&planned).await {
-            Some(LockedRead { record, at: Some(at) }) if keys.len() == 1 && keys.last() == planned.last() => {
-                (at, vec![record])
+            Some(LockedRead { records, at: Some(at), .. })
+                if keys.len() == 1 && keys.last() == planned.last() =>
+            {
+                (at, records)
             }
             _ if keys.is_empty() => (self.client.timestamp().await?, Vec::new()),
-            _ => self.client.get_many(keys).await.map(|values| (values.at_ts, values.records))?,
+            _ if may_write => {
+                self.client.get_many_before_commit(keys).await.map(|it| (it.at_ts, it.records))?
+            }
+            _ => self.client.get_many(keys).await.map(|it| (it.at_ts, it.records))?,
         };
         Ok((*self.start.get_or_init(|| at), Some(records)))
     }
@@ -128,7 +136,7 @@ impl TxnReader {
             if !self.planned.is_empty() {
                 self.locks.keep_alive();
             }
-            last = match self.locks.acquire(key, false).await {
+            last = match self.locks.acquire(std::slice::from_ref(key), LockedReadOptions::default()).await {
                 Ok(read) => Some(read),
                 Err(error) if error.kind == ErrorKind::Denied => None,
                 Err(error) => {
@@ -141,12 +149,12 @@ impl TxnReader {
         last
     }
 
-    async fn lock(&self, key: &Bytes, allow_provisional: bool) -> Result<LockedRead> {
+    async fn lock(&self, keys: &[Bytes], options: LockedReadOptions) -> Result<LockedRead> {
         if let Some(error) = self.hints.lock().restart.clone() {
             return Err(error);
         }
         self.locks.keep_alive();
-        self.locks.acquire(key, allow_provisional).await.inspect_err(|error| {
+        self.locks.acquire(keys, options).await.inspect_err(|error| {
             if error.kind == ErrorKind::Conflict {
                 self.hints.lock().restart = Some(error.clone());
                 self.locks.release();
@@ -154,33 +162,56 @@ impl TxnReader {
         })
     }
 
-    /// Locks a key, and returns its record without timestamps and version.
-    pub(super) async fn read_for_update(&self, key: &Bytes) -> Result<Option<Record>> {
+    /// Locks keys in ascending order, and returns their records without timestamps and versions.
+    pub(super) async fn read_for_update(&self, keys: &[Bytes]) -> Result<Vec<Option<Record>>> {
         let mut refreshable = self.refreshable.lock().await;
-        if let Some(value) = refreshable.values.get(key) {
-            return Ok(unversioned(value.clone()));
+        let mut unread: Vec<Bytes> =
+            keys.iter().filter(|key| !refreshable.values.contains_key(*key)).cloned().collect();
+        unread.sort_unstable();
+        unread.dedup();
+        if !unread.is_empty() {
+            unread.iter().try_for_each(|key| self.count_lock(key))?;
+            self.lock_and_read(&mut refreshable, &unread).await?;
         }
-        self.count_lock(key)?;
-        let is_first = self.confirm(&mut refreshable).await?.is_none();
-        if is_first && self.planned.iter().any(|planned| planned != key) {
+        Ok(keys.iter().map(|key| unversioned(refreshable.values[key].clone())).collect())
+    }
+
+    /// Locks sorted keys, and adds their records to `refreshable`.
+    async fn lock_and_read(&self, refreshable: &mut RefreshableReads, mut keys: &[Bytes]) -> Result<()> {
+        let is_first = self.confirm(refreshable).await?.is_none();
+        if is_first && self.planned.iter().any(|planned| !keys.contains(planned)) {
             for planned in &self.planned {
-                match self.lock(planned, false).await {
+                match self.lock(std::slice::from_ref(planned), LockedReadOptions::default()).await {
                     Err(error) if error.kind != ErrorKind::Denied => return Err(error),
                     Ok(_) | Err(_) => {}
                 }
             }
         }
-        let LockedRead { record, at } = self.lock(key, is_first && self.planned.is_empty()).await?;
-        if let Some(start) = self.start.get() {
-            let earlier =
-                self.client.get_many_at(std::slice::from_ref(key), *start).await?.records.pop().flatten();
-            return self.check(key, earlier == record).map(|()| unversioned(record));
+
+        let allow_provisional = is_first && self.planned.is_empty() && keys.len() == 1;
+        let mut read_bytes = 0;
+        while !keys.is_empty() {
+            let read_ts = self.start.get().copied().or(refreshable.at);
+            let read = self.lock(keys, LockedReadOptions { allow_provisional, read_ts }).await?;
+            if read_ts.is_none() {
+                refreshable.at = read.at;
+            } else if let (Some(key), Some(at)) = (&read.changed_key, read.at)
+                && !bugs::on(Bug::FurtherLockKeepsTimestamp)
+            {
+                self.check(key, self.start.get().is_none())?;
+                self.refresh(refreshable, at).await?;
+                refreshable.at = Some(at);
+            }
+
+            let (read_keys, rest) = keys.split_at(read.records.len());
+            for (key, record) in read_keys.iter().zip(read.records) {
+                read_bytes += key.len() + record.as_ref().map_or(0, |record| record.value.len());
+                refreshable.values.insert(key.clone(), unversioned(record));
+            }
+            validate::read_bytes(read_bytes)?;
+            keys = rest;
         }
-        if let Some(at) = at.filter(|_| !is_first) {
-            self.refresh(&refreshable, at).await?;
-        }
-        refreshable.at = at;
-        Ok(refreshable.values.entry(key.clone()).or_insert(unversioned(record)).clone())
+        Ok(())
     }
 
     /// Reads the keys that a scan has just locked, and returns those that still exist.
@@ -241,12 +272,15 @@ impl TxnReader {
 
     /// Waits until a provisional value is committed. Returns the timestamp of all reads so far, if there were any.
     async fn confirm(&self, refreshable: &mut RefreshableReads) -> Result<Option<Timestamp>> {
+        if let Some(start) = self.start.get() {
+            return Ok(Some(*start));
+        }
         if let (None, Some((key, value))) = (refreshable.at, refreshable.values.first_key_value()) {
-            let read = self.lock(key, false).await?;
-            self.check(key, unversioned(read.record) == *value)?;
+            let mut read = self.lock(std::slice::from_ref(key), LockedReadOptions::default()).await?;
+            self.check(key, unversioned(read.records.pop().flatten()) == *value)?;
             refreshable.at = read.at;
         }
-        Ok(self.start.get().copied().or(refreshable.at))
+        Ok(refreshable.at)
     }
 
     fn check(&self, key: &Bytes, is_unchanged: bool) -> Result<()> {

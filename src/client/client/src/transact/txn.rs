@@ -97,16 +97,47 @@ impl Txn {
     /// - `Invalid` if the transaction is read-only, or has already locked 256 keys.
     /// - `Denied` if the user may not write the key.
     pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        let keys = [Bytes::copy_from_slice(key.as_ref())];
-        let [key] = &keys;
-        validate::key(key)?;
-        let own = self.inner.buffer.lock().own_writes(&keys)?.pop().flatten();
+        Ok(self.get_many_for_update([key]).await?.pop().flatten())
+    }
+
+    /// Like [`get_for_update`](Self::get_for_update) for several keys, with one request for each shard. Returns the
+    /// records in the order of `keys`.
+    ///
+    /// The keys are locked in ascending order. So transactions that take all their locks with one call never deadlock.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// client
+    ///     .transact(async |txn| {
+    ///         let held = txn.get_many_for_update(["seat/7", "seat/8"]).await?;
+    ///         if held.iter().all(Option::is_none) {
+    ///             txn.put("seat/7", "ada")?;
+    ///             txn.put("seat/8", "ada")?;
+    ///         }
+    ///         Ok(())
+    ///     })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`get_for_update`](Self::get_for_update). Also `Invalid` if there are no keys, or if the keys and their
+    /// values exceed 16 MiB.
+    pub async fn get_many_for_update<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Record>>> {
+        let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        validate::keys(&keys)?;
+        let own = self.inner.buffer.lock().own_writes(&keys)?;
         if !self.inner.buffer.lock().may_write() {
             return Err(Error::invalid("a read-only transaction can't lock keys: use `get`, or `transact`"));
         }
-        let stored = self.inner.reader.read_for_update(key).await?;
+        let stored = self.inner.reader.read_for_update(&keys).await?;
         self.inner.buffer.lock().record_reads(&keys)?;
-        buffer::apply_write(key, own.as_ref(), stored)
+        let records = keys.iter().zip(own).zip(stored);
+        records.map(|((key, own), stored)| buffer::apply_write(key, own.as_ref(), stored)).collect()
     }
 
     /// Reads several keys and returns their values in the same order. The keys may be in different shards.

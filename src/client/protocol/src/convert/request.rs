@@ -239,18 +239,36 @@ fn lock_owner(owner: &[u8]) -> Result<u128> {
 }
 
 fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
-    validate::key(&lock.key)?;
+    if !(1..=limits::MAX_TXN_LOCKS).contains(&lock.keys.len()) {
+        return Err(Error::invalid(format!(
+            "the request has {} keys. Nothing was locked: give 1 to {} keys",
+            lock.keys.len(),
+            limits::MAX_TXN_LOCKS
+        )));
+    }
+    lock.keys.iter().try_for_each(|key| validate::key(key))?;
+    if let Some(pair) = lock.keys.windows(2).find(|pair| pair[0] >= pair[1]) {
+        return Err(Error::invalid(format!(
+            "the key {} precedes {}. Nothing was locked: sort the keys, and remove duplicates",
+            super::printable(&pair[0]),
+            super::printable(&pair[1])
+        )));
+    }
+    if lock.read_ts != 0 {
+        validate::timestamp("read_ts", lock.read_ts)?;
+    }
     let owner = lock_owner(&lock.owner)?;
     let range = lock.range.clone().map(super::range_from_proto).transpose()?;
-    if range.as_ref().is_some_and(|range| !range.contains(&lock.key)) {
+    if range.as_ref().is_some_and(|range| lock.keys.len() > 1 || !range.contains(&lock.keys[0])) {
         return Err(Error::invalid(format!(
-            "the range of the lock doesn't contain its key {}. Nothing was locked: use a key in the range",
-            super::printable(&lock.key)
+            "the lock has a range, but the key {} is outside it or is not the only one. Nothing was locked: use one key \
+             in the range",
+            super::printable(&lock.keys[0])
         )));
     }
     let range = range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
-    let request = Box::new(v1::LockRequest { key: user_key(&lock.key), range, ..lock });
-    Ok(ValidatedRequest::Lock { owner, request })
+    let keys = lock.keys.iter().map(|key| user_key(key)).collect();
+    Ok(ValidatedRequest::Lock { owner, request: Box::new(v1::LockRequest { keys, range, ..lock }) })
 }
 
 fn step_from_proto(step: v1::Step) -> Result<BatchStep> {

@@ -41,6 +41,7 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
         | Operation::DiscardHistory
+        | Operation::Cleanup(_)
         | Operation::Expire { .. }
         | Operation::SetConstraint(_)
         | Operation::Split { .. }

@@ -42,10 +42,22 @@ impl ContendedKeys {
     }
 }
 
+/// How to read the keys that a call locks.
+#[derive(Clone, Copy, Default)]
+pub struct LockedReadOptions {
+    /// Whether a single key may have the value that its previous owner is still committing.
+    pub allow_provisional: bool,
+    /// The timestamp of the transaction's earlier reads.
+    pub read_ts: Option<Timestamp>,
+}
+
 pub struct LockedRead {
-    pub record: Option<Record>,
+    /// One record for each of the first keys, and at least one.
+    pub records: Vec<Option<Record>>,
     /// The timestamp of the read, or `None` if the value is provisional.
     pub at: Option<Timestamp>,
+    /// The first of these keys whose record was different at [`LockedReadOptions::read_ts`].
+    pub changed_key: Option<Bytes>,
 }
 
 #[derive(Default)]
@@ -85,38 +97,61 @@ impl HeldLocks {
         })
     }
 
-    /// Waits for the lock of a key, and reads the key. The only `Conflict` is a deadlock. Calls must not overlap.
-    pub async fn acquire(&self, key: &Bytes, allow_provisional: bool) -> Result<LockedRead> {
-        let (releases, holds_others) = {
+    /// Waits for the locks of the first keys, and reads them. One call covers at most one shard. `keys` must be sorted,
+    /// and not empty. The only `Conflict` is a deadlock. Calls must not overlap.
+    pub async fn acquire(&self, keys: &[Bytes], options: LockedReadOptions) -> Result<LockedRead> {
+        let keys = self.keys_of_one_call(keys);
+        let mut request = {
             let mut state = self.state.lock();
+            let holds_others = state.keys.iter().any(|held| *held != keys[0]);
             if !state.is_closed {
-                state.keys.insert(key.clone());
+                state.keys.extend(keys.iter().cloned());
             }
-            (state.releases, state.keys.len() > 1)
+            v1::LockRequest { holds_others, ..self.request(keys, Action::Acquire, state.releases) }
         };
-        let range = self.ranges.get(key).cloned().map(convert::range_to_proto);
-        let request = v1::LockRequest {
-            allow_provisional,
+        request.allow_provisional = options.allow_provisional;
+        request.read_ts = options.read_ts.unwrap_or_default().0;
+        if let [key] = keys
+            && let Some(range) = self.ranges.get(key)
+        {
+            request.range = Some(convert::range_to_proto(range.clone()));
             // Even while it waits, the lock of a range can block the owner of a key in this range.
-            holds_others: holds_others || range.is_some(),
-            range,
-            ..self.request(key, Action::Acquire, releases)
+            request.holds_others = true;
+        }
+
+        let key_at = |position: Option<u32>| {
+            position.map(|position| keys.get(position as usize).ok_or_else(unexpected_reply)).transpose()
         };
-        while self.state.lock().keys.contains(key) {
+        while self.state.lock().keys.contains(&keys[0]) {
             let reply = send(&self.connection, &request).await?;
-            if reply.has_waited {
-                self.state.lock().waited_for.insert(key.clone());
-            }
+            let blocked_key = key_at(reply.last_blocked)?;
+            self.state.lock().waited_for.extend(blocked_key.cloned());
             let at = match reply.state() {
                 State::Granted => Some(Timestamp(reply.at_ts)),
-                State::Provisional if allow_provisional => None,
+                State::Provisional if options.allow_provisional => None,
                 State::Waiting => continue,
-                State::Deadlock => return Err(deadlock(key)),
+                State::Deadlock => return Err(deadlock(blocked_key.unwrap_or(&keys[0]))),
                 State::Provisional | State::Unspecified => return Err(unexpected_reply()),
             };
-            return Ok(LockedRead { record: reply.record.map(convert::record_from_proto), at });
+            if !(1..=keys.len()).contains(&reply.records.len()) {
+                return Err(unexpected_reply());
+            }
+            let changed_key = key_at(reply.first_changed)?.cloned();
+            let records = reply.records.into_iter().map(|entry| entry.record.map(convert::record_from_proto));
+            return Ok(LockedRead { records: records.collect(), at, changed_key });
         }
         Err(Error::invalid("the transaction has ended while it was waiting for a lock"))
+    }
+
+    /// Returns those of the first keys that the map places in one shard. A key with a range needs a call of its own.
+    fn keys_of_one_call<'k>(&self, keys: &'k [Bytes]) -> &'k [Bytes] {
+        if self.ranges.contains_key(&keys[0]) {
+            return &keys[..1];
+        }
+        let router = self.connection.shared.map.router();
+        let shard = router.shard_of(&keys[0]);
+        let can_join = |key: &&Bytes| router.shard_of(key) == shard && !self.ranges.contains_key(*key);
+        &keys[..1 + keys[1..].iter().take_while(can_join).count()]
     }
 
     /// Records the keys that a scan has locked, and renews them from now on.
@@ -185,7 +220,8 @@ impl HeldLocks {
         let (connection, mut calls) = (&self.connection.with_deadline(RENEWAL_INTERVAL), Vec::new());
         for key in keys {
             calls.push(async move {
-                if let Err(error) = send(connection, &self.request(key, action, releases)).await {
+                let request = self.request(std::slice::from_ref(key), action, releases);
+                if let Err(error) = send(connection, &request).await {
                     tracing::debug!(?action, %error, "a request for a lock has failed; the lock may expire");
                 }
             });
@@ -193,10 +229,10 @@ impl HeldLocks {
         futures::future::join_all(calls).await;
     }
 
-    fn request(&self, key: &Bytes, action: Action, releases: u32) -> v1::LockRequest {
+    fn request(&self, keys: &[Bytes], action: Action, releases: u32) -> v1::LockRequest {
         let owner = Bytes::copy_from_slice(&self.owner.to_be_bytes());
         v1::LockRequest {
-            key: key.clone(),
+            keys: keys.to_vec(),
             owner,
             action: action.into(),
             round: releases + 1,
@@ -207,7 +243,8 @@ impl HeldLocks {
 
 async fn send(connection: &Connection, request: &v1::LockRequest) -> Result<v1::LockReply> {
     let build = |header, _: &RequestTarget| Ok(Request::Lock(v1::LockRequest { header, ..request.clone() }));
-    let reply = connection.send_with(SendMode::LeaderRead, Destination::Key(&request.key), &build).await?;
+    let reply =
+        connection.send_with(SendMode::LeaderRead, Destination::Key(&request.keys[0]), &build).await?;
     expect_reply!(reply, Reply::Lock)
 }
 

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::replica_reads::ReadRouting;
-use crate::request::{SendMode, expect_reply, unexpected_reply};
+use crate::request::{SendMode, expect_reply};
 use crate::router::{Destination, RequestTarget};
-use crate::{Connection, ConnectionState};
+use crate::{Connection, ConnectionState, ReadPolicy};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
@@ -16,6 +16,11 @@ use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::{Error, ErrorKind, NodeId, ReadAt, Record, Result, Timestamp};
 
 impl Connection {
+    /// Returns whether the user has left the choice of replicas to the load balancer.
+    pub fn balances_freely(&self) -> bool {
+        self.policy == ReadPolicy::Balanced && self.shared.prefer.is_none()
+    }
+
     /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
     /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
     pub async fn get_first_at(
@@ -98,14 +103,48 @@ impl ConnectionState {
         reading: ReadRouting<'_>,
         until: Instant,
     ) -> Result<Option<v1::GetManyReply>> {
-        let (at_ts, max_staleness_ms) = level_to_proto(at);
-        let build = |header, target: &RequestTarget| {
+        let check_target = |target: &RequestTarget| {
             if let Some((_, range)) = &target.shard
                 && !group.iter().all(|index| range.contains(&user_key(&keys[*index])))
             {
                 return Err(Error::moved("the keys are no longer in one shard", Default::default()));
             }
-            let keys = group.iter().map(|index| keys[*index].clone()).collect();
+            Ok(())
+        };
+        let selected = group.iter().map(|index| keys[*index].clone()).collect();
+        match self.get_many(selected, at, reading, &check_target, until).await {
+            Ok(reply) => Ok(Some(reply)),
+            // This error comes from `check_target`, because `send` retries after a node's `Moved`.
+            Err(error) if error.kind == ErrorKind::Moved => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the newest values of the keys at `positions`, from a replica of the first one. The reply has records for the
+    /// first keys: those of which the node has replicas.
+    pub async fn get_from_node(
+        self: &Arc<Self>,
+        keys: &[Bytes],
+        positions: &[usize],
+        reading: ReadRouting<'_>,
+        until: Instant,
+    ) -> Result<v1::GetManyReply> {
+        let selected = positions.iter().map(|index| keys[*index].clone()).collect();
+        self.get_many(selected, ReadAt::Latest, reading, &|_| Ok(()), until).await
+    }
+
+    async fn get_many(
+        self: &Arc<Self>,
+        keys: Vec<Bytes>,
+        at: ReadAt,
+        reading: ReadRouting<'_>,
+        check_target: &(dyn Fn(&RequestTarget) -> Result<()> + Sync),
+        until: Instant,
+    ) -> Result<v1::GetManyReply> {
+        let (at_ts, max_staleness_ms) = level_to_proto(at);
+        let build = |header, target: &RequestTarget| {
+            check_target(target)?;
+            let keys = keys.clone();
             Ok(Request::GetMany(v1::GetManyRequest {
                 header,
                 keys,
@@ -115,18 +154,16 @@ impl ConnectionState {
             }))
         };
         let mode = SendMode::ReplicaRead(ReadRouting { is_latest: at == ReadAt::Latest, ..reading });
-        match self.send(mode, Destination::Key(&keys[group[0]]), &build, until).await {
-            Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
-            Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
+        let reply = self.send(mode, Destination::Key(&keys[0]), &build, until).await?;
+        let reply = expect_reply!(reply, Reply::GetMany)?;
+        if !(1..=keys.len()).contains(&reply.records.len()) {
+            return Err(Error::corrupt(format!(
                 "a node replied to a read of {} keys with {} records",
-                group.len(),
+                keys.len(),
                 reply.records.len()
-            ))),
-            Ok(_) => Err(unexpected_reply()),
-            // This error comes from `build`, because `send` retries after a node's `Moved`.
-            Err(error) if error.kind == ErrorKind::Moved => Ok(None),
-            Err(error) => Err(error),
+            )));
         }
+        Ok(reply)
     }
 }
 

@@ -47,7 +47,7 @@ fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     row
 }
 
-fn write_row(key: &[u8]) -> Bytes {
+pub fn write_row(key: &[u8]) -> Bytes {
     row_of_kind(key, WRITE_LOCK).freeze()
 }
 

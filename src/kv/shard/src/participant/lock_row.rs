@@ -169,6 +169,12 @@ pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
 }
 
+/// Returns the staged value in the value of a lock's row, or `None` if it has none or is malformed.
+pub fn staged_value(value: &[u8]) -> Option<Bytes> {
+    let (LockValue { staged, .. }, _) = codec::decode_prefix(value, "a lock").ok()?;
+    staged
+}
+
 /// The value of a lock's row. The [`StagedMetadata`] follows, unless it is empty.
 #[derive(Serialize, Deserialize)]
 pub(super) struct LockValue {

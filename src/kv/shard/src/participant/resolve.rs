@@ -6,9 +6,10 @@ use super::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::record::{self, TxnRow};
 use super::{deletion, lock};
 use crate::context::CommandContext;
+use crate::entry_rows::StagedVersion;
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};
+use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits};
 
 /// Resolves the transaction's locks in the part of `span` that belongs to this shard.
 ///
@@ -83,7 +84,11 @@ pub fn release(
             if held.prepare_ts > commit_ts {
                 continue;
             }
+            let writes_before = context.overlay.batch().entries().len();
             write_version(context, &held.key, value.as_ref(), *metadata, commit_ts)?;
+            if let Some(value) = value {
+                refer_to_lock(context, &held, value, writes_before);
+            }
             // A replaced index entry doesn't prove the commit. Only the first lock of a prepare has `others`.
             if mvcc::is_index_entry(&held.key) && (held.others.is_some() || !released.wrote) {
                 record_commit(context, &held.key, commit_ts)?;
@@ -93,6 +98,24 @@ pub fn release(
         released.first.get_or_insert(held.key);
     }
     Ok(released)
+}
+
+/// If a version with the staged `value` was written after the first `writes_before` rows, lets the log entry omit this
+/// value (rule R16).
+fn refer_to_lock(
+    context: &mut CommandContext<'_, '_>,
+    held: &StoredLock,
+    value: &Bytes,
+    writes_before: usize,
+) {
+    // The closed timestamp is still that of the previous entry.
+    let is_in_earlier_entry = held.prepare_ts <= context.state.closed;
+    // A larger value has a row of its own.
+    let is_inline = value.len() <= limits::MAX_INLINE_VALUE_BYTES;
+    let writes = context.overlay.batch().entries().len();
+    if writes > writes_before && is_in_earlier_entry && is_inline && !value.is_empty() {
+        context.staged.push(StagedVersion { position: writes - 1, value_bytes: value.len() });
+    }
 }
 
 /// Returns whether the locks may come from several `Prepare` commands. This is possible after a merge. The commit

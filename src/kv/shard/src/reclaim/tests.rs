@@ -117,7 +117,7 @@ fn replicas_count_overwritten_and_deleted_values() {
         let evaluated =
             Evaluator::default().evaluate(1, (&state, &*engine.view()), &[command], &|_, run| run());
         let (entry, mut batch) = (evaluated.expect("evaluated").entry.expect("an entry"), WriteBatch::new());
-        shard::apply(&mut state, &mut batch, &entry.encode()).expect("applied");
+        shard::apply(&mut state, &*engine.view(), &mut batch, &entry.encode()).expect("applied");
         engine.write(batch, Durability::Buffered).expect("written");
     }
     let GarbageTotals { last_write, deleted_bytes, overwritten_bytes } = state.garbage;

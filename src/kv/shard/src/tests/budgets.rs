@@ -48,7 +48,7 @@ impl TestLeader {
     fn apply(&mut self, batch: &EvaluatedBatch) -> Option<usize> {
         let Some(payload) = batch.entry.as_ref().map(ShardEntry::encode) else { return Some(0) };
         let mut rows = WriteBatch::new();
-        let applied = apply(&mut self.state, &mut rows, &payload).expect("applies");
+        let applied = apply(&mut self.state, &*self.engine.view(), &mut rows, &payload).expect("applies");
         self.engine.write(rows, Durability::Buffered).expect("writes");
         (!applied.is_ignored).then_some(payload.len())
     }

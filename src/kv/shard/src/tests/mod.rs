@@ -4,6 +4,7 @@ mod budgets;
 mod changes;
 mod constraints;
 mod counts;
+mod entry_rows;
 mod expiry;
 mod formats;
 mod history;
@@ -39,8 +40,8 @@ fn new_state() -> ShardState {
 /// Applies an entry, and adds its rows to `overlay`.
 fn apply_to(state: &mut ShardState, overlay: &mut Overlay<'_>, entry: &ShardEntry) -> Result<AppliedEntry> {
     let mut batch = WriteBatch::new();
-    let applied = apply(state, &mut batch, &entry.encode())?;
-    assert!(!applied.is_ignored);
+    let applied = apply(state, overlay, &mut batch, &entry.encode())?;
+    assert!(!applied.is_ignored && !applied.has_diverged);
     for write in batch {
         match write {
             BatchEntry::Put(family, key, value) => overlay.put(family, key, value),

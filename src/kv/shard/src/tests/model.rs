@@ -59,6 +59,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
         | Operation::DiscardHistory
+        | Operation::Cleanup(_)
         | Operation::Expire { .. }
         | Operation::SetConstraint(_)
         | Operation::Split { .. }

@@ -125,7 +125,7 @@ async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Res
         let now_unix_ms = member.timestamps.reached(id.seen_ts).unix_ms();
         let operation = Operation::Expire { keys: keys.clone(), now_unix_ms };
         let deadlines = LockDeadlines { lock: lock_deadline, command: Instant::now() + COMMAND_TIMEOUT };
-        let deleted_keys = match replica.execute_unlocked(id, &operation, deadlines).await? {
+        let deleted_keys = match replica.execute_unlocked(id, &operation, None, deadlines).await? {
             Outcome::Expired { deleted_keys } => deleted_keys,
             // The next sweep finds the locked keys again.
             Outcome::Refused(Refusal::Locked(_)) => 0,

@@ -60,6 +60,11 @@ impl<T> LeaderReply<T> {
         LeaderReply { value: convert(self.value), unconfirmed: self.unconfirmed }
     }
 
+    /// Returns the value for the leader's own use. It may be from a leader that has been replaced.
+    pub fn unconfirmed_value(&self) -> &T {
+        &self.value
+    }
+
     pub fn inspect(self, observe: impl FnOnce(&T)) -> Self {
         observe(&self.value);
         self

@@ -7,6 +7,7 @@ mod needed_index;
 pub(super) mod offline_replica;
 pub(super) mod records;
 pub(super) mod removed_replicas;
+pub(super) mod replica_data;
 pub(super) mod reserved_ranges;
 pub(super) mod row_deletion;
 pub(super) mod row_write_lock;

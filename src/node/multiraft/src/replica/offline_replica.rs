@@ -33,7 +33,7 @@ impl OfflineReplica {
     /// `Corrupt` if an entry or record is damaged.
     pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
         let has = |kind| records::has(view, shard, kind);
-        let (is_installing, has_diverged) = (has(RecordKind::Installing)?, has(RecordKind::Diverged)?);
+        let (is_installing, mut has_diverged) = (has(RecordKind::Installing)?, has(RecordKind::Diverged)?);
         let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
             return Ok(None);
         };
@@ -48,8 +48,9 @@ impl OfflineReplica {
             && next.entry.log_id.leader_id >= last.leader_id
         {
             let (id, mut after, mut batch) = (next.entry.log_id, state.clone(), WriteBatch::new());
-            let absorbed = applied.apply(&mut after, &mut batch, next.entry)?.absorbed;
-            let absorbed = absorbed.into_iter().map(|other| frozen_range(view, other, &after));
+            let result = applied.apply(&mut after, &rows, &mut batch, next.entry)?;
+            has_diverged |= result.has_diverged;
+            let absorbed = result.absorbed.into_iter().map(|other| frozen_range(view, other, &after));
             // If the neighbour has been unfrozen, neither this entry nor a later one was committed.
             let Some(absorbed) = absorbed.collect::<Result<Option<Vec<_>>>>()? else { break };
             ranges.extend(absorbed);

@@ -13,7 +13,7 @@ use kvorum_shard::{self as shard, AppliedEntry, ShardState};
 use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
 use kvorum_storage::mvcc::ReplicaSpans;
 use kvorum_types::codec;
-use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
+use kvorum_types::{Epoch, Error, ErrorKind, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 
 pub use kvorum_raft_log::entry::Vote;
 
@@ -71,6 +71,7 @@ impl AppliedRecord {
     pub(crate) fn apply(
         &mut self,
         state: &mut ShardState,
+        stored: &dyn View,
         batch: &mut WriteBatch,
         entry: LogEntry,
     ) -> Result<AppliedEntry> {
@@ -81,7 +82,10 @@ impl AppliedRecord {
             EntryPayload::Normal(payload) => {
                 // An entry that can't be decoded must stop the replica. Skipping it would make the replicas
                 // diverge.
-                shard::apply(state, batch, &payload.0).map_err(|error| {
+                shard::apply(state, stored, batch, &payload.0).map_err(|error| {
+                    if error.kind != ErrorKind::Corrupt {
+                        return error;
+                    }
                     let (id, group) = (entry.log_id, state.descriptor.id);
                     Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
                 })

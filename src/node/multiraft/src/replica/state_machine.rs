@@ -3,38 +3,34 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use openraft::OptionalSend;
-use openraft::impls::EmptyNode;
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use parking_lot::RwLock;
-use tokio::sync::{mpsc, watch};
+use openraft::impls::{EmptyNode, EntryPayload};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::absorbed::{AbsorbedReplicas, ReplicaFence};
 use super::bootstrap;
-use super::key_subscribers::{KeyChange, KeySubscribers};
-use super::needed_index::NeededIndex;
 use super::records::{self, AppliedRecord, SnapshotMeta, SnapshotRecord, StoredMembership};
+use super::replica_data::ReplicaData;
 use super::reserved_ranges::ReservedRanges;
 use super::row_deletion::delete_unshared_histories;
 use super::row_write_lock::RowWriteLock;
-use super::snapshot::{self, SnapshotData, SnapshotSource};
-use super::write_timer::WriteTimer;
+use super::snapshot::{self, SnapshotData};
 use crate::keys::RecordKind;
 use crate::log::reader::Log;
 use crate::log::writer::LogWriter;
-use crate::{ApplyResponse, TypeConfig};
+use crate::{ApplyResponse, LogEntry, TypeConfig};
 use kvorum_platform::reached;
 use kvorum_platform::{KeyedLocks, task};
 use kvorum_raft_log::entry::{LeaderId, LogId, counted_bytes};
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Durability, Family, ReadTier, SharedEngine, View, WriteBatch};
-use kvorum_storage::mvcc::DeletedSpans;
+use kvorum_storage::engine::{Durability, Family, ReadTier, SharedEngine, WriteBatch, is_not_cached};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
+use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// The maximum number of entries that are applied in one batch.
 const CHUNK_ENTRIES: usize = 256;
@@ -45,197 +41,12 @@ const BLOCKING_BYTES: u64 = 512 * 1024;
 
 pub type GroupSnapshot = openraft::Snapshot<LeaderId, openraft::Membership<NodeId, EmptyNode>, SnapshotData>;
 
-/// How far a replica has applied its log: the index of the last applied entry, and the timestamp of the last
-/// applied command. Both values only increase.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ApplyProgress {
-    pub index: u64,
-    pub closed: Timestamp,
-}
-
-/// The applied data of a replica: rows, shard state and progress. It remains readable after the group's Raft
-/// core has stopped.
-pub struct ReplicaData {
-    group: ShardId,
-    engine: SharedEngine,
-    applied: RwLock<Arc<AppliedRecord>>,
-    progress: watch::Sender<ApplyProgress>,
-    /// Incremented before and after a snapshot is installed, so it is odd while rows are being replaced.
-    installs: AtomicU64,
-    is_closed: AtomicBool,
-    has_snapshot: AtomicBool,
-    has_diverged: AtomicBool,
-    /// The CPU time for evaluating commands and applying log entries since the replica was opened.
-    pub write_timer: WriteTimer,
-    subscribers: KeySubscribers,
-    deleted_spans: DeletedSpans,
-    pub needed_index: NeededIndex,
-}
-
-impl ReplicaData {
-    fn open(engine: SharedEngine, group: ShardId) -> Result<Arc<Self>> {
-        let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
-        let applied = Arc::new(applied.unwrap_or_else(|| AppliedRecord::empty(group)));
-        let snapshot: Option<SnapshotRecord> = records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
-        let diverged: Option<()> = records::read(engine.as_ref(), group, RecordKind::Diverged)?;
-        let (progress, _) = watch::channel(progress_of(&applied));
-        Ok(Arc::new(Self {
-            group,
-            engine,
-            deleted_spans: DeletedSpans::new(applied.state.descriptor.range.clone()),
-            applied: RwLock::new(applied),
-            progress,
-            installs: AtomicU64::new(0),
-            is_closed: AtomicBool::new(false),
-            has_snapshot: AtomicBool::new(snapshot.is_some()),
-            has_diverged: AtomicBool::new(diverged.is_some()),
-            write_timer: WriteTimer::default(),
-            subscribers: KeySubscribers::default(),
-            needed_index: NeededIndex::default(),
-        }))
+/// Returns the size of an entry, including the rows that it unpacks.
+fn applied_bytes(entry: &LogEntry) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => kvorum_shard::applied_bytes(&payload.0) as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => counted_bytes(entry),
     }
-
-    pub fn group(&self) -> ShardId {
-        self.group
-    }
-
-    /// The applied position and state. The rows may already include the effects of later entries.
-    pub fn applied(&self) -> Arc<AppliedRecord> {
-        self.applied.read().clone()
-    }
-
-    /// The applied shard state. The rows may already include the effects of later entries.
-    pub fn state(&self) -> Arc<ShardState> {
-        self.applied.read().state.clone()
-    }
-
-    /// Returns a consistent view of the rows. It includes at least the state that an earlier call of
-    /// [`applied`](Self::applied) returned.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` while a snapshot is being installed, after the replica was removed, and if the replica
-    /// [has diverged](Self::has_diverged).
-    pub fn view(&self) -> Result<Box<dyn View + '_>> {
-        self.view_of(ReadTier::Disk)
-    }
-
-    /// Like [`view`](Self::view), with the same errors, but can be limited to the rows in memory.
-    pub fn view_of(&self, tier: ReadTier) -> Result<Box<dyn View + '_>> {
-        if self.has_diverged() {
-            return Err(Error::unavailable(format!(
-                "this replica of shard {} differs from the others, and will be replaced: read from another replica",
-                self.group
-            )));
-        }
-        let before = self.installs.load(Ordering::Acquire);
-        let view = self.deleted_spans.view(&*self.engine, tier);
-        let is_complete = before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before;
-        if is_complete && !self.is_closed.load(Ordering::Acquire) {
-            return Ok(view);
-        }
-        Err(Error::unavailable(format!(
-            "this replica of shard {} is installing a snapshot, or was removed: read from another replica, or retry",
-            self.group
-        )))
-    }
-
-    /// Returns the shard's state, and a view of its rows that is at least as new as the state.
-    /// `contains_keys` gets the key range of the shard, and must return whether it contains everything that
-    /// will be read.
-    ///
-    /// # Errors
-    ///
-    /// `Moved` if the shard no longer contains the keys, for example after a split. Their rows on this node
-    /// can't be used then, because recent writes of the new shard may be missing. Also returns the errors of
-    /// [`view`](Self::view).
-    pub fn state_and_view(
-        &self,
-        contains_keys: impl Fn(&KeyRange) -> bool,
-    ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
-        self.state_and_view_of(ReadTier::Disk, contains_keys)
-    }
-
-    /// Like [`state_and_view`](Self::state_and_view), with the same errors, but can be limited to the rows in memory.
-    pub fn state_and_view_of(
-        &self,
-        tier: ReadTier,
-        contains_keys: impl Fn(&KeyRange) -> bool,
-    ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
-        let state = self.state();
-        let view = self.view_of(tier)?;
-        // Check the range again after creating the view. If it still contains the keys, the view has no
-        // writes of a new shard: a new shard writes only after the smaller range was published; see
-        // `RowWriteLock::wait_for_splits`.
-        let current = self.state();
-        if contains_keys(&state.descriptor.range) && contains_keys(&current.descriptor.range) {
-            return Ok((state, view));
-        }
-        let message =
-            format!("shard {} does not contain the requested keys: refresh the cluster map", self.group);
-        Err(Error::moved(message, Moved { shard: Some(current.descriptor.clone()), leader: None }))
-    }
-
-    /// Marks this replica as diverged: it differs from the other replicas. [`view`](Self::view) then fails,
-    /// even after a restart, until a snapshot from another replica has replaced the data.
-    ///
-    /// # Errors
-    ///
-    /// Errors of the engine.
-    pub fn set_diverged(&self) -> Result<()> {
-        self.has_diverged.store(true, Ordering::Release);
-        let mut batch = WriteBatch::new();
-        records::put(&mut batch, self.group, RecordKind::Diverged, &());
-        self.engine.write(batch, Durability::Synced)
-    }
-
-    /// Whether this replica was found to differ from the other replicas.
-    pub fn has_diverged(&self) -> bool {
-        self.has_diverged.load(Ordering::Acquire)
-    }
-
-    /// Makes [`view`](Self::view) fail from now on. Call this before deleting the replica's rows: otherwise,
-    /// a read could conclude that they never existed.
-    pub(crate) fn close(&self) {
-        self.is_closed.store(true, Ordering::Release);
-    }
-
-    pub fn watch(&self) -> watch::Receiver<ApplyProgress> {
-        self.progress.subscribe()
-    }
-
-    pub fn progress(&self) -> ApplyProgress {
-        *self.progress.borrow()
-    }
-
-    /// Waits until the entry at `index` has been applied. Use a timeout: if the group has stopped, this never
-    /// returns.
-    pub async fn wait_applied(&self, index: u64) {
-        let mut progress = self.progress.subscribe();
-        // `wait_for` can't fail, because the sender lives as long as `self`.
-        let _ = progress.wait_for(|progress| progress.index >= index).await;
-    }
-
-    /// Subscribes to keys accepted by `filter`. Each write is reported after it has become readable. Rows
-    /// that a snapshot replaces are not reported. The subscription ends if its receiver falls too far behind.
-    pub fn subscribe_to_keys(&self, filter: fn(&[u8]) -> bool) -> mpsc::Receiver<KeyChange> {
-        self.subscribers.add(filter)
-    }
-
-    fn publish(&self, applied: AppliedRecord) {
-        let progress = progress_of(&applied);
-        *self.applied.write() = Arc::new(applied);
-        self.progress.send_replace(progress);
-    }
-
-    fn snapshot(self: &Arc<Self>) -> GroupSnapshot {
-        let source = SnapshotSource { group: self.group, engine: self.engine.clone() };
-        Snapshot { meta: self.applied().snapshot_meta(), snapshot: SnapshotData::Source(source) }
-    }
-}
-
-fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
-    ApplyProgress { index: applied.index(), closed: applied.state.closed }
 }
 
 /// A shard that was split off.
@@ -319,21 +130,30 @@ impl ReplicaStateMachine {
         self.replica.clone()
     }
 
-    /// Applies entries in one batch, then completes their proposals.
-    fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
+    /// Applies entries in one batch, then completes their proposals. If a staged value is not in `tier`, fails without
+    /// any effect, and leaves the entries in `chunk`.
+    fn apply_chunk(&self, chunk: &mut Vec<EntryResponder<TypeConfig>>, tier: ReadTier) -> Result<()> {
         let current = self.replica.applied();
         let mut applied = AppliedRecord::clone(&current);
         let mut state = ShardState::clone(&current.state);
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut answers = Vec::with_capacity(chunk.len());
         let (mut new_shards, mut absorbed) = (Vec::new(), Vec::new());
         let mut batch = WriteBatch::new();
-        for (entry, responder) in entries {
+        let mut has_diverged = false;
+        let stored = self.replica.deleted_spans.view(&*self.replica.engine, tier);
+        for (entry, _) in chunk.iter() {
             self.check_follows(applied.last_log_id, entry.log_id)?;
-            let result = applied.apply(&mut state, &mut batch, entry)?;
-            let response = if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied };
-            answers.extend(responder.map(|responder| (responder, response)));
+            let result = applied.apply(&mut state, &*stored, &mut batch, entry.clone())?;
+            answers.push(if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied });
+            has_diverged |= result.has_diverged;
             new_shards.extend(result.new_shards);
             absorbed.extend(result.absorbed);
+        }
+        drop(stored);
+        if has_diverged {
+            tracing::error!(shard = %self.replica.group, "this replica lacks the value of a lock; it will be replaced");
+            self.replica.has_diverged.store(true, Ordering::Release);
+            records::put(&mut batch, self.replica.group, RecordKind::Diverged, &());
         }
         applied.state = Arc::new(state);
         applied.put(&mut batch);
@@ -370,10 +190,30 @@ impl ReplicaStateMachine {
                 let _ = subscriber.try_send(key);
             }
         }
-        for (responder, response) in answers {
-            responder.send(response);
+        for ((_, responder), response) in chunk.drain(..).zip(answers) {
+            if let Some(responder) = responder {
+                responder.send(response);
+            }
         }
         Ok(())
+    }
+
+    /// Applies a chunk whose rows have the size `size_bytes`. A short one needs no thread for blocking work.
+    async fn apply_on_any_thread(
+        &self,
+        mut chunk: Vec<EntryResponder<TypeConfig>>,
+        size_bytes: u64,
+    ) -> Result<()> {
+        if size_bytes < BLOCKING_BYTES && self.replica.engine.has_capacity() {
+            match self.replica.write_timer.measure(|| self.apply_chunk(&mut chunk, ReadTier::Memory)) {
+                Err(error) if is_not_cached(&error) => {}
+                result => return result,
+            }
+        }
+        let machine = self.clone();
+        let apply =
+            move || machine.replica.write_timer.measure(|| machine.apply_chunk(&mut chunk, ReadTier::Disk));
+        task::run_blocking("applying entries", apply).await
     }
 
     /// Creates this node's replicas of shards that were split off. A replica may already exist if the node
@@ -515,14 +355,14 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
         });
         while let Some(first) = entries.next().await {
             let first = first?;
-            let mut bytes = counted_bytes(&first.0);
+            let mut bytes = applied_bytes(&first.0);
             let mut chunk = vec![first];
             let mut failed = None;
             // Add the entries that are already available.
             while chunk.len() < CHUNK_ENTRIES && bytes < CHUNK_BYTES {
                 match entries.next().now_or_never() {
                     Some(Some(Ok(next))) => {
-                        bytes += counted_bytes(&next.0);
+                        bytes += applied_bytes(&next.0);
                         chunk.push(next);
                     }
                     Some(Some(Err(error))) => {
@@ -532,12 +372,7 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
                     Some(None) | None => break,
                 }
             }
-            let machine = self.clone();
-            let apply = move || machine.replica.write_timer.measure(|| machine.apply_chunk(chunk));
-            let is_short = bytes < BLOCKING_BYTES && self.replica.engine.has_capacity();
-            let applied =
-                if is_short { apply() } else { task::run_blocking("applying entries", apply).await };
-            applied.map_err(io::Error::other)?;
+            self.apply_on_any_thread(chunk, bytes).await.map_err(io::Error::other)?;
             if let Some(error) = failed {
                 return Err(error);
             }

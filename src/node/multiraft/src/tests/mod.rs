@@ -57,7 +57,7 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
         absorbed: Vec::new(),
     };
     // The rows follow the head of an entry.
-    let mut encoded = Vec::from(ShardEntry::Writes(Box::new(change), Arc::default()).encode());
+    let mut encoded = Vec::from(ShardEntry::Writes(Box::new(change), Default::default()).encode());
     rows.encode_into(&mut encoded);
     let payload = Payload(encoded.into());
     LogEntry { log_id: log_id(term, index), payload: EntryPayload::Normal(payload) }

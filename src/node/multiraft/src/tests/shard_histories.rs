@@ -54,7 +54,9 @@ impl SplitStore {
                 .evaluate(1, (&*state, &*self.engine.view()), &commands, &|_, execute| execute());
         let entry = evaluated.expect("evaluates").entry.expect("the command has an effect");
         let mut batch = WriteBatch::new();
-        let new_shards = shard::apply(state, &mut batch, &entry.encode()).expect("applies").new_shards;
+        let new_shards = shard::apply(state, &*self.engine.view(), &mut batch, &entry.encode())
+            .expect("applies")
+            .new_shards;
         put_group(&mut batch, state.clone());
         for new in new_shards {
             put_group(&mut batch, new.clone());

@@ -8,11 +8,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
 use super::call_class::{CallId, PeerCallClass};
+use super::call_runner::{CALLS_AT_A_TIME, CallRunner};
 use super::flow::FrameReassembler;
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
@@ -25,8 +26,6 @@ use kvorum_types::{Error, NodeId};
 
 /// How long to wait for the Hello on a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of calls of one [`PeerCallClass`] that are processed for one connection at the same time.
-const CALLS_AT_A_TIME: usize = 1024;
 
 #[derive(Debug, derive_more::From)]
 pub enum HandlerError {
@@ -100,7 +99,7 @@ pub async fn accept(
         transport: Arc::clone(&transport),
         handler,
         send_queue,
-        calls: std::array::from_fn(|_| Arc::new(Semaphore::new(CALLS_AT_A_TIME))),
+        calls: PeerCallClass::ALL.map(CallRunner::new),
         appends: HashMap::new(),
         pieces: FrameReassembler::default(),
     };
@@ -120,7 +119,7 @@ struct FrameReader {
     transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
-    calls: [Arc<Semaphore>; PeerCallClass::ALL.len()],
+    calls: [CallRunner; PeerCallClass::ALL.len()],
     appends: HashMap<u64, mpsc::Sender<Bytes>>,
     pieces: FrameReassembler,
 }
@@ -190,11 +189,12 @@ impl FrameReader {
         }
     }
 
-    fn answer(&self, kind: FrameKind, frame: Frame) -> Result<(), Error> {
+    fn answer(&mut self, kind: FrameKind, frame: Frame) -> Result<(), Error> {
         let send_queue = self.send_queue.clone();
         let class =
             if kind == FrameKind::Call { CallId::decode(frame.group)?.class } else { PeerCallClass::Raft };
-        let Ok(permit) = Arc::clone(&self.calls[class as usize]).try_acquire_owned() else {
+        let runner = &mut self.calls[class as usize];
+        let Some(permit) = runner.admit() else {
             let busy = Error::unavailable(format!(
                 "already processing {CALLS_AT_A_TIME} calls for {} from node {}: retry later",
                 class.name(),
@@ -204,9 +204,10 @@ impl FrameReader {
             send_queue.try_send(FramePriority::Urgent, reply(frame.call, FrameKind::Reply, Err(busy))).ok();
             return Ok(());
         };
+        let request_bytes = frame.body.len();
         let answer = Arc::clone(&self.handler).answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
-        task::spawn(async move {
+        runner.run(request_bytes, async move {
             respond(&send_queue, from, frame.call, FrameKind::Reply, answer.await).await;
             drop(permit);
         });

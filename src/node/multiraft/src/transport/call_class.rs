@@ -15,8 +15,8 @@ kvorum_types::named_enum! {
         /// Requests of transactions that never wait for a lock.
         Transactions = "transactions",
         WaitingTransactions = "waiting transactions",
-        /// Commands that wait for the log entry of another command.
-        Cleanup = "cleanup of transactions",
+        /// Lists of the commands of many transactions.
+        TransactionLists = "lists of transactions",
         /// Writes to the system keyspace, which can wait for locks.
         SystemWrites = "system writes",
         /// Short questions about a node or the cluster.

@@ -14,6 +14,7 @@
 
 mod accept;
 mod call_class;
+mod call_runner;
 mod connection;
 mod faults;
 mod flow;

@@ -28,7 +28,7 @@ impl RequestAuthorizer<'_> {
             Request::Add(add) => self.key(Write, &add.key),
             Request::Lock(lock) => {
                 lock.range.iter().try_for_each(|range| self.range(Write, &unvalidated_range(range)))?;
-                self.key(Write, &lock.key)
+                lock.keys.iter().try_for_each(|key| self.key(Write, key))
             }
             Request::Get(get) => self.key(Read, &get.key),
             Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.key(Read, key)),

@@ -21,6 +21,7 @@
 
 mod batch;
 pub mod closed_timestamp_updates;
+pub mod several_shards;
 
 use std::sync::{Arc, LazyLock};
 
@@ -29,37 +30,18 @@ use itertools::Itertools;
 use tokio::time::{Duration, Instant};
 
 use crate::txn_driver::{TxnRouter, resolve};
-use kvorum_replica::local_replicas::LocalReplicas;
-use kvorum_replica::read_index::{self, ReadIndexReply, ReadIndexRequest};
 use kvorum_replica::reads::ReadSource;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_types::{
-    Error, ErrorKind, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result,
-    Timestamp,
+    Error, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
 };
 
 /// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
 /// only if no closed timestamp of the replica is recent enough. The limit is short, because another replica
 /// may be able to serve the read.
 const FRESH_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Handles a request of another node for read indexes.
-pub async fn answer_read_indexes(
-    replicas: Arc<LocalReplicas>,
-    request: ReadIndexRequest,
-) -> Result<Vec<ReadIndexReply>> {
-    let replicas = &replicas;
-    let from = request.from;
-    let answer = |shard, need, deadline| async move {
-        let replica = replicas.of(shard).ok_or_else(|| {
-            Error::new(ErrorKind::Moved, format!("this node has no replica of shard {shard}"))
-        })?;
-        replica.read_index(from, &need, deadline).await
-    };
-    Ok(read_index::serve(request, answer).await)
-}
 
 /// The result of a read, and how it was obtained.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -112,6 +94,8 @@ fn count_read(level: ReadLevel, role: ReplicaRole) {
 /// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
 struct ReadPlan {
     at: Timestamp,
+    /// Set if the replica is already known to be readable for the next attempt.
+    ready: Option<ReadSource>,
     /// Whether the next attempt needs a read index from the leader, even if the timestamp is closed.
     confirm: bool,
     level: ReadLevel,
@@ -191,9 +175,20 @@ impl ReplicaReader<'_> {
         at: ReadAt,
         attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
     ) -> Result<ReadResponse<T>> {
-        let mut plan = self.plan(at).await?;
+        let plan = self.plan(at).await?;
+        self.read_as_planned(plan, attempt).await
+    }
+
+    async fn read_as_planned<T, F: Future<Output = Result<ReadAttempt<T>>>>(
+        &self,
+        mut plan: ReadPlan,
+        attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
+    ) -> Result<ReadResponse<T>> {
         loop {
-            let ready = self.replica.wait_readable_at(plan.at, plan.confirm, self.deadline).await?;
+            let ready = match plan.ready.take() {
+                Some(ready) => ready,
+                None => self.replica.wait_readable_at(plan.at, plan.confirm, self.deadline).await?,
+            };
             match attempt(plan.at, plan.resolved.clone()).await? {
                 ReadAttempt::Read(value) => return Ok(plan.response(value, ready)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
@@ -207,8 +202,8 @@ impl ReplicaReader<'_> {
         let plan = ReadPlan::new;
         match at {
             ReadAt::Latest => {
-                let now = self.replica.read_timestamp(Timestamp::ZERO).await?;
-                Ok(plan(now, ReadLevel::Linearizable, None))
+                let fresh = self.replica.wait_readable_now(self.deadline).await?;
+                Ok(ReadPlan::linearizable(fresh.at, fresh.source))
             }
             // A closed timestamp is never in the future, so it needs no check with the oracle.
             ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => Ok(plan(at, ReadLevel::Snapshot, None)),
@@ -272,7 +267,12 @@ impl ReplicaReader<'_> {
 
 impl ReadPlan {
     fn new(at: Timestamp, level: ReadLevel, bound: Option<(u64, u64)>) -> Self {
-        Self { at, confirm: false, level, bound, resolved: ResolvedTxns::default() }
+        Self { at, ready: None, confirm: false, level, bound, resolved: ResolvedTxns::default() }
+    }
+
+    /// Returns the plan for a replica that is readable at the new timestamp `at`.
+    fn linearizable(at: Timestamp, ready: ReadSource) -> Self {
+        Self { ready: Some(ready), ..Self::new(at, ReadLevel::Linearizable, None) }
     }
 
     fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {

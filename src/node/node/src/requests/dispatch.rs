@@ -13,7 +13,7 @@ use super::feature::{CommitBuilder, FeatureContext, FeatureEntry, Features, miss
 use super::in_flight::InFlightGuard;
 use super::{backup, history, locks};
 use crate::internal_rows::{self, first_part, rest};
-use crate::reads::ReadResponse;
+use crate::reads::{ReadResponse, several_shards};
 use crate::txn_driver;
 use kvorum_health::disk_space::needs_of_command;
 use kvorum_protocol::convert::{self, ChangesQuery, ScanQuery, ValidatedRequest};
@@ -90,7 +90,7 @@ impl Dispatcher {
                 // Waiters must not keep a holder from releasing its lock.
                 let waits = request.action() == v1::lock_request::Action::Acquire;
                 let _guard = waits.then(|| self.node.in_flight.begin_wait()).transpose()?;
-                let replica = self.containing(&request.key)?;
+                let replica = self.containing(request.keys.first().ok_or_else(no_keys)?)?;
                 locks::handle(self.node.rows.reads(&replica, deadline), owner, *request)
                     .await
                     .map(Reply::Lock)
@@ -267,6 +267,9 @@ impl Dispatcher {
         let replica = self.containing(keys.first().ok_or_else(no_keys)?)?;
         let descriptor = replica.group().state().descriptor.clone();
         if let Some(other) = keys.iter().find(|key| !descriptor.range.contains(key)) {
+            if at == ReadAt::Latest {
+                return Box::pin(self.get_latest_in_shards(&keys, deadline)).await;
+            }
             // All keys of this request must be in one shard. The client's cluster map is probably outdated.
             return Err(Error::moved(
                 format!("shard {} does not contain {}", descriptor.id, convert::printable_internal(other)),
@@ -277,6 +280,16 @@ impl Dispatcher {
         let response = self.node.rows.reads(&replica, deadline).get_many(&keys, at).await?;
         let read_info = self.read_info(&response, &guard);
         Ok(Reply::GetMany(convert::get_many_reply(response.value, response.at, vec![read_info])))
+    }
+
+    async fn get_latest_in_shards(&self, keys: &[Bytes], deadline: Instant) -> Result<Reply> {
+        let guard = self.node.in_flight.begin_read()?;
+        let shards = several_shards::divide(self.node.member.replicas(), keys);
+        let responses = several_shards::get_latest(&shards, &self.node.rows.router, deadline).await?;
+        let at = responses.first().ok_or_else(|| not_here(&keys[0]))?.at;
+        let read_info = responses.iter().map(|response| self.read_info(response, &guard)).collect();
+        let records = responses.into_iter().flat_map(|response| response.value).collect();
+        Ok(Reply::GetMany(convert::get_many_reply(records, at, read_info)))
     }
 
     async fn scan_page(&self, scan: ScanQuery, deadline: Instant) -> Result<Reply> {

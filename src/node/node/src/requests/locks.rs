@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use crate::reads::{ReadResponse, ReplicaReader};
@@ -13,7 +14,7 @@ use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::sequencer::{AcquireResult, LockOptions};
 use kvorum_shard::{PageRequest, ScanPage};
-use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, key_after};
+use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
 /// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
 const MAX_WAIT: Duration = Duration::from_millis(500);
@@ -28,7 +29,7 @@ pub async fn handle(
     owner: u128,
     request: v1::LockRequest,
 ) -> Result<v1::LockReply> {
-    let (replica, mut reply) = (reader.replica, v1::LockReply::default());
+    let replica = reader.replica;
     // If the leader failed while the shard was hibernating, this starts the election of a new leader.
     replica.group().mark_used();
     replica.check_leads()?;
@@ -40,66 +41,124 @@ pub async fn handle(
         }
         Action::Renew => replica.unreplicated_locks.renew(owner),
         Action::Release => replica.unreplicated_locks.release_round(owner, request.round),
-        Action::Acquire => {
-            let state = acquire(&reader, owner, &request, &mut reply).await?;
-            reply.set_state(state);
-        }
+        Action::Acquire => return acquire(&reader, owner, &request).await,
     }
-    Ok(reply)
+    Ok(v1::LockReply::default())
 }
 
+/// How the wait for one lock has ended.
+enum LockWait {
+    Granted,
+    /// The previous owner is committing this value. `None` is a deletion.
+    Provisional(Option<Bytes>),
+    /// The client must ask again if it still wants the lock.
+    Unfinished,
+    Deadlock,
+}
+
+/// Acquires the locks of one request, in the order of its keys.
+struct LockAcquirer<'a> {
+    reader: &'a ReplicaReader<'a>,
+    owner: u128,
+    request: &'a v1::LockRequest,
+    /// The end of all waits.
+    until: Instant,
+    /// The position of the last key at which another owner was in the way.
+    last_blocked: Option<u32>,
+}
+
+/// Locks those of the first keys that are in this shard, and reads them.
 async fn acquire(
     reader: &ReplicaReader<'_>,
     owner: u128,
     request: &v1::LockRequest,
-    reply: &mut v1::LockReply,
-) -> Result<State> {
-    let mut wake_at = Instant::now();
-    let until = wake_at + MAX_WAIT.min(reader.deadline.saturating_duration_since(wake_at) / 2);
-    let (mut reported, mut searches) = (None, 0);
-    let range = match request.range.clone() {
-        Some(range) => KeyRange::new(range.start, range.end),
-        None => KeyRange::single(request.key.clone()),
-    };
-    loop {
-        let options = LockOptions {
-            takes_provisional: request.allow_provisional && request.range.is_none(),
-            round: request.round,
-            has_queued: reply.has_waited,
-        };
-        let lock = reader.replica.unreplicated_locks.lock_for_read(owner, range.clone(), options, wake_at);
-        let holder = match lock.await {
-            // Without room for its lock, the transaction continues optimistically.
-            AcquireResult::Granted | AcquireResult::TableFull => break,
-            AcquireResult::Provisional(value) => {
-                reply.record = value.map(|value| v1::Record { value, ..v1::Record::default() });
-                return Ok(State::Provisional);
+) -> Result<v1::LockReply> {
+    let state = reader.replica.group().state();
+    // If a split has just moved the first key, its read fails.
+    let count = 1 + request.keys[1..].iter().take_while(|key| state.descriptor.range.contains(key)).count();
+    let keys = &request.keys[..count];
+    let now = Instant::now();
+    let until = now + MAX_WAIT.min(reader.deadline.saturating_duration_since(now) / 2);
+    let mut acquirer = LockAcquirer { reader, owner, request, until, last_blocked: None };
+
+    let mut reply = v1::LockReply::default();
+    for (key, position) in keys.iter().zip(0..) {
+        let wait = acquirer.lock(key, position).await;
+        reply.last_blocked = acquirer.last_blocked;
+        match wait {
+            LockWait::Granted => continue,
+            LockWait::Provisional(value) => {
+                let record = value.map(|value| v1::Record { value, ..v1::Record::default() });
+                reply.records.push(v1::MaybeRecord { record });
+                reply.set_state(State::Provisional);
             }
-            // A client that still wants the lock asks again.
-            AcquireResult::Released => return Ok(State::Waiting),
-            AcquireResult::BlockedBy(holder) => holder,
-        };
-        reply.has_waited = true;
-        if wake_at >= until {
-            return Ok(State::Waiting);
+            LockWait::Unfinished => reply.set_state(State::Waiting),
+            LockWait::Deadlock => reply.set_state(State::Deadlock),
         }
-        wake_at = until;
-        if request.holds_others {
-            if reported.replace(holder) != Some(holder) {
-                if timeout_at(until, is_deadlock(reader.router, owner, holder)).await == Ok(true) {
-                    metrics::counter!("kvorum_deadlocks_total").increment(1);
-                    return Ok(State::Deadlock);
-                }
-                searches = 0;
+        return Ok(reply);
+    }
+
+    let latest = reader.get_many(keys, ReadAt::Latest).await?;
+    if request.read_ts != 0 {
+        // The new timestamp is closed now, so this read asks no other node.
+        let at = ReadAt::Snapshot(Timestamp(request.read_ts));
+        let earlier = Box::pin(reader.get_many(&keys[..latest.value.len()], at)).await?.value;
+        let differs = |position: &usize| earlier.get(*position) != latest.value.get(*position);
+        reply.first_changed = (0..latest.value.len()).find(differs).map(|position| position as u32);
+    }
+    reply.at_ts = latest.at.0;
+    let records = latest.value.into_iter().map(|record| record.map(convert::record_to_proto));
+    reply.records = records.map(|record| v1::MaybeRecord { record }).collect();
+    reply.set_state(State::Granted);
+    Ok(reply)
+}
+
+impl LockAcquirer<'_> {
+    async fn lock(&mut self, key: &Bytes, position: u32) -> LockWait {
+        let Self { reader, owner, request, until, .. } = *self;
+        let range = match request.range.clone() {
+            Some(range) => KeyRange::new(range.start, range.end),
+            None => KeyRange::single(key.clone()),
+        };
+        let holds_others = request.holds_others || position > 0;
+        let mut wake_at = Instant::now();
+        let mut reported = None;
+        let mut searches = 0;
+        loop {
+            let options = LockOptions {
+                takes_provisional: request.allow_provisional
+                    && request.range.is_none()
+                    && request.keys.len() == 1,
+                round: request.round,
+                has_queued: self.last_blocked == Some(position),
+            };
+            let lock =
+                reader.replica.unreplicated_locks.lock_for_read(owner, range.clone(), options, wake_at);
+            let holder = match lock.await {
+                // Without room for its lock, the transaction continues optimistically.
+                AcquireResult::Granted | AcquireResult::TableFull => return LockWait::Granted,
+                AcquireResult::Provisional(value) => return LockWait::Provisional(value),
+                AcquireResult::Released => return LockWait::Unfinished,
+                AcquireResult::BlockedBy(holder) => holder,
+            };
+            self.last_blocked = Some(position);
+            if wake_at >= until {
+                return LockWait::Unfinished;
             }
-            wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
-            searches += 1;
+            wake_at = until;
+            if holds_others {
+                if reported.replace(holder) != Some(holder) {
+                    if timeout_at(until, is_deadlock(reader.router, owner, holder)).await == Ok(true) {
+                        metrics::counter!("kvorum_deadlocks_total").increment(1);
+                        return LockWait::Deadlock;
+                    }
+                    searches = 0;
+                }
+                wake_at = until.min(Instant::now() + DEADLOCK_SEARCHES.ceiling(searches));
+                searches += 1;
+            }
         }
     }
-    let mut response = reader.get_many(std::slice::from_ref(&request.key), ReadAt::Latest).await?;
-    (reply.record, reply.at_ts) =
-        (response.value.pop().flatten().map(convert::record_to_proto), response.at.0);
-    Ok(State::Granted)
 }
 
 /// Reads a page without the keys that others have locked, and locks its keys.

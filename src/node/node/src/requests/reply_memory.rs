@@ -187,7 +187,7 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
     match reply {
         Reply::Get(get) => visit(value(&mut get.record)),
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
-        Reply::Lock(lock) => visit(value(&mut lock.record)),
+        Reply::Lock(lock) => lock.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
         Reply::GetMany(many) => many.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
         Reply::Batch(batch) => {
             for result in &mut batch.results {

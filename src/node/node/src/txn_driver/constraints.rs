@@ -26,6 +26,9 @@ pub(super) async fn rules_for(
     if let Some(state) = router.state_including(key, commit.start_ts()) {
         return Ok(state.constraints.rules_for(commit.start_ts(), writes));
     }
+    if let Some(state) = Box::pin(router.next_state_including(key, commit.start_ts(), deadline)).await {
+        return Ok(state.constraints.rules_for(commit.start_ts(), writes));
+    }
     match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {
         Ok(constraints) => Ok(constraints.rules_for(commit.start_ts(), writes)),
         Err(_) => Err(Error::unavailable(format!(

@@ -1,23 +1,25 @@
 //! Commits clients' transactions. The coordinator of a transaction runs on the node that leads the shard of
 //! the smallest written key.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
-use tracing::{Instrument, Span};
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::Instrument;
 
 use super::constraints;
-use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
+use super::running_txn::{TxnJob, TxnMachine};
+use crate::member::Member;
 use kvorum_health::disk_space::{SpaceNeed, needs_of_writes};
 use kvorum_memory::CallMemory;
-use kvorum_platform::task;
 use kvorum_protocol::convert;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_two_phase_commit::{Coordinator, TxnCommit, TxnResult};
-use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits};
+use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnId, TxnOutcome, limits};
 
 /// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
 /// this time, the recovery of the transaction releases them.
@@ -77,7 +79,7 @@ async fn commit_checked(
     let permit =
         call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
-    // A single command leaves nothing to clean up, so it needs no task.
+    // A single command leaves nothing to clean up, so it needs no coordinator.
     let attempt = router.commit_here(&commit, give_up).instrument(span.clone()).await;
     let was_sent = match attempt {
         Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
@@ -95,46 +97,80 @@ async fn commit_checked(
     } else {
         error
     })?;
-    Box::pin(run_coordinator(router, commit, &shards, (call, permit), (give_up, deadline), span)).await
-}
 
-async fn run_coordinator(
-    router: &TxnRouter,
-    commit: TxnCommit,
-    shards: &[KeyRange],
-    memory: (CallMemory, Option<OwnedSemaphorePermit>),
-    (give_up, deadline): (Instant, Instant),
-    span: Span,
-) -> Result<Timestamp> {
-    let txn = commit.id;
+    let member = router.member().map_err(|_| unknown_outcome())?;
     let is_large = !super::router::transfer_time(&commit.part).is_zero();
     // A large commit should free its memory soon.
-    let defers_cleanup = commit.may_defer_cleanup() && !is_large;
-    let (mut coordinator, first) = Coordinator::start(commit, shards);
-    let (sender, receiver) = oneshot::channel();
-    let (router, running) = (router.clone(), router.coordinators.token());
-    let coordinate = async move {
-        let _guards = (memory, running);
-        let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT, defers_cleanup };
-        let mut step = |event, actions: &mut Vec<_>| {
-            coordinator.handle(event, actions);
-            coordinator.needs_resend()
-        };
-        let member = is_large.then(|| router.member().ok()).flatten();
-        let registered = member.filter(|member| member.large_commits.lock().insert(txn));
-        drive(&router, txn, &mut step, first, &deadlines, Some(sender)).await;
-        if let Some(member) = registered {
-            member.large_commits.lock().remove(&txn);
-        }
+    let defers_cleanup = commit.may_defer_cleanup() && !is_large && leads_primary(&member, &commit);
+    let resources = CoordinatorResources {
+        _call: call,
+        _permit: permit,
+        _running: router.coordinators.token(),
+        _large_commit: if is_large { LargeCommit::register(&member, txn) } else { None },
     };
-    task::spawn(WaitTimes::current().scope(coordinate).instrument(span));
+    let (coordinator, actions) = Coordinator::start(commit, &shards);
+    let (sender, receiver) = oneshot::channel();
+    let job = TxnJob {
+        txn,
+        machine: TxnMachine::Coordinator(coordinator),
+        give_up,
+        end: deadline + COMPLETION_TIMEOUT,
+        defers_cleanup,
+        result: Some(sender),
+        span,
+        wait_times: WaitTimes::current(),
+        _resources: Box::new(resources),
+    };
+    member.txn_driver.start(job, actions);
+    drop(member);
+
     match tokio::time::timeout_at(deadline, receiver).await {
         Ok(Ok(result)) => to_reply(result),
-        Ok(Err(_)) | Err(_) => Err(Error::undetermined(
-            "the transaction's outcome was not known at the deadline: it may have been committed, or may \
-             still be committed later; send the same commit again, or read the data before you repeat the \
-             transaction",
-        )),
+        Ok(Err(_)) | Err(_) => Err(unknown_outcome()),
+    }
+}
+
+fn unknown_outcome() -> Error {
+    Error::undetermined(
+        "the transaction's outcome was not known at the deadline: it may have been committed, or may \
+         still be committed later; send the same commit again, or read the data before you repeat the \
+         transaction",
+    )
+}
+
+/// Requests that find a lock expedite its transaction at the leader of the primary key.
+fn leads_primary(member: &Member, commit: &TxnCommit) -> bool {
+    let replica = commit.primary().and_then(|primary| member.replicas().containing(primary));
+    replica.is_some_and(|replica| replica.group().leadership().token().is_some())
+}
+
+/// What a coordinator holds until it has ended.
+struct CoordinatorResources {
+    _call: CallMemory,
+    _permit: Option<OwnedSemaphorePermit>,
+    _running: TaskTrackerToken,
+    _large_commit: Option<LargeCommit>,
+}
+
+/// An entry in [`Member::large_commits`], which is removed when this value is dropped.
+struct LargeCommit {
+    member: Weak<Member>,
+    txn: TxnId,
+}
+
+impl LargeCommit {
+    /// Returns `None` if another coordinator of the transaction has the entry.
+    fn register(member: &Arc<Member>, txn: TxnId) -> Option<Self> {
+        let is_new = member.large_commits.lock().insert(txn);
+        is_new.then(|| Self { member: Arc::downgrade(member), txn })
+    }
+}
+
+impl Drop for LargeCommit {
+    fn drop(&mut self) {
+        if let Some(member) = self.member.upgrade() {
+            member.large_commits.lock().remove(&self.txn);
+        }
     }
 }
 

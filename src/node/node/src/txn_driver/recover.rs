@@ -11,18 +11,20 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tracing::Span;
 
-use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
+use super::running_txn::{TxnJob, TxnMachine};
 use super::wire::{TxnReply, TxnRequest};
 use crate::member::Member;
 use kvorum_multiraft::{AppliedRecord, GroupScan, LeaderToken};
 use kvorum_platform::task::run_blocking;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
+use kvorum_replica::wait_times::WaitTimes;
 use kvorum_shard as shard;
 use kvorum_two_phase_commit::Recovery;
 use kvorum_types::{Epoch, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
@@ -184,7 +186,7 @@ impl Recoveries {
             RecoveryTarget::Lock(lock) => Some(lock.primary.clone()),
             RecoveryTarget::Committed(_) => None,
         };
-        let (mut recovery, first) = match found {
+        let (recovery, first) = match found {
             RecoveryTarget::Lock(lock) => {
                 kvorum_platform::reached("recovery_from_lock");
                 Recovery::start(&lock, &shards)
@@ -207,19 +209,25 @@ impl Recoveries {
             tracing::info!(%txn, "recovering an abandoned transaction");
             metrics::counter!("kvorum_txn_recoveries_total").increment(1);
             let end = Instant::now() + RECOVERY_TIMEOUT;
-            let mut step = |event, actions: &mut Vec<_>| {
-                recovery.handle(event, actions);
-                recovery.needs_resend()
-            };
-            drive(
-                &router,
+            // The driver drops the sender when the recovery has ended.
+            let (running, ended) = oneshot::channel::<()>();
+            let job = TxnJob {
                 txn,
-                &mut step,
-                first,
-                &DriveDeadlines { give_up: end, end, defers_cleanup: false },
-                None,
-            )
-            .await;
+                machine: TxnMachine::Recovery(recovery),
+                give_up: end,
+                end,
+                defers_cleanup: false,
+                result: None,
+                span: Span::none(),
+                wait_times: WaitTimes::default(),
+                _resources: Box::new(running),
+            };
+            if let Ok(member) = router.member() {
+                member.txn_driver.start(job, first);
+            } else {
+                return;
+            }
+            let _ = ended.await;
         });
         self.running.insert(txn, task);
         Ok(())

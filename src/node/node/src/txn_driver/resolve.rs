@@ -5,8 +5,8 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
-use super::drive::execute;
 use super::router::TxnRouter;
+use super::single_call::execute;
 use kvorum_pacing::Backoff;
 use kvorum_two_phase_commit::{LockResolution, LockResolver, TxnAction, TxnEvent};
 use kvorum_types::{Error, Lock, Result, Timestamp};
@@ -24,7 +24,7 @@ pub async fn resolve(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
-    run_resolver(|action| execute(router, lock.txn, action, false), lock, at, deadline).await
+    run_resolver(|action| execute(router, lock.txn, action, None), lock, at, deadline).await
 }
 
 async fn run_resolver<'a>(

@@ -13,13 +13,14 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use super::shard_cache::ShardCache;
-use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
+use super::wire::{self, TxnList, TxnMessage, TxnReply, TxnRequest};
 use crate::candidates::{CallTimeout, Candidates, unless_replaced};
 use crate::cluster_map;
 use crate::disk_monitor;
 use crate::member::{Member, upgrade};
 use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace;
+use kvorum_replica::command_list::ListReply;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::ShardState;
 use kvorum_two_phase_commit::TxnCommit;
@@ -53,6 +54,13 @@ pub trait WriteCheck: Send + Sync {
 
 /// The keyspace and the check of each feature that has one.
 type WriteChecks = Vec<(KeyRange, Weak<dyn WriteCheck>)>;
+
+/// Where a key is, as far as this node knows.
+#[derive(Clone, Copy)]
+pub(super) struct ShardRoute {
+    pub shard: ShardId,
+    pub leader: Option<NodeId>,
+}
 
 /// Sends requests to the leaders of shards. Cheap to clone.
 #[derive(Clone)]
@@ -129,6 +137,20 @@ impl TxnRouter {
         owns_key.then_some(state)
     }
 
+    /// Like [`state_including`](Self::state_including), after waiting for a batch in flight that closes `ts`. In a busy
+    /// shard, this takes no longer than asking a majority, and needs no message.
+    pub(super) async fn next_state_including(
+        &self,
+        key: &Bytes,
+        ts: Timestamp,
+        deadline: Instant,
+    ) -> Option<Arc<ShardState>> {
+        let batch = self.member.upgrade()?.replicas().containing(key)?.barrier().closing(ts);
+        // After a failure, the timestamp is not closed, and the caller asks the leader.
+        batch.wait(deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await.ok()?;
+        self.state_including(key, ts)
+    }
+
     /// Checks that the shards have the disk space for a write; see [`disk_monitor::admit`].
     pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
         let member = self.member()?;
@@ -195,6 +217,31 @@ impl TxnRouter {
             .await;
         self.other_shards.record_leader(to, last.filter(|_| result.is_ok()));
         result
+    }
+
+    /// Returns the shard of a key, or `None` if the catalogue would have to be read. The result may be outdated.
+    pub(super) fn known_route(&self, member: &Member, key: &[u8]) -> Option<ShardRoute> {
+        match member.replicas().containing(key) {
+            Some(replica) => Some(ShardRoute {
+                shard: replica.group().id(),
+                leader: cluster_map::leader_of(replica.group()),
+            }),
+            None => self.other_shards.known_route(key),
+        }
+    }
+
+    /// Like [`attempt`](Self::attempt), for a list that is not empty. Returns one reply for each item.
+    pub(super) async fn send_list(&self, to: &Bytes, list: TxnList) -> Result<ListReply> {
+        let replica = self.member()?.replicas().containing(to);
+        // This saves a copy of the list, which `attempt` keeps for other nodes.
+        if let Some(replica) = replica.filter(|replica| replica.group().leadership().token().is_some()) {
+            return wire::serve_list(&replica, list, Instant::now() + ATTEMPT_TIMEOUT).await;
+        }
+        let count = list.items.len();
+        match self.attempt(list.items[0].txn, to, TxnRequest::List(list)).await? {
+            TxnReply::List(reply) if reply.items.len() == count => Ok(reply),
+            _ => Err(Error::corrupt(format!("a list of {count} commands did not get one reply for each"))),
+        }
     }
 
     /// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information

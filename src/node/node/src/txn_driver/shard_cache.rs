@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::router::ShardRoute;
 use crate::cluster_map;
 use crate::member::Member;
 use kvorum_types::{KeyRange, NodeId, Result, ShardDescriptor};
@@ -52,6 +53,13 @@ impl ShardCache {
         }
         let found = self.0.lock().find(key).cloned();
         Ok(found.map(|(shard, leader)| (shard, (leader != NodeId(0)).then_some(leader))))
+    }
+
+    /// Like [`get`](Self::get), but never reads the catalogue.
+    pub fn known_route(&self, key: &[u8]) -> Option<ShardRoute> {
+        let mut cached = self.0.lock();
+        let (shard, leader) = cached.find(key)?;
+        Some(ShardRoute { shard: shard.id, leader: (*leader != NodeId(0)).then_some(*leader) })
     }
 
     /// Reads the catalogue, and returns the ranges of all shards.

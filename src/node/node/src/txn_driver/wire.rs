@@ -14,13 +14,16 @@ use crate::member::Member;
 use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::barrier::BarrierWait;
+use kvorum_replica::command_list::ListReply;
 use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::lock_waits::BlockingLock;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_replica::replica::Replica;
 use kvorum_replica::sequencer::AcquireResult;
 use kvorum_shard::WriteConstraints;
 use kvorum_types::{
     Decision, Error, KeyRange, Moved, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
-    TxnStatus, WriteConstraint, limits,
+    TxnListItem, TxnStatus, WriteConstraint, limits,
 };
 
 /// A message with the `traceparent` of its trace, if any.
@@ -31,10 +34,10 @@ pub const CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::Txn)
 /// Sends a command that may wait for a lock. These calls have their own limit, so they can't block the calls that
 /// release locks.
 pub const WAITING_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::WaitingTxn);
-/// Sends a command that may wait for a log entry. These calls can't block those that end the wait.
-pub const CLEANUP_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::CleanupTxn);
+/// Sends the commands of many transactions. None of them waits for a lock.
+pub const LIST_CALL: PeerCall<TracedMessage, TxnReply> = PeerCall::new(CallKind::TxnList);
 
-kvorum_replica::peer_calls!(CALL, WAITING_CALL, CLEANUP_CALL);
+kvorum_replica::peer_calls!(CALL, WAITING_CALL, LIST_CALL);
 
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -42,8 +45,12 @@ pub enum TxnRequest {
     /// Read the shard's write constraints.
     Constraints,
     SetConstraint(Box<WriteConstraint>),
-    /// Apply a command in the shard.
-    Command(TxnCommand),
+    /// Apply a command in the shard. It may wait for locks.
+    Command {
+        command: TxnCommand,
+        /// The lock that has refused the command in a list.
+        blocked_by: Option<Box<BlockingLock>>,
+    },
     /// Read the transaction's status from the record at its primary key.
     Status {
         primary: Bytes,
@@ -65,10 +72,17 @@ pub enum TxnRequest {
     WaitFor(u128),
     /// Ask whether the leader is still coordinating the transaction as a large commit.
     IsCoordinating,
-    /// Apply a command for which no client waits, preferably in the log entry of another command.
-    Cleanup(TxnCommand),
+    /// Try to apply the commands of many transactions. The transaction of the message is not used.
+    List(TxnList),
     /// Don't delay the transaction's cleanup, because a request waits for one of its locks.
     Expedite,
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct TxnList {
+    pub items: Vec<TxnListItem>,
+    /// The positions of the items that are part of a trace, each with its `traceparent`.
+    pub trace_parents: Vec<(u32, String)>,
 }
 
 /// A request about a transaction, with a key that determines the shard.
@@ -98,6 +112,7 @@ pub enum TxnReply {
     /// The wait would close a cycle.
     Deadlock,
     Coordinating(bool),
+    List(ListReply),
 }
 
 impl TxnRequest {
@@ -105,9 +120,10 @@ impl TxnRequest {
     pub fn part(&self) -> Option<&kvorum_types::TxnPart> {
         use TxnCommand::{Commit, CommitPrimary, Prepare};
         match self {
-            Self::Command(Commit { part, .. } | CommitPrimary { part, .. } | Prepare { part, .. }) => {
-                Some(part)
-            }
+            Self::Command {
+                command: Commit { part, .. } | CommitPrimary { part, .. } | Prepare { part, .. },
+                ..
+            } => Some(part),
             _ => None,
         }
     }
@@ -116,12 +132,14 @@ impl TxnRequest {
     pub const fn call(&self) -> PeerCall<TracedMessage, TxnReply> {
         match self {
             Self::Constraints | Self::SetConstraint(_) | Self::Expedite => CALL,
-            Self::Cleanup(_) => CLEANUP_CALL,
-            Self::Command(
-                TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
-            )
+            Self::List(_) => LIST_CALL,
+            Self::Command {
+                command:
+                    TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
+                ..
+            }
             | Self::Lock(_) => WAITING_CALL,
-            Self::Command(_)
+            Self::Command { .. }
             | Self::Status { .. }
             | Self::LockStatus { .. }
             | Self::Unlock
@@ -146,7 +164,8 @@ pub async fn answer(member: Arc<Member>, (trace_parent, call): TracedMessage) ->
 pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
     let name = match &call.request {
         TxnRequest::Constraints | TxnRequest::SetConstraint(_) => "shard constraints",
-        TxnRequest::Command(command) | TxnRequest::Cleanup(command) => command_name(command),
+        TxnRequest::Command { command, .. } => command_name(command),
+        TxnRequest::List(_) => "shard list",
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } | TxnRequest::IsCoordinating => {
             "shard status"
         }
@@ -181,8 +200,10 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
         Error::moved("this node has no replica of the key's shard; refresh the shard map", Moved::default())
     })?;
     // The tombstones of a deleted range can need far more space than the disk had when the deletion was accepted.
-    if let TxnRequest::Command(TxnCommand::ResolveLocks { decision: Decision::Committed { .. }, .. }) =
-        &call.request
+    if let TxnRequest::Command {
+        command: TxnCommand::ResolveLocks { decision: Decision::Committed { .. }, .. },
+        ..
+    } = &call.request
         && replica.group().state().counts.deletion_locks > 0
     {
         disk_monitor::admit(member, || vec![(&call.to, SpaceNeed::Temporary)]).await?;
@@ -201,17 +222,14 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
                 .await
                 .map(TxnReply::Outcome)
         }
-        TxnRequest::Command(command) => Ok(replica
-            .execute_txn(call.txn, command, deadline)
+        TxnRequest::Command { command, blocked_by } => Ok(replica
+            .execute_txn(call.txn, command, blocked_by.map(|lock| *lock), deadline)
             .await?
             .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
-        TxnRequest::Cleanup(command) => Ok(replica
-            .execute_cleanup(call.txn, command, deadline)
-            .await?
-            .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
+        TxnRequest::List(list) => serve_list(&replica, list, deadline).await.map(TxnReply::List),
         TxnRequest::Expedite => {
             replica.check_leads()?;
-            replica.expedite(call.txn);
+            member.txn_driver.expedite(call.txn);
             Ok(TxnReply::Done)
         }
         TxnRequest::Lock(ranges) => {
@@ -233,10 +251,30 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
             replica.check_leads().map(|()| TxnReply::Done)
         }
         TxnRequest::Status { primary, at } => {
+            // A reader has found one of the transaction's locks.
+            member.txn_driver.expedite(call.txn);
             replica.txn_status(&primary, call.txn, at, deadline).await.map(TxnReply::Status)
         }
         TxnRequest::LockStatus { key, at } => {
             replica.locked_at(&key, call.txn, at, deadline).await.map(TxnReply::LockStatus)
         }
     }
+}
+
+/// Executes a list at a replica. Each item that is part of a trace gets a span for the time of the whole list.
+pub async fn serve_list(replica: &Replica, list: TxnList, deadline: Instant) -> Result<ListReply> {
+    let mut spans = Vec::new();
+    for (position, parent) in &list.trace_parents {
+        if let Some(item) = list.items.get(*position as usize) {
+            let span = shard_span(command_name(&item.command), Some(replica.group().id()));
+            trace::set_parent(&span, parent);
+            spans.push(span.entered().exit());
+        }
+    }
+    let reply = replica.execute_list(list.items, deadline).await;
+    // A span ends when it is left for the last time.
+    for span in spans {
+        drop(span.entered());
+    }
+    reply
 }

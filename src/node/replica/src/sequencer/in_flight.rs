@@ -127,6 +127,12 @@ pub fn leader_token(group: &Group, moved: impl FnOnce(Option<NodeId>) -> Error) 
     }
 }
 
+/// A transaction that a batch ends in its shard.
+pub struct EndedTxn {
+    pub txn: TxnId,
+    pub is_aborted: bool,
+}
+
 /// An evaluated batch whose results can't be released yet.
 pub struct InFlightBatch {
     pub group: Arc<Group>,
@@ -134,8 +140,7 @@ pub struct InFlightBatch {
     pub slot: PipelineSlot,
     pub locks: Arc<LockQueue>,
     pub results: Vec<(CommandCaller, CommandResult)>,
-    /// The transactions that the batch ends in this shard, and whether it aborts them.
-    pub ended_txns: Vec<(TxnId, bool)>,
+    pub ended_txns: Vec<EndedTxn>,
     /// The timestamps of the batch, if they become valid only together with its results.
     pub unconfirmed: Option<UnconfirmedTimestamps>,
 }
@@ -210,11 +215,11 @@ impl InFlightBatch {
         if self.results.iter().any(has_moved_keys) {
             self.locks.wake_all();
         }
-        for (txn, _) in self.ended_txns.iter().filter(|(_, is_aborted)| *is_aborted) {
-            self.locks.wake_aborted(*txn);
+        for ended in self.ended_txns.iter().filter(|ended| ended.is_aborted) {
+            self.locks.wake_aborted(ended.txn);
         }
-        for (txn, _) in &self.ended_txns {
-            self.locks.release(*txn);
+        for ended in &self.ended_txns {
+            self.locks.release(ended.txn);
         }
         drop(self.slot);
         for (caller, result) in self.results {

@@ -14,7 +14,6 @@
 
 mod queue;
 
-mod cleanup;
 mod deadlocks;
 mod in_flight;
 mod range_validation;
@@ -27,7 +26,6 @@ mod task;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -36,20 +34,22 @@ use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
 use crate::wait_times::{WaitCause, WaitTimer};
-use cleanup::CleanupQueue;
 pub use deadlocks::WaitForGraph;
+pub use in_flight::Pipeline;
 pub(crate) use in_flight::{leader_token, not_leader};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_multiraft::Group;
 use kvorum_platform::ByteSemaphore;
 use kvorum_shard::{CommandBudget, CommandResult, RangeValidation, ShardCommand};
-use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, TxnId, limits};
-use queue::{QueuedCommand, not_proposed};
+use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, limits};
+pub use pacing::BatchPacing;
+pub use queue::ListResults;
+use queue::{QueuedCommand, Submitted, not_proposed};
 use range_validation::{RangeValidator, ValidationPermit};
 use task::SequencerTask;
 pub use unreplicated_locks::{AcquireResult, LockOptions, UnreplicatedLocks, WritePermit};
 
-/// The maximum number of commands in the sequencer's channel. Further commands wait until there is space.
+/// The maximum number of commands and lists in the sequencer's channel. Further ones wait until there is space.
 const QUEUE_LENGTH: usize = 4096;
 /// How long a command waits for the memory for its outcome.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,8 +72,7 @@ impl<'a> Submission<'a> {
 
 /// The sequencer of a shard on this node.
 pub struct Sequencer {
-    queue: mpsc::Sender<QueuedCommand>,
-    cleanup: Arc<Mutex<CleanupQueue>>,
+    queue: mpsc::Sender<Submitted>,
     pipeline: watch::Receiver<in_flight::Pipeline>,
     row_allowance: ByteSemaphore,
     validations: RangeValidator,
@@ -91,18 +90,11 @@ impl Sequencer {
     ) -> Self {
         let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
         let task = SequencerTask::new(group.clone(), timestamps, round_trips);
-        let (barrier, locks, cleanup) = (task.barrier.clone(), task.locks.clone(), task.cleanup.clone());
+        let barrier = task.barrier.clone();
+        let locks = task.locks.clone();
         let pipeline = task.pipeline.subscribe();
         kvorum_platform::task::spawn(task.run(commands));
-        Self {
-            queue,
-            cleanup,
-            pipeline,
-            row_allowance,
-            validations: RangeValidator::new(group),
-            barrier,
-            locks,
-        }
+        Self { queue, pipeline, row_allowance, validations: RangeValidator::new(group), barrier, locks }
     }
 
     /// The time between proposing and applying the last entry.
@@ -128,48 +120,27 @@ impl Sequencer {
         further.await
     }
 
-    /// Like [`execute`](Self::execute), for a command that may [wait for another one's log entry](cleanup).
-    pub async fn execute_cleanup(
-        &self,
-        txn: TxnId,
-        operation: &Operation,
-        deadline: Instant,
-    ) -> Result<Outcome> {
-        let (budget, now) = (initial_budget(operation), Instant::now());
-        let command = ShardCommand { budget, ..ShardCommand::new(txn, Timestamp::ZERO, operation.clone()) };
-        let (queued, mut pending) = QueuedCommand::new(command, deadline, None);
-        if !budget.is_small() || self.cleanup.lock().defer(queued, now).is_some() {
-            return Box::pin(self.execute(Submission::new(txn, operation), deadline)).await;
-        }
-        kvorum_platform::reached("cleanup_deferred");
-        let received = match timeout_at(deadline.min(now + cleanup::MAX_DELAY), &mut pending.receiver).await {
-            Ok(received) => Ok(received),
-            Err(_) => {
-                self.start_cleanup(txn);
-                timeout_at(deadline, &mut pending.receiver).await
-            }
+    /// Makes one attempt to execute each command. Their budgets must be small, and the sequencer sets their timestamps.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the results are not known by the deadline. Any of the commands may still take effect.
+    pub async fn execute_list(&self, commands: Vec<ShardCommand>, deadline: Instant) -> Result<ListResults> {
+        assert!(
+            commands.iter().all(|command| command.budget.is_small()),
+            "a list reserves no memory for rows"
+        );
+        let slot = match self.queue.try_reserve() {
+            Ok(slot) => slot,
+            Err(_) => Box::pin(self.wait_for_capacity(deadline)).await?,
         };
-        match pending.result(received)? {
-            CommandResult::Outcome(outcome) => Ok(outcome),
-            result => Box::pin(self.attempt_again(Submission::new(txn, operation), result, deadline)).await,
-        }
-    }
-
-    /// Lets a transaction release its locks in this shard without delay. Returns `false` if it was already expedited.
-    pub fn expedite(&self, txn: TxnId) -> bool {
-        let is_new = self.cleanup.lock().expedite(txn);
-        if is_new {
-            self.start_cleanup(txn);
-        }
-        is_new
-    }
-
-    /// Starts a batch if a transaction has a deferred command. If the channel is full, a batch will begin anyway.
-    fn start_cleanup(&self, txn: TxnId) {
-        if let Ok(slot) = self.queue.try_reserve()
-            && let Some(queued) = self.cleanup.lock().take(txn)
-        {
-            slot.send(queued);
+        let (queued, results) = QueuedCommand::list(commands, deadline);
+        slot.send(Submitted::List(queued));
+        match timeout_at(deadline, results).await {
+            Ok(Ok(results)) => Ok(results),
+            Ok(Err(_)) | Err(_) => {
+                Err(Error::unavailable("the outcomes of a list were not known in time: send it again"))
+            }
         }
     }
 
@@ -202,7 +173,7 @@ impl Sequencer {
         }
     }
 
-    async fn wait_for_capacity(&self, deadline: Instant) -> Result<mpsc::Permit<'_, QueuedCommand>> {
+    async fn wait_for_capacity(&self, deadline: Instant) -> Result<mpsc::Permit<'_, Submitted>> {
         let slot = timeout_at(deadline, self.queue.reserve()).await.map_err(|_| not_proposed())?;
         slot.map_err(|_| Error::unavailable("the node is stopping: retry on another node"))
     }
@@ -243,14 +214,14 @@ impl Sequencer {
             may_wait_for_younger,
         };
         let (queued, mut pending) = QueuedCommand::new(command, deadline, rows);
-        slot.send(queued);
+        slot.send(Submitted::Single(queued));
         let received = timeout_at(deadline, &mut pending.receiver).await;
         pending.result(received)
     }
 }
 
 /// The simulation makes the first budget tiny, so that small commands also need validations and further attempts.
-fn initial_budget(operation: &Operation) -> CommandBudget {
+pub(crate) fn initial_budget(operation: &Operation) -> CommandBudget {
     let usual = CommandBudget::initial(operation);
     if !usual.is_small() {
         return usual;

@@ -41,10 +41,15 @@ impl BatchPacing {
 
     /// `round_trip` is the network delay to a majority of the replicas, if it is known.
     pub fn new(round_trip: Option<Duration>) -> Self {
-        round_trip.filter(|delay| *delay >= DISTANT_ROUND_TRIP).map_or(Self::NEAR, |network_delay| Self {
-            network_delay,
-            max_batches: 2 * BATCHES_PER_ROUND_TRIP as usize,
-            min_spacing: network_delay / BATCHES_PER_ROUND_TRIP,
+        Self::with_round_trips(round_trip, 1)
+    }
+
+    /// Like [`new`](Self::new), for batches that need `count` round trips in a row.
+    pub fn with_round_trips(round_trip: Option<Duration>, count: u32) -> Self {
+        round_trip.filter(|delay| *delay >= DISTANT_ROUND_TRIP).map_or(Self::NEAR, |round_trip| Self {
+            network_delay: round_trip * count,
+            max_batches: (2 * BATCHES_PER_ROUND_TRIP * count) as usize,
+            min_spacing: round_trip / BATCHES_PER_ROUND_TRIP,
         })
     }
 

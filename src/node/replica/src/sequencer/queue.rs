@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
 use kvorum_shard::{CommandResult, ShardCommand};
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Outcome, Result};
 
 pub const MAX_BATCH_COMMANDS: usize = 1024;
 /// A batch takes no more commands from a queue once their requests have this size.
@@ -35,9 +36,50 @@ impl QueuedCommand {
         deadline: Instant,
         rows: Option<OwnedSemaphorePermit>,
     ) -> (Self, PendingResult) {
-        let ((result, receiver), claimed) = (oneshot::channel(), Arc::<AtomicBool>::default());
-        let caller = CommandCaller { deadline, result, claimed: claimed.clone(), _rows: rows };
+        let (result, receiver) = oneshot::channel();
+        let claimed = Arc::<AtomicBool>::default();
+        let reply_to = ReplyTarget::Single { result, claimed: claimed.clone(), _rows: rows };
+        let caller = CommandCaller { deadline, reply_to };
         (Self { command: Box::new(command), caller }, PendingResult { receiver, claimed })
+    }
+
+    /// Returns commands that share one reply. It is sent when each of them has a result, or was dropped.
+    pub fn list(
+        commands: Vec<ShardCommand>,
+        deadline: Instant,
+    ) -> (Vec<Self>, oneshot::Receiver<ListResults>) {
+        let (sender, receiver) = oneshot::channel();
+        let list =
+            Arc::new(ListReply { results: Mutex::new(vec![None; commands.len()]), sender: Some(sender) });
+        let queued = commands.into_iter().enumerate().map(|(position, command)| {
+            let reply_to = ReplyTarget::List { list: list.clone(), position };
+            Self { command: Box::new(command), caller: CommandCaller { deadline, reply_to } }
+        });
+        (queued.collect(), receiver)
+    }
+}
+
+/// A message in the sequencer's channel.
+pub enum Submitted {
+    Single(QueuedCommand),
+    List(Vec<QueuedCommand>),
+}
+
+/// The outcome of each command of a list. A command without one may still have taken effect.
+pub type ListResults = Vec<Option<Outcome>>;
+
+/// Collects the outcomes of a list, and sends them when it is dropped.
+struct ListReply {
+    results: Mutex<ListResults>,
+    sender: Option<oneshot::Sender<ListResults>>,
+}
+
+impl Drop for ListReply {
+    fn drop(&mut self) {
+        if let Some(sender) = self.sender.take() {
+            // An error means that the caller has already given up.
+            let _ = sender.send(std::mem::take(self.results.get_mut()));
+        }
     }
 }
 
@@ -73,23 +115,57 @@ pub fn not_proposed() -> Error {
 
 /// The caller that waits for the result of a command.
 pub struct CommandCaller {
-    pub deadline: Instant,
-    pub result: oneshot::Sender<Result<CommandResult>>,
-    /// Set by the sequencer just before it evaluates the command, or by the caller when it gives up. The
-    /// command is executed only if the sequencer sets the flag first.
-    pub claimed: Arc<AtomicBool>,
-    /// The command's part of the node's allowance for rows.
-    pub _rows: Option<OwnedSemaphorePermit>,
+    deadline: Instant,
+    reply_to: ReplyTarget,
+}
+
+enum ReplyTarget {
+    Single {
+        result: oneshot::Sender<Result<CommandResult>>,
+        /// Set by the sequencer just before it evaluates the command, or by the caller when it gives up. The
+        /// command is executed only if the sequencer sets the flag first.
+        claimed: Arc<AtomicBool>,
+        /// The command's part of the node's allowance for rows.
+        _rows: Option<OwnedSemaphorePermit>,
+    },
+    /// The caller of a list never reports that nothing was done, so it needs no flag.
+    List { list: Arc<ListReply>, position: usize },
 }
 
 impl CommandCaller {
     fn is_gone(&self, now: Instant) -> bool {
-        self.deadline <= now || self.result.is_closed()
+        let is_closed = match &self.reply_to {
+            ReplyTarget::Single { result, .. } => result.is_closed(),
+            ReplyTarget::List { list, .. } => list.sender.as_ref().is_none_or(oneshot::Sender::is_closed),
+        };
+        is_closed || self.deadline <= now
     }
 
-    pub fn reply(self, result: Result<CommandResult>) {
-        // An error means that the caller has already given up.
-        let _ = self.result.send(result);
+    /// Returns whether the command may be executed.
+    fn claim(&self) -> bool {
+        match &self.reply_to {
+            ReplyTarget::Single { claimed, .. } => !claimed.swap(true, Ordering::AcqRel),
+            ReplyTarget::List { .. } => true,
+        }
+    }
+
+    fn unclaim(&self) {
+        if let ReplyTarget::Single { claimed, .. } = &self.reply_to {
+            claimed.store(false, Ordering::Release);
+        }
+    }
+
+    pub fn reply(self, reply: Result<CommandResult>) {
+        match self.reply_to {
+            // An error means that the caller has already given up.
+            ReplyTarget::Single { result, .. } => drop(result.send(reply)),
+            // The caller repeats a command without an outcome alone, and then learns the reason.
+            ReplyTarget::List { list, position } => {
+                if let Ok(CommandResult::Outcome(outcome)) = reply {
+                    list.results.lock()[position] = Some(outcome);
+                }
+            }
+        }
     }
 }
 
@@ -98,7 +174,7 @@ impl CommandCaller {
 pub fn claim(commands: &mut Vec<BoxedCommand>, callers: &mut Vec<CommandCaller>) {
     let mut position = 0;
     while position < callers.len() {
-        if callers[position].claimed.swap(true, Ordering::AcqRel) {
+        if !callers[position].claim() {
             commands.remove(position);
             callers.remove(position);
         } else {
@@ -132,20 +208,23 @@ impl WaitingCommands {
         if queued.command.budget.is_small() { &mut self.small } else { &mut self.large }
     }
 
-    pub fn push(&mut self, queued: QueuedCommand) {
+    fn push(&mut self, queued: QueuedCommand) {
         self.queue_of(&queued).push_back(queued);
+    }
+
+    pub fn receive(&mut self, submitted: Submitted) {
+        match submitted {
+            Submitted::Single(queued) => self.push(queued),
+            Submitted::List(list) => list.into_iter().for_each(|queued| self.push(queued)),
+        }
     }
 
     /// Puts commands back that didn't fit into their batch. They come first in the next one.
     pub fn put_back(&mut self, deferred: Vec<QueuedCommand>) {
         for queued in &deferred {
-            queued.caller.claimed.store(false, Ordering::Release);
+            queued.caller.unclaim();
         }
-        self.prepend(deferred);
-    }
-
-    pub fn prepend(&mut self, commands: Vec<QueuedCommand>) {
-        for queued in commands.into_iter().rev() {
+        for queued in deferred.into_iter().rev() {
             self.queue_of(&queued).push_front(queued);
         }
     }

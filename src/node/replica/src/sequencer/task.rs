@@ -8,13 +8,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::cleanup::CleanupQueue;
 use super::in_flight::{
-    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, leader_token,
-    not_leader, quorum_error,
+    BatchValidity, EndedTxn, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck,
+    leader_token, not_leader, quorum_error,
 };
 use super::pacing::BatchPacing;
-use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, WaitingCommands, claim, fail_all};
+use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, claim, fail_all};
 use crate::barrier::{ReadBarrier, ReadWriteSet};
 use crate::failpoint;
 use crate::lock_queue::LockQueue;
@@ -22,7 +21,7 @@ use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
 use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
-use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
+use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand, ShardEntry};
 use kvorum_storage::engine::{ReadTier, is_not_cached};
 use kvorum_types::{
     Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
@@ -42,7 +41,6 @@ pub struct SequencerTask {
     pacing: BatchPacing,
     pub locks: Arc<LockQueue>,
     pub barrier: Arc<ReadBarrier>,
-    pub cleanup: Arc<Mutex<CleanupQueue>>,
     /// Only this task uses the evaluator, but sometimes on another thread.
     evaluator: Arc<Mutex<Evaluator>>,
     waiting: WaitingCommands,
@@ -71,7 +69,6 @@ impl SequencerTask {
             pacing,
             locks,
             barrier,
-            cleanup: Arc::default(),
             evaluator,
             waiting,
             pipeline,
@@ -80,10 +77,8 @@ impl SequencerTask {
         }
     }
 
-    pub async fn run(mut self, mut queue: mpsc::Receiver<QueuedCommand>) {
+    pub async fn run(mut self, mut queue: mpsc::Receiver<Submitted>) {
         while self.wait_for_next_batch(&mut queue).await.is_some() {
-            // These come first, because the other commands may need their keys.
-            self.waiting.prepend(self.cleanup.lock().take_all());
             match self.leader_token() {
                 Ok(token) => self.run_batch(token).await,
                 Err(error) => self.waiting.fail_all(&error),
@@ -95,13 +90,13 @@ impl SequencerTask {
     ///
     /// If the leader has lost its quorum, this can take a long time. In this case, rejects the waiting commands, so
     /// that clients can try another node.
-    async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) -> Option<()> {
+    async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<Submitted>) -> Option<()> {
         let mut changes = self.pipeline.subscribe();
         let (mut quorum_check, mut check_at) = (QuorumCheck::default(), None);
         let mut is_drained = false;
         loop {
             while let Ok(next) = queue.try_recv() {
-                self.waiting.push(next);
+                self.waiting.receive(next);
             }
             let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
             if pipeline.batches == 0 && !is_drained {
@@ -120,7 +115,7 @@ impl SequencerTask {
             check_at = check_at.filter(|_| !is_idle);
             // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
             tokio::select! {
-                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.push(next?),
+                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.receive(next?),
                 _ = changes.changed() => {}
                 () = sleep_until(wake_at), if !is_idle => if start_at.is_none() {
                     check_at = None;
@@ -165,9 +160,6 @@ impl SequencerTask {
         for command in &commands {
             read_write_set.add(&command.operation);
         }
-        if commands.iter().any(|command| !command.operation.is_cleanup()) {
-            self.cleanup.lock().record_batch(began);
-        }
         let mut guard = self.barrier.open(read_write_set);
         let newest_read = self.barrier.newest_read();
         let count = commands.len() as u64;
@@ -186,6 +178,8 @@ impl SequencerTask {
         if commands.is_empty() {
             return;
         }
+        kvorum_platform::count_work("commands", commands.len() as u64);
+        metrics::counter!("kvorum_commands_total").increment(commands.len() as u64);
         guard.set_timestamp(first);
         for (command, position) in commands.iter_mut().zip(0..) {
             command.timestamp = first.plus(position);
@@ -200,7 +194,8 @@ impl SequencerTask {
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let slot = PipelineSlot::new(&self.pipeline, payload.as_ref().map_or(0, Bytes::len));
+        let slot =
+            PipelineSlot::new(&self.pipeline, payload.as_deref().map_or(0, kvorum_shard::applied_bytes));
         let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns, unconfirmed };
@@ -246,6 +241,10 @@ impl SequencerTask {
                 evaluator.lock().evaluate(token.term(), (&state, &*view), &commands, &wrapper)
             })?;
             metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
+            kvorum_platform::count_work("rows_read", batch.read_rows as u64);
+            if let Some(ShardEntry::Writes(_, rows)) = &batch.entry {
+                kvorum_platform::count_work("rows_written", rows.batch().entries().len() as u64);
+            }
             let payload = batch.entry.take().map(|entry| entry.encode());
             Ok(Evaluation { commands, batch, payload })
         };
@@ -307,14 +306,26 @@ fn contain_panic(command: &ShardCommand, execute: &mut dyn FnMut() -> Result<Out
     })
 }
 
-/// Returns the transactions that a batch ends in its shard, and whether it aborts them.
-fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<(TxnId, bool)> {
+/// Returns the transactions that a batch ends in its shard.
+fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<EndedTxn> {
+    let mut ended = Vec::new();
+    for (command, result) in commands.iter().zip(results) {
+        match (&command.operation, result) {
+            (Operation::Txn(txn_command), CommandResult::Outcome(_)) => {
+                ended.extend(ended_by(command.id, txn_command));
+            }
+            (Operation::Cleanup(items), CommandResult::Outcome(Outcome::Cleanup(outcomes))) => {
+                let executed = items.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_some());
+                ended.extend(executed.filter_map(|(item, _)| ended_by(item.txn, &item.command)));
+            }
+            _ => {}
+        }
+    }
+    ended
+}
+
+fn ended_by(txn: TxnId, command: &TxnCommand) -> Option<EndedTxn> {
     use TxnCommand::{Abort, ResolveLocks};
-    let executed =
-        commands.iter().zip(results).filter(|(_, result)| matches!(result, CommandResult::Outcome(_)));
-    let ends = executed.map(|(command, _)| command).filter(|command| command.operation.ends_txn());
-    let aborts = |operation: &Operation| {
-        matches!(operation, Operation::Txn(Abort { .. } | ResolveLocks { decision: Decision::Aborted, .. }))
-    };
-    ends.map(|command| (command.id, aborts(&command.operation))).collect()
+    let is_aborted = matches!(command, Abort { .. } | ResolveLocks { decision: Decision::Aborted, .. });
+    command.ends_txn().then_some(EndedTxn { txn, is_aborted })
 }

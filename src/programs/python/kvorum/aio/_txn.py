@@ -64,7 +64,25 @@ class Txn:
             DeniedError: The caller may not write the key.
             Error: As for `get`.
         """
-        return _convert.record(await finish(self._native.get_for_update(_convert.key(key))))
+        return (await self.get_many_for_update([key]))[0]
+
+    async def get_many_for_update(self, keys: Iterable[Key]) -> list[Record | None]:
+        """Like `get_for_update`, for several keys, with one request for each shard.
+
+        The keys are locked in ascending order, so transactions that take all their locks with one call never deadlock.
+
+        Args:
+            keys: 1 to 256 keys, of at most 16 MiB together with their values. Pass a list: a tuple is a single key, and
+                raises `TypeError`.
+
+        Returns:
+            A record for each key in the same order, with `None` for a missing key.
+
+        Raises:
+            Error: As for `get_for_update`.
+        """
+        found = await finish(self._native.get_many_for_update(_convert.keys(keys)))
+        return [_convert.record(fields) for fields in found]
 
     async def get_json(self, key: Key) -> Any:
         """Like `get`, but returns the value parsed as JSON. Both a missing key and JSON's `null` give `None`.

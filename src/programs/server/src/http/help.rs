@@ -222,6 +222,10 @@ const COUNTERS: &[(&str, &str)] = &[
         "kvorum_unread_responses_total",
         "Number of calls that were cancelled because their clients did not read.",
     ),
+    (
+        "kvorum_commands_total",
+        "Number of commands that this node has evaluated. A list of cleanup commands counts once.",
+    ),
     ("kvorum_command_rows_read_total", "Number of stored rows that this node has read to evaluate commands."),
     (
         "kvorum_deadlocks_total",

@@ -197,9 +197,14 @@ impl WriteBatch {
 }
 
 fn encode(entries: &[BatchEntry], buffer: &mut Vec<u8>) {
-    let writes = || entries.iter().map(|entry| entry.row().expect("deletions of ranges are never encoded"));
+    let writes = entries.iter().map(|entry| entry.row().expect("deletions of ranges are never encoded"));
+    encode_writes(writes, buffer);
+}
+
+/// Appends writes to `buffer`, in the format of [`WriteBatch::encode_into`].
+pub fn encode_writes<'a>(writes: impl Iterator<Item = (Family, RowWrite<'a>)> + Clone, buffer: &mut Vec<u8>) {
     let mut sizes_bytes = [0; Family::ALL.len()];
-    for (family, row) in writes() {
+    for (family, row) in writes.clone() {
         sizes_bytes[family as usize] += rows::encoded_bytes(row);
     }
     let segments = Family::ALL.into_iter().zip(sizes_bytes).filter(|(_, size_bytes)| *size_bytes > 0);
@@ -208,7 +213,7 @@ fn encode(entries: &[BatchEntry], buffer: &mut Vec<u8>) {
         buffer.push(family as u8);
         // A batch is much smaller than 4 GiB.
         buffer.extend_from_slice(&(size_bytes as u32).to_le_bytes());
-        for (_, row) in writes().filter(|(of, _)| *of == family) {
+        for (_, row) in writes.clone().filter(|(of, _)| *of == family) {
             rows::append(buffer, row);
         }
     }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use batch::{BatchEntry, RowSegment, WriteBatch};
+pub use batch::{BatchEntry, RowSegment, WriteBatch, encode_writes};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
 pub use overlay::{LayeredView, Overlay, WrittenRows, merge_rows};

@@ -1,0 +1,102 @@
+//! Reads the newest values of keys in several shards, from the replicas of one node.
+//!
+//! The node gets one timestamp, and then asks all leaders at the same time. A client would need two more round trips.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{FuturesOrdered, StreamExt};
+use tokio::time::{Duration, Instant, timeout_at};
+
+use super::{ReadPlan, ReadResponse, ReplicaReader};
+use crate::txn_driver::TxnRouter;
+use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::reads::ReadSource;
+use kvorum_replica::replica::{Replica, read_timestamp};
+use kvorum_types::{Record, Result, Timestamp, limits};
+
+/// The maximum number of replicas that one request reads.
+const MAX_SHARDS: usize = 16;
+/// After the first replica is readable, the others get as long again, and at least this long. The client can read a
+/// slower shard on another node.
+const MIN_EXTRA_WAIT: Duration = Duration::from_millis(50);
+
+/// Consecutive keys of a request that are in the same shard.
+pub struct ShardKeys<'k> {
+    pub replica: Arc<Replica>,
+    pub keys: &'k [Bytes],
+}
+
+/// Divides the first keys by shard. Stops before a key of which this node has no replica.
+pub fn divide<'k>(replicas: &LocalReplicas, mut keys: &'k [Bytes]) -> Vec<ShardKeys<'k>> {
+    let mut shards = Vec::new();
+    while shards.len() < MAX_SHARDS
+        && let Some(replica) = keys.first().and_then(|key| replicas.containing(key))
+    {
+        let state = replica.group().state();
+        // If a split has just moved the first key, its read fails.
+        let count = 1 + keys[1..].iter().take_while(|key| state.descriptor.range.contains(key)).count();
+        let (here, rest) = keys.split_at(count);
+        shards.push(ShardKeys { replica, keys: here });
+        keys = rest;
+    }
+    shards
+}
+
+/// Reads the first keys at one new timestamp, and returns a response for each shard that was read. The result ends
+/// after a page, or before a later shard that can't be read here. It has at least one record if there is a key.
+///
+/// # Errors
+///
+/// The errors of [`ReplicaReader::get_many`] for the first shard.
+pub async fn get_latest(
+    shards: &[ShardKeys<'_>],
+    router: &TxnRouter,
+    deadline: Instant,
+) -> Result<Vec<ReadResponse<Vec<Option<Record>>>>> {
+    let Some(first) = shards.first() else { return Ok(Vec::new()) };
+    let at = read_timestamp(&first.replica.context.timestamps, Timestamp::ZERO).await?;
+    let readiness = wait_readable(shards, at, deadline).await;
+
+    let mut responses = Vec::new();
+    let mut size_bytes = 0;
+    for (ShardKeys { replica, keys }, ready) in shards.iter().zip(readiness) {
+        let reader = ReplicaReader { replica, router, deadline };
+        let read = async {
+            let plan = ReadPlan::linearizable(at, ready?);
+            reader.read_as_planned(plan, |at, resolved| replica.get_at(keys, at, resolved)).await
+        };
+        let response = match read.await {
+            Ok(response) => response,
+            Err(error) if responses.is_empty() => return Err(error),
+            // The client asks for the remaining keys again, and then gets the error or another replica.
+            Err(_) => break,
+        };
+        let is_complete = response.value.len() == keys.len();
+        size_bytes += response.value.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+        responses.push(response);
+        if !is_complete || size_bytes >= limits::MAX_PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(responses)
+}
+
+/// Waits for all replicas at the same time. The result ends before the first one that is much slower than the first.
+async fn wait_readable(
+    shards: &[ShardKeys<'_>],
+    at: Timestamp,
+    deadline: Instant,
+) -> Vec<Result<ReadSource>> {
+    let began = Instant::now();
+    let mut waits = FuturesOrdered::new();
+    for shard in shards {
+        waits.push_back(shard.replica.wait_readable_at(at, false, deadline));
+    }
+    let mut readiness = Vec::from_iter(waits.next().await);
+    let until = Instant::now() + began.elapsed().max(MIN_EXTRA_WAIT);
+    while let Ok(Some(ready)) = timeout_at(until, waits.next()).await {
+        readiness.push(ready);
+    }
+    readiness
+}

@@ -1,0 +1,430 @@
+//! The loop that runs all coordinators and recoveries of a node.
+//!
+//! A transaction has no task, timer or call of its own. In each round, the driver passes all events to the state
+//! machines, and sends their commands in one list for each shard:
+//!
+//! ```text
+//! new commits ──┐                                ┌─ outbox of shard 1 ── list ──▶ leader
+//! replies ──────┼─▶ table of state machines ─────┼─ outbox of shard 2 ── list ──▶ leader
+//! the timer ────┘                                └─ a single call, if a command must wait or is large
+//! ```
+//!
+//! TigerBeetle and FoundationDB's commit proxies work on batches in the same way. The loop itself never waits for a
+//! shard, so a slow shard or a blocked transaction delays no others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
+
+use super::outbox::{MAX_ITEM_BYTES, Outbox, Urgency};
+use super::router::{ShardRoute, TxnRouter};
+use super::running_txn::{RunningTxn, TxnJob};
+use super::single_call;
+use super::wire::TxnList;
+use crate::member::Member;
+use kvorum_platform::task;
+use kvorum_protocol::trace;
+use kvorum_replica::command_list::{ItemReply, ListReply};
+use kvorum_replica::failpoint;
+use kvorum_replica::lock_waits::BlockingLock;
+use kvorum_replica::sequencer::BatchPacing;
+use kvorum_replica::wait_times::WaitCause;
+use kvorum_two_phase_commit::{CallId, TxnAction, TxnEvent};
+use kvorum_types::{Error, Outcome, Result, ShardId, TxnCommand, TxnId, TxnListItem};
+
+/// A round takes at most this many messages, so that its lists are sent in time.
+const MAX_MESSAGES_PER_ROUND: usize = 1024;
+/// A list to another node waits for the network three times: for its call, for timestamps, and for replication.
+const ROUND_TRIPS_PER_LIST: u32 = 3;
+
+/// A transaction can have several state machines on one node, for example after its client has retried.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct JobId {
+    txn: TxnId,
+    number: u64,
+}
+
+enum DriverMessage {
+    Start { job: Box<TxnJob>, actions: Vec<TxnAction> },
+    Expedite(TxnId),
+}
+
+/// The channel to a node's driver. It is unbounded, because each job has reserved its memory, and the callers of
+/// `expedite` have limits of their own.
+pub struct TxnDriverHandle {
+    sender: mpsc::UnboundedSender<DriverMessage>,
+    /// Taken when the driver starts.
+    receiver: Mutex<Option<mpsc::UnboundedReceiver<DriverMessage>>>,
+}
+
+impl Default for TxnDriverHandle {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { sender, receiver: Mutex::new(Some(receiver)) }
+    }
+}
+
+impl TxnDriverHandle {
+    /// Runs a state machine, beginning with `actions`. If the node is stopping, the job is dropped without a result.
+    pub(super) fn start(&self, job: TxnJob, actions: Vec<TxnAction>) {
+        let _ = self.sender.send(DriverMessage::Start { job: Box::new(job), actions });
+    }
+
+    /// Lets a transaction release its locks without delay, if this node coordinates it.
+    pub(super) fn expedite(&self, txn: TxnId) {
+        // A stopping node sends no more commands anyway.
+        let _ = self.sender.send(DriverMessage::Expedite(txn));
+    }
+}
+
+/// A command in an outbox.
+struct OutgoingCommand {
+    job: JobId,
+    call: CallId,
+    /// A key of the shard.
+    to: Bytes,
+    command: TxnCommand,
+}
+
+/// An item of a list in flight.
+struct SentItem {
+    job: JobId,
+    call: CallId,
+}
+
+enum EndedCall {
+    List(EndedList),
+    Single { job: JobId, event: TxnEvent },
+}
+
+struct EndedList {
+    shard: ShardId,
+    items: Vec<SentItem>,
+    sent: Instant,
+    wait_cause: WaitCause,
+    /// Has one reply for each item.
+    reply: Result<ListReply>,
+}
+
+struct TxnDriver {
+    router: TxnRouter,
+    table: BTreeMap<JobId, RunningTxn>,
+    started_jobs: u64,
+    /// One entry for each job in the table.
+    timers: BTreeSet<(Instant, JobId)>,
+    outboxes: BTreeMap<ShardId, Outbox<OutgoingCommand>>,
+    calls: FuturesUnordered<BoxFuture<'static, EndedCall>>,
+    /// The beginning of the current round.
+    now: Instant,
+}
+
+/// Runs the driver of a node. The unfinished transactions are left to recovery when this future is dropped.
+pub async fn run(router: TxnRouter) {
+    let Ok(member) = router.member() else { return };
+    let mut messages = member.txn_driver.receiver.lock().take().expect("a node has one driver");
+    let mut driver = TxnDriver::new(router);
+    drop(member);
+
+    let mut timer = pin!(sleep_until(driver.now));
+    let mut is_timer_set = false;
+    let mut received = Vec::new();
+    loop {
+        let mut ended = None;
+        tokio::select! {
+            biased;
+            Some(call) = driver.calls.next() => ended = Some(call),
+            count = messages.recv_many(&mut received, MAX_MESSAGES_PER_ROUND) => if count == 0 {
+                return;
+            },
+            () = &mut timer, if is_timer_set => is_timer_set = false,
+        }
+        while received.len() < MAX_MESSAGES_PER_ROUND
+            && let Ok(message) = messages.try_recv()
+        {
+            received.push(message);
+        }
+
+        let Ok(member) = driver.router.member() else { return };
+        let wake_at = driver.run_round(&member, ended, &mut received);
+        // A timer that is too early only causes an empty round, which is cheaper than moving it each time.
+        if let Some(wake_at) = wake_at
+            && (!is_timer_set || wake_at < timer.deadline())
+        {
+            timer.as_mut().reset(wake_at);
+            is_timer_set = true;
+        }
+    }
+}
+
+impl TxnDriver {
+    fn new(router: TxnRouter) -> Self {
+        Self {
+            router,
+            table: BTreeMap::new(),
+            started_jobs: 0,
+            timers: BTreeSet::new(),
+            outboxes: BTreeMap::new(),
+            calls: FuturesUnordered::new(),
+            now: Instant::now(),
+        }
+    }
+
+    /// Handles everything that is ready, and sends the lists that are due. Returns the time of the next timer.
+    fn run_round(
+        &mut self,
+        member: &Member,
+        mut ended: Option<EndedCall>,
+        received: &mut Vec<DriverMessage>,
+    ) -> Option<Instant> {
+        self.now = Instant::now();
+        while let Some(call) = ended.take().or_else(|| self.calls.next().now_or_never().flatten()) {
+            match call {
+                EndedCall::List(list) => self.on_list(member, list),
+                EndedCall::Single { job, event } => self.handle(member, job, event),
+            }
+        }
+        for message in received.drain(..) {
+            match message {
+                DriverMessage::Start { job, actions } => self.start(member, job, actions),
+                DriverMessage::Expedite(txn) => _ = self.expedite(txn),
+            }
+        }
+        while let Some(&(due, job)) = self.timers.first()
+            && due <= self.now
+        {
+            match self.table[&job].timer_event() {
+                Some(event) => self.handle(member, job, event),
+                None => self.remove(job),
+            }
+        }
+
+        let next_list = self.send_lists();
+        let next_timer = self.timers.first().map(|(due, _)| *due);
+        next_list.into_iter().chain(next_timer).min()
+    }
+
+    fn start(&mut self, member: &Member, job: Box<TxnJob>, actions: Vec<TxnAction>) {
+        self.started_jobs += 1;
+        let id = JobId { txn: job.txn, number: self.started_jobs };
+        let running = RunningTxn::new(job);
+        self.timers.insert((running.scheduled, id));
+        self.table.insert(id, running);
+        self.execute(member, id, actions);
+    }
+
+    fn remove(&mut self, job: JobId) {
+        if let Some(running) = self.table.remove(&job) {
+            self.timers.remove(&(running.scheduled, job));
+        }
+    }
+
+    /// Passes an event to a state machine, unless that has ended.
+    fn handle(&mut self, member: &Member, job: JobId, event: TxnEvent) {
+        let Some(running) = self.table.get_mut(&job) else { return };
+        let mut actions = Vec::new();
+        running.handle(event, self.now, &mut actions);
+        if running.wake_at() != running.scheduled {
+            self.timers.remove(&(running.scheduled, job));
+            running.scheduled = running.wake_at();
+            self.timers.insert((running.scheduled, job));
+        }
+        self.execute(member, job, actions);
+    }
+
+    fn execute(&mut self, member: &Member, job: JobId, actions: Vec<TxnAction>) {
+        for action in actions {
+            failpoint::before(&action);
+            let Some(running) = self.table.get_mut(&job) else { return };
+            let route = list_route(&self.router, member, &action);
+            match (action, route) {
+                (TxnAction::Acknowledge(result), _) => running.acknowledge(result),
+                (TxnAction::Done, _) => self.remove(job),
+                (TxnAction::Send { call, to, command }, Some(route)) => {
+                    let urgency = if !command.is_cleanup() {
+                        Urgency::Commit
+                    } else if running.can_defer() {
+                        Urgency::Deferrable
+                    } else {
+                        Urgency::Cleanup
+                    };
+                    self.enqueue(member, route, OutgoingCommand { job, call, to, command }, urgency);
+                }
+                (request, _) => self.send_alone(job, request, None),
+            }
+        }
+    }
+
+    fn enqueue(&mut self, member: &Member, route: ShardRoute, outgoing: OutgoingCommand, urgency: Urgency) {
+        let outbox = self.outboxes.entry(route.shard).or_insert_with(|| Outbox::new(self.now));
+        if outbox.is_empty() {
+            outbox.pacing = pacing_for(member, route);
+        }
+        let size_bytes = outgoing.command.size_bytes();
+        outbox.push(outgoing, size_bytes, urgency, self.now);
+    }
+
+    fn send_alone(&mut self, job: JobId, action: TxnAction, blocked_by: Option<Box<BlockingLock>>) {
+        let (Some(running), Some(call)) = (self.table.get_mut(&job), action.call()) else { return };
+        let router = self.router.clone();
+        let is_large = is_large(&action);
+        let request = async move {
+            if let Some(delay) = failpoint::delay(&action) {
+                tokio::time::sleep(delay).await;
+            }
+            Some(single_call::execute(&router, job.txn, action, blocked_by)?.await)
+        };
+        let request = running.job.wait_times.clone().scope(request).instrument(running.job.span.clone());
+        let request = if is_large {
+            // Copying and encoding the command would delay the other transactions.
+            AbortOnDropHandle::new(task::spawn(request)).map(Result::ok).boxed()
+        } else {
+            AssertUnwindSafe(request).catch_unwind().map(Result::ok).boxed()
+        };
+        let (request, abort) = futures::future::abortable(request);
+        running.add_single_call(call, abort);
+        self.calls.push(Box::pin(request.map(move |result| {
+            // A call that has panicked or was aborted has failed.
+            let event = result.ok().flatten().flatten().unwrap_or(TxnEvent::Failed { call });
+            EndedCall::Single { job, event }
+        })));
+    }
+
+    /// Ends the delay of a transaction's cleanup. Returns whether the transaction is in the table.
+    fn expedite(&mut self, txn: TxnId) -> bool {
+        let jobs = JobId { txn, number: 0 }..=JobId { txn, number: u64::MAX };
+        let mut is_here = false;
+        let mut has_deferred = false;
+        for (_, running) in self.table.range_mut(jobs) {
+            is_here = true;
+            has_deferred |= running.can_defer();
+            running.job.defers_cleanup = false;
+        }
+        if has_deferred {
+            for outbox in self.outboxes.values_mut() {
+                outbox.expedite(|outgoing| outgoing.job.txn == txn);
+            }
+        }
+        is_here
+    }
+
+    /// Sends the lists that are due, and returns the time at which the next one will be.
+    fn send_lists(&mut self) -> Option<Instant> {
+        let now = self.now;
+        self.outboxes.retain(|_, outbox| !outbox.is_unused(now));
+        let mut next_list = None;
+        for (shard, outbox) in &mut self.outboxes {
+            while outbox.next_list_at(now).is_some_and(|due| due <= now) {
+                let wait_cause =
+                    if outbox.pacing.is_some() { WaitCause::OtherNode } else { WaitCause::Replication };
+                let (to, list, items) = build_list(&self.table, outbox.take_list(now));
+                let router = self.router.clone();
+                let shard = *shard;
+                self.calls.push(Box::pin(async move {
+                    let reply = AssertUnwindSafe(router.send_list(&to, list)).catch_unwind().await;
+                    let reply =
+                        reply.unwrap_or_else(|_| Err(Error::corrupt("sending the list has panicked")));
+                    EndedCall::List(EndedList { shard, items, sent: now, wait_cause, reply })
+                }));
+            }
+            next_list = next_list.into_iter().chain(outbox.next_list_at(now)).min();
+        }
+        next_list
+    }
+
+    fn on_list(&mut self, member: &Member, EndedList { shard, items, sent, wait_cause, reply }: EndedList) {
+        let duration = self.now - sent;
+        let outbox = self.outboxes.get_mut(&shard).expect("an outbox is kept while its lists are in flight");
+        outbox.list_ended(reply.is_ok().then_some(duration));
+        for SentItem { job, .. } in &items {
+            if let Some(running) = self.table.get(job) {
+                running.job.wait_times.add(wait_cause, duration);
+            }
+        }
+
+        let reply = match reply {
+            Ok(reply) => reply,
+            Err(error) => {
+                tracing::debug!(%shard, count = items.len(), %error, "a list of transactions failed; retrying");
+                for SentItem { job, call } in items {
+                    self.handle(member, job, TxnEvent::Failed { call });
+                }
+                return;
+            }
+        };
+        for (SentItem { job, call }, item) in items.into_iter().zip(reply.items) {
+            if reply.has_waiters {
+                self.expedite(job.txn);
+            }
+            match item {
+                ItemReply::Outcome(outcome) => {
+                    self.handle(member, job, TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) });
+                }
+                ItemReply::SendAlone { blocked_by } => {
+                    kvorum_platform::reached("list_item_returned");
+                    let pending =
+                        self.table.get(&job).and_then(|running| running.job.machine.pending_call(call));
+                    if let Some(action) = pending.cloned() {
+                        let blocked_by = blocked_by.map(|lock| {
+                            let is_expedited = self.expedite(lock.txn);
+                            Box::new(BlockingLock { lock: *lock, is_expedited })
+                        });
+                        self.send_alone(job, action, blocked_by);
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn is_large(action: &TxnAction) -> bool {
+    matches!(action, TxnAction::Send { command, .. } if command.size_bytes() > MAX_ITEM_BYTES)
+}
+
+/// Returns the shard in whose list an action can be sent, or `None` if it needs a call of its own.
+fn list_route(router: &TxnRouter, member: &Member, action: &TxnAction) -> Option<ShardRoute> {
+    let TxnAction::Send { to, .. } = action else { return None };
+    if is_large(action) || failpoint::may_delay(action) {
+        return None;
+    }
+    router.known_route(member, to)
+}
+
+fn pacing_for(member: &Member, route: ShardRoute) -> Option<BatchPacing> {
+    if route.leader == Some(member.record.id) {
+        return None;
+    }
+    let round_trip = route.leader.and_then(|leader| member.clocks.round_trips().of_peer(leader));
+    Some(BatchPacing::with_round_trips(round_trip, ROUND_TRIPS_PER_LIST))
+}
+
+/// Returns a key of the shard, the list, and the senders of its items. `commands` must not be empty.
+fn build_list(
+    table: &BTreeMap<JobId, RunningTxn>,
+    commands: Vec<OutgoingCommand>,
+) -> (Bytes, TxnList, Vec<SentItem>) {
+    let to = commands[0].to.clone();
+    let mut list = TxnList { items: Vec::with_capacity(commands.len()), trace_parents: Vec::new() };
+    let mut senders = Vec::with_capacity(commands.len());
+    for (OutgoingCommand { job, call, command, .. }, position) in commands.into_iter().zip(0..) {
+        if trace::is_enabled()
+            && let Some(running) = table.get(&job)
+            && !running.job.span.is_none()
+            && let Some(parent) = running.job.span.in_scope(trace::current)
+        {
+            list.trace_parents.push((position, parent));
+        }
+        list.items.push(TxnListItem { txn: job.txn, command });
+        senders.push(SentItem { job, call });
+    }
+    (to, list, senders)
+}
