@@ -41,8 +41,10 @@ impl From<kvorum::Error> for OrderError {
 
 /// Creates the indexes, unless they exist.
 pub async fn open(client: &Client) -> Result<()> {
-    let mails = IndexSpec::new("shop-mails", IndexKind::Unique).prefix(CUSTOMERS.key_prefix()).on("$.mail");
-    let names = IndexSpec::new("shop-names", IndexKind::Text).prefix(PRODUCTS.key_prefix()).on("$.name");
+    let mails =
+        IndexSpec::new("shop-mails", IndexKind::Unique).tuple_prefix(CUSTOMERS.key_prefix()).on("$.mail");
+    let names =
+        IndexSpec::new("shop-names", IndexKind::Text).tuple_prefix(PRODUCTS.key_prefix()).on("$.name");
     tokio::try_join!(client.indexes().ensure(mails), client.indexes().ensure(names)).map(drop)
 }
 

@@ -78,7 +78,7 @@ async fn keys_from_each_way_of_writing_expire_and_leave_the_indexes() -> Result<
     let ttl = Duration::from_millis(300);
     let written_at = client.put_with_expiry("a", "1", ttl).await?.commit_ts;
     let deletion = next_transaction(&client, written_at).await;
-    assert!(deletion.changes[0].value.is_none() && deletion.commit_ts.ms() >= written_at.ms() + 300);
+    assert!(deletion.changes[0].is_expiry() && deletion.commit_ts.ms() >= written_at.ms() + 300);
     assert!(client.snapshot(written_at).get("a").await?.is_some());
 
     let one_shard = Batch::new().then_put_with_expiry("b", "0", ttl).then_add("b", 1).then_get("b");
@@ -127,5 +127,100 @@ async fn keys_expire_after_a_split_a_crash_and_a_restore() -> Result<()> {
     let client = cluster.client().await;
     wait_for_keys(&client, &["a", "x"]).await;
     assert_eq!(client.get_many(["a", "x"]).await?.records, kept);
+    Ok(())
+}
+
+/// The sweep runs once a second, so nearly all of these calls meet the expired key before it is deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_key_is_absent_before_it_is_deleted() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    client.indexes().ensure(IndexSpec::new("numbers", IndexKind::Unique).prefix("k").on("number=$")).await?;
+    let past = Expiry::At { unix_ms: client.timestamp().await?.unix_ms() - 60_000 };
+    let expire = async || client.put_with_expiry("key", "7", past).await.map(|put| put.commit_ts);
+    let all = || ScanOptions::prefix("k");
+
+    let written_at = expire().await?;
+    assert_eq!(client.get("key").await?, None);
+    assert_eq!(client.get_at("key", written_at).await?, None);
+    assert_eq!(client.get_many(["key", "0"]).await?.records, [None, None]);
+    assert_eq!(client.scan(all().at(written_at)).collect_rows().await?, []);
+    assert_eq!(client.count(all().at(written_at)).await?, 0);
+    assert_eq!(client.lookup("numbers", 7).await?, None);
+
+    expire().await?;
+    let in_txn = client.transact(async |txn| {
+        let rows = txn.scan(all()).collect_rows().await?.len()
+            + txn.scan_skip_locked(all().limit_rows(1)).await?.len();
+        txn.put("z", "")?;
+        Ok((txn.get("key").await?, txn.get_for_update("key").await?, rows))
+    });
+    assert_eq!(in_txn.await?.value, (None, None, 0));
+
+    expire().await?;
+    assert_eq!(client.batch(Batch::new().then_get("key").then_delete("z")).await?.record(0)?, None);
+    expire().await?;
+    assert!(!client.delete("key").await?.existed);
+    expire().await?;
+    client.put("kept", "7").await.expect("the unique value is free");
+    client.delete("kept").await?;
+
+    // A lock and a rate limiter each need one call.
+    expire().await?;
+    assert!(client.compare_and_swap_with_expiry("key", Expect::Absent, "8", LONG).await?.swapped());
+    expire().await?;
+    let first = client.add_with_expiry("key", 1, LONG).await?;
+    let second = client.add_with_expiry("key", 1, 2 * LONG).await?;
+    assert_eq!([first.value, second.value], [1, 2]);
+    assert_eq!(client.get("key").await?.expect("written").expiry, Expiry::from(LONG).fixed(first.commit_ts));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_runs_again_if_a_key_that_it_has_read_expires() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    // The first copy is in the shard of the session, and the second in another one.
+    for copy in ["session-copy", "0"] {
+        client.put_with_expiry("session", "ada", Duration::from_millis(200)).await?;
+        let copied = client.transact(async |txn| {
+            let session = txn.get("session").await?;
+            while client.get("session").await?.is_some() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            txn.put(copy, "")?;
+            Ok(session)
+        });
+        assert_eq!(copied.await?.value, None);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_can_use_a_lease_that_was_granted_after_its_first_read() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let granted = client.transact(async |txn| {
+        txn.get("owner").await?;
+        let lease = client.leases().grant(LONG).await?.id;
+        txn.put_with_lease("owner", "me", lease).map(|()| lease)
+    });
+    let lease = granted.await?.value;
+    assert_eq!(client.get("owner").await?.and_then(|record| record.lease_id()), Some(lease));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_keys_that_existed_have_deletions_in_the_changelog() -> Result<()> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let written_at = client.put("existing", "").await?.commit_ts;
+    client.transact(async |txn| txn.delete("missing")).await?;
+    client
+        .transact(async |txn| ["0", "existing", "z"].into_iter().try_for_each(|key| txn.delete(key)))
+        .await?;
+    let changes = next_transaction(&client, written_at).await.changes;
+    assert_eq!(changes.iter().map(|change| &change.key[..]).collect::<Vec<_>>(), [b"existing"]);
+    assert!(!changes[0].is_expiry());
     Ok(())
 }

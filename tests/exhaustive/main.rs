@@ -126,7 +126,7 @@ fn a_search_that_reaches_its_limit_is_incomplete() {
 #[test]
 fn each_injected_bug_of_the_protocol_is_found() {
     let bugs = Bug::IN_STATE_MACHINES.into_iter().filter(|bug| !OUTSIDE_THE_PROTOCOL.contains(bug));
-    let bugs = bugs.chain(Bug::IN_LISTS);
+    let bugs = bugs.chain(Bug::IN_MODEL);
     let missed: Vec<Bug> = bugs.filter(|bug| !is_found(*bug)).collect();
     assert!(missed.is_empty(), "not found within {SMALL:?}: {missed:?}");
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvorum_shard::UnfinishedTxn;
 use kvorum_two_phase_commit::{Coordinator, Recovery, TxnAction, TxnEvent};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Operation, Outcome, Refusal, RequestId, ShardId, Timestamp, TxnOutcome};
+use kvorum_types::{CommitWindow, Operation, Outcome, Refusal, RequestId, ShardId, Timestamp, TxnOutcome};
 use stateright::{Model, Property};
 
 use crate::hashed::{Hashed, Memo};
@@ -183,7 +183,8 @@ impl CommitModel {
                 shard = executed.shards.remove(0);
                 // A command stores its timestamp only in new locks and versions, and then also returns it.
                 if let Outcome::Txn(
-                    TxnOutcome::Prepared { prepare_ts: ts } | TxnOutcome::Committed { commit_ts: ts },
+                    TxnOutcome::Prepared(CommitWindow { prepare_ts: ts, .. })
+                    | TxnOutcome::Committed { commit_ts: ts },
                 ) = executed.outcome
                 {
                     clock = clock.max(ts);
@@ -202,8 +203,8 @@ impl CommitModel {
                 TxnEvent::Status { call, status }
             }
             TxnAction::QueryLock { .. } => {
-                let prepare_ts = kvorum_shard::locked_at(&shard.rows, &to, txn).expect("valid rows");
-                TxnEvent::LockStatus { call, prepare_ts }
+                let window = kvorum_shard::locked_at(&shard.rows, &to, txn).expect("valid rows");
+                TxnEvent::LockStatus { call, window }
             }
             TxnAction::Acknowledge(_) | TxnAction::Done => unreachable!("these actions are not requests"),
         };
@@ -279,7 +280,7 @@ impl Model for CommitModel {
 
     fn init_states(&self) -> Vec<State> {
         bugs::set(self.bug);
-        let mut state = State::new();
+        let mut state = State::new(&self.workload);
         for txn in 0..self.workload.txns.len() {
             self.coordinate(&mut state, txn);
         }

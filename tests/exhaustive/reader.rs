@@ -73,8 +73,14 @@ impl Reader {
     }
 
     fn attempt(&self, shard: &Shard) -> ReadAttempt<Option<Record>> {
-        kvorum_shard::read_key(&shard.rows, shard.state.counts, &self.key, self.at, &self.resolved)
-            .expect("valid rows")
+        let attempt =
+            kvorum_shard::read_key(&shard.rows, shard.state.counts, &self.key, self.at, &self.resolved);
+        match attempt.expect("valid rows") {
+            ReadAttempt::Read(record) => {
+                ReadAttempt::Read(record.filter(|record| !record.expiry.has_passed(self.at)))
+            }
+            locked => locked,
+        }
     }
 
     fn step(mut self, resolver: Option<TaskStep>) -> ReaderStep {

@@ -1,7 +1,8 @@
 //! A state of the model, and the conditions that it must meet.
 
+use bytes::Bytes;
 use kvorum_two_phase_commit::{TxnCommit, TxnResult};
-use kvorum_types::{AbortReason, KeyRange, Timestamp, TxnId};
+use kvorum_types::{AbortReason, Expiry, KeyRange, Operation, Timestamp, TxnId};
 
 use crate::check::{self, Versions};
 use crate::hashed::Hashed;
@@ -9,7 +10,10 @@ use crate::history::{Observation, OperationKind, OperationRecord};
 use crate::reader::{Reader, ReaderStep};
 use crate::shard::Shard;
 use crate::task::{Acknowledgement, Machine, Task, TaskStep};
-use crate::workloads::key;
+use crate::workloads::{Workload, key};
+
+/// The commit timestamp of the initial state, which both transactions have read.
+const INITIAL_TS: Timestamp = Timestamp(1);
 
 #[derive(Clone, PartialEq, Hash, Debug)]
 pub struct State {
@@ -26,11 +30,20 @@ pub struct State {
 }
 
 impl State {
-    pub fn new() -> Self {
+    pub fn new(workload: &Workload) -> Self {
         let left = Shard::empty(1, KeyRange::new("", Some(key("c"))));
-        let right = Shard::empty(2, KeyRange::new(key("c"), None));
+        let mut right = Shard::empty(2, KeyRange::new(key("c"), None));
+        let mut clock = Timestamp(10);
+        if let Some(timestamps) = workload.expires_after {
+            let expires_at = Timestamp::from_ms(1);
+            let expiry = Expiry::At { unix_ms: expires_at.unix_ms() };
+            let put = Operation::Put { key: key("c"), value: "5".into(), expiry };
+            let id = TxnId { seen_ts: Timestamp::ZERO, unique: 0 };
+            right = right.execute(id, INITIAL_TS, put, workload.budget).shards.remove(0);
+            clock = Timestamp(expires_at.0 - 1 - timestamps);
+        }
         Self {
-            clock: Timestamp(10),
+            clock,
             faults: 0,
             shards: vec![left, right],
             tasks: Vec::new(),
@@ -103,7 +116,8 @@ impl State {
             return Err(format!("a transaction has two results: {pair:?}"));
         }
 
-        let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn)).collect();
+        let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
+        let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn, &versions)).collect();
         if let Some(reader) = &self.reader {
             let observe =
                 |record: &Option<_>| Observation::Key { key: reader.key.clone(), record: record.clone() };
@@ -114,14 +128,21 @@ impl State {
                 ..OperationRecord::new(OperationKind::Snapshot, 0)
             });
         }
-        let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
         check::check_history(&history, &versions)
     }
 
-    fn operation_of(&self, txn: &TxnCommit) -> OperationRecord {
-        let keys = txn.part.reads.iter().map(|key| Observation::Key { key: key.clone(), record: None });
-        let ranges =
-            txn.part.ranges.iter().map(|range| Observation::Range { range: range.clone(), rows: Vec::new() });
+    fn operation_of(&self, txn: &TxnCommit, versions: &Versions) -> OperationRecord {
+        let initial = |key: &Bytes| {
+            let first = versions.get(key)?.first().filter(|first| first.commit_ts == INITIAL_TS)?;
+            first.clone().into_record()
+        };
+        let keys =
+            txn.part.reads.iter().map(|key| Observation::Key { key: key.clone(), record: initial(key) });
+        let ranges = txn.part.ranges.iter().map(|range| {
+            let keys = versions.keys().filter(|key| range.contains(key));
+            let rows = keys.filter_map(|key| Some((key.clone(), initial(key)?))).collect();
+            Observation::Range { range: range.clone(), rows }
+        });
         let acknowledgement =
             self.acknowledgements.iter().find(|acknowledgement| acknowledgement.txn == txn.id);
         let result = acknowledgement.map(|acknowledgement| match acknowledgement.commit_ts {

@@ -4,15 +4,17 @@ use bytes::Bytes;
 use kvorum_shard::CommandBudget;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, Timestamp, TxnId, TxnPart, TxnWrite};
+use kvorum_types::{Expiry, KeyRange, Timestamp, TxnId, TxnPart, TxnWrite};
 
 #[derive(Clone)]
 pub struct Workload {
     pub name: &'static str,
-    /// The first transaction is the older one. Both have read the empty store.
+    /// The first transaction is the older one. Both have read the initial state.
     pub txns: Vec<TxnCommit>,
     pub split_key: Bytes,
     pub budget: CommandBudget,
+    /// If set, the key `c` exists at first, and expires after this many timestamps. Otherwise, the store is empty.
+    pub expires_after: Option<u64>,
 }
 
 pub fn all() -> Vec<Workload> {
@@ -27,6 +29,12 @@ pub fn all() -> Vec<Workload> {
         workload("counters", "add a, get b, put c", "add a, add c", "b"),
         Workload { budget: one_lock, ..workload("large values", "put a, put b, put c", "put b", "b") },
         Workload { budget: one_lock, ..workload("deleted range", "delete c e, put a", "put c, put d", "d") },
+        Workload { expires_after: Some(1), ..workload("expiring read", "get c, put a, put c", "put a", "b") },
+        Workload { expires_after: Some(1), ..workload("expiring range", "scan c e, put a", "add c", "d") },
+        Workload {
+            expires_after: Some(2),
+            ..workload("expiring counter", "add a, add c", "get c, put b", "b")
+        },
     ]
 }
 
@@ -36,7 +44,7 @@ pub fn key(name: &str) -> Bytes {
 
 fn workload(name: &'static str, older: &str, younger: &str, split_key: &str) -> Workload {
     let txns = vec![transaction(1, older), transaction(2, younger)];
-    Workload { name, txns, split_key: key(split_key), budget: CommandBudget::LARGEST }
+    Workload { name, txns, split_key: key(split_key), budget: CommandBudget::LARGEST, expires_after: None }
 }
 
 fn transaction(number: u64, steps: &str) -> TxnCommit {
@@ -48,7 +56,9 @@ fn transaction(number: u64, steps: &str) -> TxnCommit {
             ["put", name] => {
                 part.writes.push(TxnWrite::Put { key: key(name), value: number.to_string().into() })
             }
-            ["add", name] => part.writes.push(TxnWrite::Add { key: key(name), delta: 10 }),
+            ["add", name] => {
+                part.writes.push(TxnWrite::Add { key: key(name), delta: 10, expiry: Expiry::Never })
+            }
             ["delete", start, end] => part.deletions.push(KeyRange::new(key(start), Some(key(end)))),
             _ => panic!("unknown step {step}"),
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_storage::mvcc::Version;
 use kvorum_two_phase_commit::TxnResult;
-use kvorum_types::{Expect, KeyRange, Operation, Outcome, RequestId, Timestamp, TxnWrite};
+use kvorum_types::{Expect, KeyRange, Operation, Outcome, Record, RequestId, Timestamp, TxnWrite};
 
 use crate::history::{Observation, OperationKind, OperationRecord};
 
@@ -79,15 +79,20 @@ impl<'s> CommittedVersions<'s> {
         self.versions.get(key)?.iter().rev().find(|version| version.commit_ts <= ts)
     }
 
+    /// Returns the record that the writes up to `ts` have left, unless it has expired at `now`.
+    fn record(&self, key: &Bytes, ts: Timestamp, now: Timestamp) -> Option<Record> {
+        self.at(key, ts).filter(|version| version.exists_at(now))?.clone().into_record()
+    }
+
     fn check_operation(&self, operation: &OperationRecord) -> Check {
         let committed = self.committed_at(operation);
         if operation.kind != OperationKind::Latest {
-            self.check_reads(operation, operation.at, "snapshot")?;
+            self.check_reads(operation, operation.at, operation.at, "snapshot")?;
         }
         match operation.kind {
             OperationKind::Transaction => {
                 if let Some(commit_ts) = committed {
-                    self.check_reads(operation, commit_ts.prev(), "serial")?;
+                    self.check_reads(operation, commit_ts.prev(), commit_ts, "serial")?;
                     self.check_writes(operation, commit_ts)?;
                 }
                 check_result(operation, committed)
@@ -97,12 +102,12 @@ impl<'s> CommittedVersions<'s> {
         }
     }
 
-    /// Checks that the reads of an operation returned the state at `ts`.
-    fn check_reads(&self, operation: &OperationRecord, ts: Timestamp, what: &str) -> Check {
+    /// Checks that the reads of an operation returned the state at `ts`, without the keys that have expired at `now`.
+    fn check_reads(&self, operation: &OperationRecord, ts: Timestamp, now: Timestamp, what: &str) -> Check {
         for seen in &operation.seen {
             match seen {
                 Observation::Key { key, record } => {
-                    let expected = self.at(key, ts).cloned().and_then(Version::into_record);
+                    let expected = self.record(key, ts, now);
                     if *record != expected {
                         return Err(format!(
                             "{what}: {key:?} at {ts} returned {record:?}, expected {expected:?}"
@@ -110,7 +115,8 @@ impl<'s> CommittedVersions<'s> {
                     }
                 }
                 Observation::Range { range, rows } => {
-                    let expected = self.rows(range, ts);
+                    let mut expected = self.rows(range, ts);
+                    expected.retain(|(_, record)| !record.expiry.has_passed(now));
                     if *rows != expected {
                         return Err(format!(
                             "{what}: {range:?} at {ts} returned {rows:?}, expected {expected:?}"
@@ -122,7 +128,7 @@ impl<'s> CommittedVersions<'s> {
         Ok(())
     }
 
-    fn rows(&self, range: &KeyRange, ts: Timestamp) -> Vec<(Bytes, kvorum_types::Record)> {
+    fn rows(&self, range: &KeyRange, ts: Timestamp) -> Vec<(Bytes, Record)> {
         let keys = self.versions.keys().filter(|key| range.contains(key));
         keys.filter_map(|key| Some((key.clone(), self.at(key, ts)?.clone().into_record()?))).collect()
     }
@@ -142,7 +148,7 @@ impl<'s> CommittedVersions<'s> {
             return Err(format!("atomicity: expected writes to {expected:?}, found {written:?}"));
         }
         for write in &operation.part.writes {
-            let before = self.at(write.key(), commit_ts.prev()).and_then(|version| version.value.clone());
+            let before = self.record(write.key(), commit_ts.prev(), commit_ts).map(|record| record.value);
             let expected = match write {
                 TxnWrite::Put { value, .. }
                 | TxnWrite::LeasedPut { value, .. }

@@ -138,9 +138,19 @@ impl Simulation {
         let value = number.to_string().into();
         let operation = match self.rng.below(6) {
             0 => Operation::Delete { key },
-            1 => Operation::Add { key, delta: number },
-            2 => Operation::CompareAndSwap { key, expect: Expect::Absent, value: Some(value) },
-            3 => Operation::CompareAndSwap { key, expect: Expect::Present, value: Some(value) },
+            1 => Operation::Add { key, delta: number, expiry: Expiry::Never },
+            2 => Operation::CompareAndSwap {
+                key,
+                expect: Expect::Absent,
+                value: Some(value),
+                expiry: Expiry::Never,
+            },
+            3 => Operation::CompareAndSwap {
+                key,
+                expect: Expect::Present,
+                value: Some(value),
+                expiry: Expiry::Never,
+            },
             _ => Operation::Put { key, value, expiry: Expiry::Never },
         };
         let seen_ts = self.oracle.before(self.rng.pick(&[0, 0, 1, 20]));
@@ -153,7 +163,7 @@ impl Simulation {
         let number = self.some_number();
         match self.rng.below(8) {
             0 => TxnWrite::Delete { key },
-            1 => TxnWrite::Add { key, delta: number },
+            1 => TxnWrite::Add { key, delta: number, expiry: Expiry::Never },
             _ => TxnWrite::Put { key, value: number.to_string().into() },
         }
     }
@@ -337,7 +347,7 @@ impl SimClient {
         let resolution = match reply {
             QueryReply::Status(status) => resolver.handle(TxnEvent::Status { call, status }, &mut actions),
             QueryReply::LockOf(locked) => {
-                resolver.handle(TxnEvent::LockStatus { call, prepare_ts: locked }, &mut actions)
+                resolver.handle(TxnEvent::LockStatus { call, window: locked }, &mut actions)
             }
             _ => {
                 let failed = resolver.handle(TxnEvent::Failed { call }, &mut actions);

@@ -212,7 +212,7 @@ impl TxnDriver {
         self.pending_calls.remove(&call);
         let event = match reply {
             QueryReply::Status(status) => TxnEvent::Status { call, status },
-            QueryReply::LockOf(locked) => TxnEvent::LockStatus { call, prepare_ts: locked },
+            QueryReply::LockOf(locked) => TxnEvent::LockStatus { call, window: locked },
             _ => TxnEvent::Failed { call },
         };
         self.handle(sim, event);

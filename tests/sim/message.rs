@@ -63,7 +63,7 @@ pub enum QueryReply {
     Key(ReadAttempt<Option<Record>>),
     Page(ReadAttempt<ScanPage>),
     Status(TxnStatus),
-    LockOf(Option<Timestamp>),
+    LockOf(Option<kvorum_types::CommitWindow>),
     /// The reply to [`ReadPath::Index`]: the follower can serve the query after it has applied this number of
     /// entries.
     Index {

@@ -159,6 +159,7 @@ impl SimReplica {
                     at: query.at,
                     max_rows: usize::MAX,
                     max_bytes: usize::MAX,
+                    with_expired: false,
                 };
                 QueryReply::Page(machine::scan_page(view, counts, &request, &query.resolved)?)
             }

@@ -138,6 +138,7 @@ impl Engine for SimulatedEngine {
         {
             // If the flush fails, the next write returns the error.
             tokio::spawn(engine.write_back());
+            kvorum_platform::count_work("tasks_of_the_simulator", 1);
         }
         Ok(())
     }

@@ -146,7 +146,7 @@ pub(super) async fn inject(
         nodes.sort_by_key(|node| *node != leader);
     }
     let fault = if stalls_leader {
-        PermanentFault::SickDisk(nodes[0], DiskFault::LogHangs)
+        PermanentFault::SickDisk(nodes[0], DiskFault::StoreHangs)
     } else {
         PermanentFault::choose(&nodes, &mut rng)
     };

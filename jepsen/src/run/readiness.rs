@@ -156,7 +156,13 @@ impl ServingProbe {
                 .map(drop),
             Self::Write(key) => {
                 let expect = Some(v1::Expect { expect: Some(v1::expect::Expect::Present(true)) });
-                let request = v1::CompareAndSwapRequest { header, key: key.slice(1..), expect, value: None };
+                let request = v1::CompareAndSwapRequest {
+                    header,
+                    key: key.slice(1..),
+                    expect,
+                    value: None,
+                    expiry: None,
+                };
                 client.compare_and_swap(request).await.map(drop)
             }
         }

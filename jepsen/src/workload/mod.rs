@@ -307,7 +307,7 @@ impl WorkloadKind {
     /// Creates the workload for a run.
     pub fn make(self) -> Box<dyn Workload> {
         match self {
-            Self::Register => Box::new(register::RegisterWorkload::default()),
+            Self::Register => Box::new(register::RegisterWorkload::with_expiries()),
             Self::Set => Box::new(set::SetWorkload::default()),
             Self::Counter => Box::new(counter::CounterWorkload::default()),
             Self::Bank => Box::new(bank::BankWorkload),

@@ -1,10 +1,11 @@
-//! The `register` workload: reads, writes and compare-and-swaps of single keys.
+//! The `register` workload: reads, writes and compare-and-swaps of single keys. Some values expire.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{CasResult, Expect};
+use kvorum::client::{CasResult, Expect, Expiry};
+use kvorum::types::Timestamp;
 use kvorum::{Client, Error, ErrorKind};
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -12,12 +13,16 @@ use rand::rngs::SmallRng;
 
 use super::outcome::number;
 use super::{RequestOutcome, Rotation, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use crate::check::expires;
 use crate::history::{Function, OpValue};
 
 const ACTIVE_KEYS: usize = 4;
 /// The number of requests after which a key is replaced by a new one. The checker may have to try many orders
 /// of a key's operations, so checking a longer history could take too long.
 const REQUESTS_PER_KEY: u32 = 150;
+
+/// About as long as a value stays in a register, so that some expire and others are replaced.
+const TIME_TO_LIVE: Expiry = Expiry::After { ttl_ms: 20 };
 
 pub struct RegisterWorkload {
     state: Mutex<RegisterState>,
@@ -28,16 +33,52 @@ struct RegisterState {
     next_value: i64,
     /// The last known value of each key, which compare-and-swaps use as the expected value.
     seen: HashMap<String, Option<i64>>,
+    /// Whether every fourth value expires.
+    has_expiries: bool,
+    /// The expiries of the values whose writes were acknowledged.
+    expiries: HashMap<i64, Expiry>,
 }
 
 impl Default for RegisterWorkload {
     fn default() -> Self {
         let keys = Rotation::new(ACTIVE_KEYS, REQUESTS_PER_KEY);
-        Self { state: Mutex::new(RegisterState { keys, next_value: 0, seen: HashMap::new() }) }
+        let state = RegisterState {
+            keys,
+            next_value: 0,
+            seen: HashMap::new(),
+            has_expiries: false,
+            expiries: HashMap::new(),
+        };
+        Self { state: Mutex::new(state) }
     }
 }
 
 impl RegisterWorkload {
+    pub fn with_expiries() -> Self {
+        let workload = Self::default();
+        workload.state.lock().has_expiries = true;
+        workload
+    }
+
+    /// Remembers the expiry of a written value. Fails with `Corrupt` if a compare-and-swap has matched an expired one.
+    fn check_expiry(&self, outcome: RequestOutcome) -> Result<RequestOutcome, Error> {
+        let (old, new, commit_ts) = match outcome {
+            RequestOutcome::Ok(OpValue::Int(new), Some(commit_ts)) => (None, new, Timestamp(commit_ts)),
+            RequestOutcome::Ok(OpValue::Cas { old, new }, Some(commit_ts)) => {
+                (old, new, Timestamp(commit_ts))
+            }
+            _ => return Ok(outcome),
+        };
+        let expiries = &mut self.state.lock().expiries;
+        if expires(new) {
+            expiries.insert(new, TIME_TO_LIVE.fixed(commit_ts));
+        }
+        if let Some(expiry) = old.and_then(|old| expiries.get(&old)) {
+            check_unexpired(*expiry, commit_ts)?;
+        }
+        Ok(outcome)
+    }
+
     /// Remembers the value of a key after a request.
     pub(super) fn note(&self, key: &str, outcome: &RequestOutcome) {
         let value = match outcome {
@@ -57,7 +98,7 @@ impl RegisterState {
 
     fn value(&mut self) -> i64 {
         self.next_value += 1;
-        self.next_value
+        if self.has_expiries && self.next_value % 4 == 0 { -self.next_value } else { self.next_value }
     }
 }
 
@@ -87,7 +128,8 @@ impl Workload for RegisterWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let key = request.key.as_deref().unwrap_or_default();
-            let outcome = match perform(client, request, &bucket_key(key), level).await {
+            let performed = perform(client, request, &bucket_key(key), level).await;
+            let outcome = match performed.and_then(|outcome| self.check_expiry(outcome)) {
                 Ok(outcome) => outcome,
                 Err(error) => RequestOutcome::of_error(request, &error),
             };
@@ -110,6 +152,17 @@ fn register(number: u32) -> String {
     format!("r{number}")
 }
 
+fn expiry_of(value: i64) -> Expiry {
+    if expires(value) { TIME_TO_LIVE } else { Expiry::Never }
+}
+
+fn check_unexpired(expiry: Expiry, at: Timestamp) -> Result<(), Error> {
+    if expiry.has_passed(at) {
+        return Err(Error::corrupt(format!("a value with the expiry {expiry:?} was found at {at}")));
+    }
+    Ok(())
+}
+
 async fn perform(
     client: &Client,
     request: &WorkloadRequest,
@@ -118,18 +171,27 @@ async fn perform(
 ) -> Result<RequestOutcome, Error> {
     match &request.value {
         OpValue::Nil => {
-            let record = client.read(stored, level.read_at(client).await?).await?.record;
-            let value = record.map(|record| number(&record.value)).transpose()?;
+            let read = client.read(stored, level.read_at(client).await?).await?;
+            if let (Some(record), Some(info)) = (&read.record, &read.read_info) {
+                check_unexpired(record.expiry, info.at_ts)?;
+            }
+            let value = read.record.map(|record| number(&record.value)).transpose()?;
             Ok(RequestOutcome::Ok(OpValue::register(value), None))
         }
         OpValue::Int(value) => {
-            let written = client.put(stored, value.to_string()).await?;
+            let written = client.put_with_expiry(stored, value.to_string(), expiry_of(*value)).await?;
             Ok(RequestOutcome::Ok(OpValue::Int(*value), Some(written.commit_ts.0)))
         }
         OpValue::Cas { old, new } => {
             let expect = old.map_or(Expect::Absent, |old| Expect::Value(Bytes::from(old.to_string())));
-            match client.compare_and_swap(stored, expect, Some(new.to_string().into())).await? {
-                CasResult::Mismatch { current, .. } => {
+            match client
+                .compare_and_swap_with_expiry(stored, expect, new.to_string(), expiry_of(*new))
+                .await?
+            {
+                CasResult::Mismatch { current, commit_ts } => {
+                    if let Some(record) = &current {
+                        check_unexpired(record.expiry, commit_ts)?;
+                    }
                     let found = current.map(|record| number(&record.value)).transpose()?;
                     let found = found.map_or("nothing".to_owned(), |value| value.to_string());
                     Ok(RequestOutcome::Fail(format!("the key held {found}")))

@@ -1,11 +1,11 @@
 //! The `unique` workload: rows in all shards compete for a few addresses of a unique index, which is rebuilt regularly.
-//! The index is partial, is on a list, and ignores case.
+//! The index is partial, is on a list, and ignores case. Some rows expire.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{Activation, Batch, Expect, IndexKind, IndexSpec, ScanOptions, Txn};
+use kvorum::client::{Activation, Batch, Expect, Expiry, IndexKind, IndexSpec, ScanOptions, Txn};
 use kvorum::{Client, Error};
 use kvorum_protocol::v1;
 use kvorum_types::codec::keyspace;
@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::outcome::RequestResult;
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
-use crate::check::unique::{ADDRESSES, REJECTED, address, addresses, is_active};
+use crate::check::unique::{ADDRESSES, REJECTED, address, addresses, is_active, ttl_ms};
 use crate::history::{Function, MicroOp, OpValue};
 
 const INDEX: &str = "by_address";
@@ -114,6 +114,10 @@ fn row(number: i64) -> String {
     json!({ "addresses": addresses, "active": is_active(number), "number": number }).to_string()
 }
 
+fn expiry(number: i64) -> Expiry {
+    ttl_ms(number).map_or(Expiry::Never, |ttl_ms| Expiry::After { ttl_ms })
+}
+
 fn parse_row(value: &Bytes) -> Result<i64, Error> {
     let number = serde_json::from_slice::<Json>(value).ok().and_then(|json| json.get("number")?.as_i64());
     let number = number.filter(|number| *value == row(*number));
@@ -123,12 +127,14 @@ fn parse_row(value: &Bytes) -> Result<i64, Error> {
 /// Executes the steps with a single command, a batch or a transaction.
 async fn execute(client: &Client, steps: &[MicroOp]) -> RequestResult {
     let commit_ts = match (steps, rand::random_range(0..3)) {
-        ([MicroOp::Write { key, value }], 0) => client.put(key, row(*value)).await?.commit_ts,
+        ([MicroOp::Write { key, value }], 0) => {
+            client.put_with_expiry(key, row(*value), expiry(*value)).await?.commit_ts
+        }
         ([MicroOp::Write { key, value }], 1) => {
             let batch = Batch::new()
                 .when(key, Expect::Absent)
-                .then_put(key, row(*value))
-                .otherwise_put(key, row(*value));
+                .then_put_with_expiry(key, row(*value), expiry(*value))
+                .otherwise_put_with_expiry(key, row(*value), expiry(*value));
             client.batch(batch).await?.commit_ts
         }
         ([MicroOp::Delete { key }], 0 | 1) => client.delete(key).await?.commit_ts,
@@ -145,7 +151,7 @@ async fn execute_in(txn: Txn, steps: &[MicroOp]) -> Result<Vec<MicroOp>, Error> 
     let mut done = steps.to_vec();
     for (position, step) in steps.iter().enumerate() {
         match step {
-            MicroOp::Write { key, value } => txn.put(key, row(*value))?,
+            MicroOp::Write { key, value } => txn.put_with_expiry(key, row(*value), expiry(*value))?,
             MicroOp::Read { key, .. } => {
                 let found = txn.lookup(INDEX, format!("{key}@Host")).await?;
                 done[position] =

@@ -145,7 +145,9 @@ async fn a_huge_revision_does_not_move_the_time_of_a_cluster_with_other_keys() {
     let begun = ImportTarget::begin(&client, prefix.clone(), "a source".into(), tomorrow.0, false).await;
     assert!(begun.is_err_and(|error| error.message.contains("with other keys")));
     assert!(client.timestamp().await.expect("a timestamp") < tomorrow);
-    assert!(unfinished_restore(&client, Some(&prefix)).await.is_err());
+    assert!(
+        unfinished_restore(&client, Some(&kvorum_types::KeyPrefix::plain(prefix.clone()))).await.is_err()
+    );
 }
 
 /// Grants a lease. If its id is odd, it gets a key.

@@ -7,6 +7,7 @@ mod deletions;
 mod import;
 mod kubernetes;
 mod leader;
+mod long_running;
 mod operations;
 mod presence;
 mod reads;

@@ -48,10 +48,12 @@ async fn a_watch_continues_through_splits_and_resumes_on_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_as_compacted() {
+async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_unless_its_key_is_unchanged() {
     let cluster = super::start(1, &[("KVORUM_CHANGELOG_RETENTION", "1s")]).await;
     let mut client = connect(&cluster.nodes[0].etcd).await;
     let first = revision(client.put("key", "value", None).await.expect("written").header());
+    let locked = revision(client.put("lock", "holder", None).await.expect("written").header());
+    client.put("key", "changed", None).await.expect("written");
     let cancelled = eventually("the first revision is deleted", async || {
         // The hub's window on the node would otherwise still have the revision.
         client.put("key", vec![0; 1_000_000], None).await.expect("written");
@@ -65,6 +67,37 @@ async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_as_compacted
             .ok_or("it has events".into())
     });
     assert!(cancelled.await.compact_revision() > first);
+    eventually("the lock's revision is deleted", async || {
+        client.put("key", vec![0; 1_000_000], None).await.expect("written");
+        let options = WatchOptions::new().with_prefix().with_start_revision(locked + 1);
+        let mut watch = client.watch("key", Some(options)).await.expect("watching");
+        assert!(next_response(&mut watch).await.created());
+        if next_response(&mut watch).await.canceled() { Ok(()) } else { Err("it has events".into()) }
+    })
+    .await;
+
+    // A watcher of a key that has not changed misses nothing.
+    let mut watches = Vec::new();
+    for start in [locked, locked + 1] {
+        let options = WatchOptions::new().with_start_revision(start);
+        let mut watch = client.watch("lock", Some(options)).await.expect("watching");
+        assert!(next_response(&mut watch).await.created());
+        watch.request_progress().await.expect("sent");
+        let response = next_response(&mut watch).await;
+        let revisions: Vec<_> =
+            response.events().iter().filter_map(|event| Some(event.kv()?.mod_revision())).collect();
+        assert!(!response.canceled(), "{response:?}");
+        assert_eq!(revisions, if start == locked { vec![locked] } else { vec![] });
+        watches.push(watch);
+    }
+    let released = revision(client.delete("lock", None).await.expect("deleted").header());
+    for mut watch in watches {
+        let mut response = next_response(&mut watch).await;
+        while response.events().is_empty() && !response.canceled() {
+            response = next_response(&mut watch).await;
+        }
+        assert_eq!(response.events()[0].kv().map(|kv| kv.mod_revision()), Some(released));
+    }
 }
 
 pub fn peak_memory_mib(node: &Process) -> u64 {

@@ -191,7 +191,11 @@ fn a_template_is_encoded_as_protobuf() {
     let put = |key: &'static str| {
         step::Step::Put(PutStep { key: key.into(), value: "ababab 00007".into(), expiry: None })
     };
-    let steps = [put("big/00001"), put("big/00002"), step::Step::Add(AddStep { key: "n".into(), delta: -2 })];
+    let steps = [
+        put("big/00001"),
+        put("big/00002"),
+        step::Step::Add(AddStep { key: "n".into(), delta: -2, expiry: None }),
+    ];
     let then = steps.map(|step| Step { step: Some(step) }).into();
     assert_eq!(prost::Message::decode(&encoded[..]), Ok(BatchRequest { then, ..Default::default() }));
 }

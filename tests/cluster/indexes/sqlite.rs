@@ -1,6 +1,8 @@
 //! Applies random changes to kvorum and to SQLite, and compares their duplicate errors and the results of random queries.
 //! The indexes are built from existing rows, and are split in between.
 
+use std::collections::BTreeMap;
+
 use kvorum::Client;
 use kvorum::client::{Filter, IndexKind, IndexSpec, JsonValue, QueryItem, SortOrder, field};
 use kvorum_test_support::seeded;
@@ -84,6 +86,53 @@ fn literal(value: &Value) -> String {
     value.to_string().replace('"', "'")
 }
 
+struct SqlCondition {
+    text: String,
+    is_comparison: bool,
+    /// The list of which one element must meet the condition.
+    list: Option<&'static str>,
+}
+
+/// A filter for SQLite.
+enum Sql {
+    Condition(SqlCondition),
+    Not(Box<Sql>),
+    And(Vec<Sql>),
+}
+
+impl Sql {
+    fn not(self) -> Self {
+        if let Self::Not(inner) = self { *inner } else { Self::Not(Box::new(self)) }
+    }
+
+    fn and(self, other: Self) -> Self {
+        let parts = |sql| if let Self::And(parts) = sql { parts } else { vec![sql] };
+        Self::And([self, other].into_iter().flat_map(parts).collect())
+    }
+
+    fn text(&self) -> String {
+        let parts = match self {
+            Self::Condition(SqlCondition { text, list: Some(list), .. }) => return any_element(list, text),
+            Self::Condition(condition) => return condition.text.clone(),
+            Self::Not(inner) => return format!("(NOT {})", inner.text()),
+            Self::And(parts) => parts,
+        };
+        // The same element of a list must pass all comparisons.
+        let mut ranges: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut texts = Vec::new();
+        for part in parts {
+            match part {
+                Self::Condition(SqlCondition { text, is_comparison: true, list: Some(list) }) => {
+                    ranges.entry(list).or_default().push(text);
+                }
+                other => texts.push(other.text()),
+            }
+        }
+        texts.extend(ranges.iter().map(|(list, bounds)| any_element(list, &bounds.join(" AND "))));
+        format!("({})", texts.join(" AND "))
+    }
+}
+
 struct Comparison {
     client: Client,
     sqlite: Connection,
@@ -151,7 +200,7 @@ impl Comparison {
     }
 
     /// Returns a condition on a single value. Its SQL is never null.
-    fn condition(&mut self, name: &str) -> (Filter, String) {
+    fn condition(&mut self, name: &str) -> (Filter, SqlCondition) {
         let (column, operator) =
             (column(name), self.pick(&["=", "=", "in", "in", "prefix", "<", "<=", ">", ">="]));
         let is_text = format!("(typeof({column}) = 'text')");
@@ -180,29 +229,30 @@ impl Comparison {
             }
         };
         let parameter = value.to_string().parse().expect("JSON");
-        (Filter::bind(format!("{name} {operator} ?"), [parameter]), format!("coalesce({sql}, 0)"))
+        let is_comparison = !matches!(operator, "=" | "in");
+        let condition = SqlCondition { text: format!("coalesce({sql}, 0)"), is_comparison, list: None };
+        (Filter::bind(format!("{name} {operator} ?"), [parameter]), condition)
     }
 
-    fn filter(&mut self, index: &TestIndex, depth: u32) -> (Filter, String) {
+    fn filter(&mut self, index: &TestIndex, depth: u32) -> (Filter, Sql) {
         if depth == 0 || self.rng.random_ratio(1, 4) {
             let name = self.pick(&[index.2, index.2, index.3].concat());
-            let (filter, sql) = self.condition(name);
-            return (
-                filter,
-                if is_list(name) && aggregate(index).is_none() { any_element(name, &sql) } else { sql },
-            );
+            let (filter, mut condition) = self.condition(name);
+            condition.list = (is_list(name) && aggregate(index).is_none()).then_some(name);
+            return (filter, Sql::Condition(condition));
         }
-        let ((left, left_sql), (right, right_sql)) =
-            (self.filter(index, depth - 1), self.filter(index, depth - 1));
+        let (left, left_sql) = self.filter(index, depth - 1);
+        let (right, right_sql) = self.filter(index, depth - 1);
         match self.rng.random_range(0..5) {
-            0 => (!left, format!("(NOT {left_sql})")),
-            1 | 2 => (left.and(right), format!("({left_sql} AND {right_sql})")),
-            _ => (left.or(right), format!("({left_sql} OR {right_sql})")),
+            0 => (!left, left_sql.not()),
+            1 | 2 => (left.and(right), left_sql.and(right_sql)),
+            _ => (left.or(right), left_sql.not().and(right_sql.not()).not()),
         }
     }
 
     async fn random_query(&mut self, index: &TestIndex) {
-        let (mut filter, mut sql) = self.filter(index, 3);
+        let (mut filter, sql) = self.filter(index, 3);
+        let mut sql = sql.text();
         // SQL can only express the order of rows by a list if one element is selected.
         let list = index.2.iter().find(|name| is_list(name) && aggregate(index).is_none());
         let is_ordered = list.is_none() || self.rng.random();
@@ -231,6 +281,8 @@ impl Comparison {
         }
         let page = match query.all(usize::MAX).await {
             Err(error) if aggregate(index).is_some() && error.message.contains("several elements") => return,
+            Err(error) if error.message.contains("the same element") => return,
+            Err(error) if index.4 != ALL && error.message.contains("may match others") => return,
             result => result.unwrap_or_else(|error| panic!("{} {filter:?}: {error}", index.0)),
         };
         let sql = select(index, sql, direction);

@@ -112,7 +112,8 @@ async fn concurrent_and_repeated_writes_take_effect_once() -> Result<()> {
     assert!(errors.len() == 25 && errors.iter().all(kvorum::Error::is_duplicate), "{errors:?}");
     let seen_ts = client.timestamp().await?;
     let add = |unique: u128| {
-        let request = Request::Add(v1::AddRequest { header: None, key: "sum".into(), delta: 1 });
+        let request =
+            Request::Add(v1::AddRequest { header: None, key: "sum".into(), delta: 1, expiry: None });
         client.connection().forward(request, Some(RequestId { seen_ts, unique }))
     };
     let first = join_all((1..=10).map(add)).await;

@@ -120,6 +120,7 @@ async fn slow_sessions(node: &Process, client: &Client) {
         count_only: false,
         scan: Some(v1::ScanRequest::default()),
         lock_owner: Default::default(),
+        with_expired: false,
     });
     let value = Request::Get(v1::GetRequest { key: key(7).into(), ..Default::default() });
     let step = v1::Step { step: Some(v1::step::Step::Get(key(7).into())) };

@@ -68,7 +68,7 @@ async fn too_large_keys_and_values_are_rejected() {
         assert_rejected(what, kv.get(get(key.clone())).await, Invalid, &words);
         let delete = v1::DeleteRequest { header: None, key: key.clone() };
         assert_rejected(what, kv.delete(delete.clone()).await, Invalid, &words);
-        let add = v1::AddRequest { header: None, key: key.clone(), delta: 1 };
+        let add = v1::AddRequest { header: None, key: key.clone(), delta: 1, expiry: None };
         assert_rejected(what, kv.add(add.clone()).await, Invalid, &words);
         let absent = v1::Expect { expect: Some(v1::expect::Expect::Absent(true)) };
         let cas = v1::CompareAndSwapRequest {
@@ -186,8 +186,12 @@ async fn invalid_reads_are_rejected() {
             Err(status) => Err(status),
         };
         assert_rejected(what, reply, Invalid, &words);
-        let page =
-            v1::ScanPageRequest { count_only: false, scan: Some(request), lock_owner: Default::default() };
+        let page = v1::ScanPageRequest {
+            count_only: false,
+            scan: Some(request),
+            lock_owner: Default::default(),
+            with_expired: false,
+        };
         session.assert_rejected(what, Request::ScanPage(page), Invalid, &words).await;
     }
     let future = v1::GetRequest { at_ts: FUTURE, ..get("b") };

@@ -66,7 +66,7 @@ async fn any_node_serves_any_key() {
                 ..Default::default()
             };
             assert!(kv.compare_and_swap(swap).await.expect("swapped").into_inner().swapped);
-            let add = v1::AddRequest { header: header.clone(), key: key.clone(), delta: -7 };
+            let add = v1::AddRequest { header: header.clone(), key: key.clone(), delta: -7, expiry: None };
             assert_eq!(kv.add(add).await.expect("added").into_inner().value, -2);
             let step = |step| v1::Step { step: Some(step) };
             let then =
@@ -144,7 +144,7 @@ async fn retries_take_effect_once(cluster: &Cluster) {
         let seen_ts = client.connection().map().await.expect("a shard map").seen_ts;
         let id = v1::RequestId { seen_ts, unique: Bytes::from(vec![n as u8; 16]) };
         let header = Some(v1::Header { request_id: Some(id), ..Default::default() });
-        let add = v1::AddRequest { header, key: key.clone(), delta: 3 };
+        let add = v1::AddRequest { header, key: key.clone(), delta: 3, expiry: None };
         let mut replies = Vec::new();
         for attempt in 0..6 {
             let mut kv = raw::kv(&cluster.nodes[attempt % cluster.nodes.len()].grpc).await;

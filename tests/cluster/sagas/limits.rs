@@ -6,7 +6,7 @@ use kvorum::saga::{Failure, Saga, Step};
 use kvorum::testing::TestStore;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_client::SagaClient;
-use kvorum_types::limits::MAX_MESSAGE_BYTES;
+use kvorum_types::limits::{MAX_MESSAGE_BYTES, MAX_SAGA_ID_BYTES};
 
 use super::{Log, recording_worker, spawn, wait_at};
 use crate::support::{Cluster, eventually};
@@ -193,18 +193,38 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
-async fn waiting_signals_are_limited() {
+async fn a_saga_accepts_only_the_signals_that_its_steps_will_consume() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
-    let saga = Saga::define("waiting", 1).step(Step::signal("s", "go"));
+    let saga =
+        Saga::define("waiting", 1).step(Step::signal("first", "go")).step(Step::signal("second", "later"));
     client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     client.sagas().start(SagaStart::new("waiting", "1")).await.expect("started");
-    for _ in 0..1_000 {
-        client.sagas().signal("1", "other", "").await.expect("sent");
+    let send = async |name| client.sagas().signal("1", name, vec![b'x'; 200 * KIB]).await;
+
+    let misspelt = send("og").await.expect_err("no step waits for it");
+    assert!(misspelt.message.contains("expected one of: go, later"), "{misspelt}");
+    send("later").await.expect("stored");
+    assert_invalid("a second signal for one step", &send("later").await.expect_err("refused"));
+    send("go").await.expect("the signal for a later step doesn't block this one");
+    assert_eq!(client.sagas().wait("1").await.expect("waited").status, SagaStatus::Completed);
+    store.close().await.expect("closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saga_with_the_longest_id_can_have_children() {
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    let step = |name: &str, child: &str| Saga::define(name, 1).step(Step::child("step", child));
+    let leaf = Saga::define("leaf", 1).step(Step::sleep_ms("step", 1));
+    for saga in [leaf, step("middle", "leaf"), step("top", "middle"), step("endless", "endless")] {
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
-    let too_many = client.sagas().signal("1", "other", "").await.expect_err("too many");
-    assert_invalid("too many", &too_many);
-    assert_eq!(client.sagas().get("1").await.expect("read").signals.len(), 1_000);
+    for (name, status) in [("top", SagaStatus::Completed), ("endless", SagaStatus::Compensated)] {
+        let id = format!("{name:x<MAX_SAGA_ID_BYTES$}");
+        client.sagas().start(SagaStart::new(name, &id)).await.expect("started");
+        assert_eq!(client.sagas().wait(&id).await.expect("waited").status, status);
+    }
     store.close().await.expect("closed");
 }
 
@@ -277,7 +297,9 @@ async fn clients_cannot_take_the_ids_of_scheduled_runs_and_children() {
     let client = store.client();
     let saga = Saga::define("toy", 1).step(Step::activity("one"));
     client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
-    for id in ["nightly@2099-01-01T00:00:00Z", "nightly@2099-01-01T00:00:00.123Z", "trip/1a2b3c4d5e6/0/1"] {
+    for id in
+        ["nightly@2099-01-01T00:00:00Z", "nightly@2099-01-01T00:00:00.123Z", "trip/child-0-66351a2b3c4d5"]
+    {
         let alone = client.sagas().start(SagaStart::new("toy", id)).await.expect_err("reserved");
         let in_txn = client.transact(|txn| async move { txn.start_saga(SagaStart::new("toy", id)) }).await;
         for error in [alone, in_txn.expect_err("reserved")] {

@@ -5,6 +5,7 @@ mod basics;
 mod command;
 mod control;
 mod costs;
+mod leftovers;
 mod limits;
 mod starts;
 mod takeover;

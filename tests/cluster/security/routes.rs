@@ -201,7 +201,7 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
     for (user, password, is_allowed) in
         [("", "", false), ("without-grants", PASSWORD, false), ("with-grants", PASSWORD, true)]
     {
-        let request = v1::LoginRequest { user: user.into(), password: password.into(), lifetime_s: 0 };
+        let request = v1::LoginRequest { user: user.into(), password: password.into(), ..Default::default() };
         let reply = send(&anonymous, &login, request.encode_to_vec().into()).await;
         assert_eq!(
             reply.err().map(|status| status.code()),

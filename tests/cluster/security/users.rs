@@ -101,7 +101,7 @@ async fn guessing_a_password_is_slowed_down() {
     cluster.create_user("ada", "read keys order/");
     let channel = cluster.channel(0, None).await;
     let log_in = async |password: String| {
-        let request = v1::LoginRequest { user: "ada".into(), password, lifetime_s: 0 };
+        let request = v1::LoginRequest { user: "ada".into(), password, ..Default::default() };
         AccessClient::new(channel.clone())
             .login(request)
             .await
@@ -155,4 +155,14 @@ async fn the_audit_log_shows_who_did_what_and_who_was_denied() {
     );
     let logs = format!("{entries:?}{}", cluster.nodes[0].log());
     assert!(!logs.contains("horse") && !logs.contains("argon2"), "a password or its hash was logged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_for_a_tuple_covers_only_whole_elements() {
+    let cluster = SecureCluster::start(1, 1).await;
+    cluster.create_user("ada", r#"write keys ("t",b"\x01")"#);
+    let ada = cluster.client("ada").await;
+    let key = |tenant: &[u8]| kvorum::tuple::pack(("t", tenant.to_vec(), 7));
+    ada.put(key(b"\x01"), "own").await.expect("allowed");
+    assert_denied(ada.put(key(b"\x01\x00"), "other").await, "no write permission");
 }

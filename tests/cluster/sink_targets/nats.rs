@@ -101,7 +101,7 @@ impl Nats {
 async fn put_many(source: &Source, count: usize) -> Vec<String> {
     let keys: Vec<String> = (0..count).map(|number| format!("k/{number:04}")).collect();
     source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
-    ["t".to_owned()].into_iter().chain(keys.iter().map(|key| format!("c {key}"))).collect()
+    keys.iter().map(|key| format!("c {key}")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,11 +116,11 @@ async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicate
         let (large, huge) = ("x".repeat(2000), "x".repeat((1 << 20) - 350));
         source.put(&[("k/a b.*", "1"), ("k/b", &large), ("k/c", &huge), ("k/d", "1")]).await;
         assert_ends(&running, Invalid, "k/b").await;
-        assert_eq!(nats.events().await, ["t", "c k/a b.*"]);
+        assert_eq!(nats.events().await, ["c k/a b.*"]);
 
         tokio::time::sleep(5 * duplicate_window).await;
         let running = source.run(nats.sink(&source).dead_letters("refused/")).await;
-        assert_eq!(nats.events().await, ["t", "c k/a b.*", "c k/d"]);
+        assert_eq!(nats.events().await, ["c k/a b.*", "c k/d"]);
         assert_eq!(running.status().dead_letters, 2);
     }
 }
@@ -200,14 +200,14 @@ async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids()
     let running = source.run(nats.sink(&source)).await;
     source.put(&[("k/a", "1"), ("k/b", &"x".repeat(2000))]).await;
     assert_ends(&running, Invalid, "k/b").await;
-    let first = stream.get_raw_message(2).await.unwrap();
+    let first = stream.get_raw_message(1).await.unwrap();
     stream.purge().await.unwrap();
     nats.processes[0].signal(Signal::INT).unwrap();
     nats.processes[0].wait().await.unwrap();
     nats.processes[0] = nats.spawn(0).await;
 
     source.run(nats.sink(&source).dead_letters("refused/")).await;
-    let second = nats.jetstream().await.get_stream("shop").await.unwrap().get_raw_message(3).await.unwrap();
+    let second = nats.jetstream().await.get_stream("shop").await.unwrap().get_raw_message(2).await.unwrap();
     assert_eq!(
         (first.headers.get("Nats-Msg-Id"), &first.payload),
         (second.headers.get("Nats-Msg-Id"), &second.payload)
@@ -298,7 +298,7 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
         let error = json!({ "code": code, "err_code": err_code, "description": description });
         json!({ "stream": "shop", "seq": 0, "error": error })
     };
-    let mut expected = vec!["t".to_owned()];
+    let mut expected = Vec::new();
     for reply in [
         error(400, 10071, "wrong last sequence: 1"),
         error(409, 10158, "duplicate message id is in process"),
@@ -340,4 +340,25 @@ async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids
         source.run(nats.sink(&source)).await;
         assert_eq!(nats.events().await, expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server: run scripts/test"]
+async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
+    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    source.put(&[("k/a", "1")]).await;
+    source.run(nats.sink(&source)).await.stop().await;
+
+    let other = Source::start().await;
+    assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
+    assert_fails(nats.sink(&other).rebuild(), Invalid, "last copy").await;
+    other.put(&[("k/b", "1")]).await;
+    assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
+    assert_eq!(nats.events().await, ["r k/a"]);
+
+    // Consumers may have taken all messages.
+    nats.jetstream().await.get_stream("shop").await.unwrap().purge().await.unwrap();
+    assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
+    other.run(nats.sink(&other).rebuild()).await;
+    assert_eq!(nats.events().await, ["t", "r k/b"]);
 }

@@ -9,6 +9,7 @@ use kvorum_types::{KeyRange, tuple};
 
 use super::{Source, assert_ends, assert_fails, certificates, credentials, wait_for_retry};
 use crate::documents;
+use crate::incidents::command;
 use crate::support::{eventually, share_machine};
 
 async fn start() -> (Source, Postgres) {
@@ -51,7 +52,7 @@ async fn a_refused_row_stops_the_sink_or_becomes_a_dead_letter() {
         "k/long".chars().chain((0..4000).map(|_| seeded::random_range('a'..='z'))).collect();
     let cases = [
         (long_key.as_str(), "{}", "54000"),
-        ("k/zero", r#""\u0000""#, "22P05"),
+        ("k/half", r#"{"n":3.5}"#, "22P02"),
         ("k/text", "pear", "22P02"),
         ("k/empty", "", "22P02"),
         ("k/type", r#"{"n":"many"}"#, "22P02"),
@@ -212,12 +213,9 @@ async fn tables_that_would_be_incomplete_are_never_used() {
         source.sink(sink, &server.url(), &Options { tables, ..Options::default() })
     };
     assert_fails(with_table("shop", "other"), TooOld, "--rebuild").await;
-    let tables = "CREATE TABLE users (key text); CREATE UNLOGGED TABLE fast (LIKE shop);
-                  CREATE TABLE parent (LIKE shop INCLUDING ALL); CREATE TABLE child (key text REFERENCES parent ON DELETE CASCADE)";
+    let tables = "CREATE TABLE users (key text); CREATE UNLOGGED TABLE fast (LIKE shop)";
     server.sql(tables).await.unwrap();
-    for (table, problem) in
-        [("shop", "belongs to"), ("users", "no column"), ("fast", "unlogged"), ("parent", "foreign key")]
-    {
+    for (table, problem) in [("shop", "belongs to"), ("users", "no column"), ("fast", "unlogged")] {
         assert_fails(with_table("second", table).rebuild(), Invalid, problem).await;
     }
     let running = source.run(sink()).await;
@@ -273,4 +271,108 @@ async fn a_rebuild_ignores_old_rows_and_an_impossible_one_keeps_the_checkpoint()
     source.put(&[("k/a", "1")]).await;
     source.run(shop(&source, &server, &["n:integer=$"]).rebuild()).await.stop().await;
     assert_eq!(server.sql("SELECT n FROM shop").await.unwrap(), "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn an_update_changes_nothing_but_its_row() {
+    let (source, server) = start().await;
+    let tables = [("customers", "k/c"), ("orders", "k/o")];
+    let tables =
+        tables.map(|(name, prefix)| Table { name: name.to_owned(), keys: KeyRange::prefix(prefix) }).into();
+    let columns =
+        ["orders.customer:text", "customers.name:text"].map(|column| column.parse().unwrap()).into();
+    let options = Options { tables, columns, ..Options::default() };
+    let sink = || {
+        let target = kvorum_sinks::open(&server.url(), options.clone()).unwrap();
+        source.client.sink("shop", target).prefix("k/c").prefix("k/o")
+    };
+    let state = async || {
+        let query =
+            "SELECT (SELECT string_agg(name || note, ' ' ORDER BY key) FROM customers), count(*) FROM orders";
+        server.sql(query).await.unwrap()
+    };
+    source
+        .put(&[("k/c1", r#"{"name":"a"}"#), ("k/c2", r#"{"name":"b"}"#), ("k/o1", r#"{"customer":"k/c1"}"#)])
+        .await;
+    let running = source.run(sink()).await;
+    let additions = "ALTER TABLE orders ADD FOREIGN KEY (customer) REFERENCES customers ON DELETE CASCADE;
+                     ALTER TABLE customers ADD note text DEFAULT '', ADD UNIQUE (name); UPDATE customers SET note = '!'";
+    server.sql(additions).await.unwrap();
+
+    // The first row takes the name that the second one gives up.
+    source.put(&[("k/c1", r#"{"name":"b"}"#), ("k/c2", r#"{"name":"c"}"#)]).await;
+    source.catch_up(&running).await;
+    assert_eq!(state().await, "b! c!|1");
+
+    source.put(&[("k/c1", r#"{"name":"c"}"#), ("k/c2", r#"{"name":"b"}"#)]).await;
+    assert_ends(&running, Invalid, "DEFERRABLE").await;
+    assert_fails(sink().dead_letters("refused/"), Invalid, "DEFERRABLE").await;
+    assert_eq!(state().await, "b! c!|1");
+    server
+        .sql("ALTER TABLE customers DROP CONSTRAINT customers_name_key, ADD UNIQUE (name) DEFERRABLE")
+        .await
+        .unwrap();
+    let running = source.run(sink()).await;
+    assert_eq!(state().await, "c! b!|1");
+
+    // The source still has the order.
+    source.client.delete("k/c1").await.unwrap();
+    assert_ends(&running, Invalid, "orders_customer_fkey").await;
+    assert_eq!(state().await, "c! b!|1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn an_open_snapshot_keeps_its_rows_while_a_column_is_added_and_the_table_is_rebuilt() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", "1")]).await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    let (report, socket) = tokio_postgres::connect(&server.url(), tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(socket);
+    for sink in [shop(&source, &server, &["n:integer=$"]), shop(&source, &server, &["m:integer=$"]).rebuild()]
+    {
+        report
+            .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT watermark FROM kvorum_sinks")
+            .await
+            .unwrap();
+        source.run(sink).await.stop().await;
+        assert_eq!(report.query("SELECT key FROM shop", &[]).await.unwrap().len(), 1);
+        report.batch_execute("COMMIT").await.unwrap();
+    }
+    assert_eq!(server.sql("SELECT n, m FROM shop").await.unwrap(), "1|1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn valid_json_is_copied_without_omitted_fields_and_doctor_reports_a_failure() {
+    let (source, server) = start().await;
+    let sink = || shop(&source, &server, &["n:integer"]).omit("hash");
+    source.put(&[("k/a", r#"{"n":3.0,"hash":"x"}"#), ("k/b", r#"{"n":1e2,"t":"\u0000"}"#)]).await;
+    let running = source.run(sink()).await;
+    let query = "SELECT n, value ? 'hash', convert_from(value_bytes, 'UTF8') FROM shop ORDER BY key";
+    assert_eq!(server.sql(query).await.unwrap(), "3|f|\n100|f|{\"n\":1e2,\"t\":\"\\u0000\"}");
+    assert_eq!(sink().verify().await.unwrap().differences, 0);
+    server.sql("UPDATE shop SET n = 4 WHERE key = 'k/a'").await.unwrap();
+    assert_eq!(sink().verify().await.unwrap().differences, 1);
+
+    source.put(&[("k/private", r#"{"n":3.5}"#)]).await;
+    assert_ends(&running, Invalid, "k/private").await;
+    let (code, text) = command(&source.cluster.nodes[0], &["doctor"]).await;
+    assert!(code == 1 && text.contains("sink shop has failed") && !text.contains("private"), "{text}");
+    assert_fails(shop(&source, &server, &[]), Invalid, "--omit").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn an_empty_source_erases_the_target_only_on_request() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", "1")]).await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    let empty = Source::start().await;
+    assert_fails(shop(&empty, &server, &[]), TooOld, "may be the last copy").await;
+    assert_fails(shop(&empty, &server, &[]).rebuild(), Invalid, "--allow-empty-source").await;
+    assert_eq!(rows(&server).await, "k/a=1");
+    empty.run(shop(&empty, &server, &[]).rebuild().allow_empty_source()).await;
+    assert_eq!(rows(&server).await, "");
 }

@@ -105,7 +105,7 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
 
     let requests = receiver.requests.lock();
     let events: Vec<_> = requests.iter().map(|(_, body)| summary(body)).collect();
-    assert_eq!(events, ["t", "r k/a", "u k/a", "c k/b", "c k/b", "c k/c", "d k/a"]);
+    assert_eq!(events, ["r k/a", "u k/a", "c k/b", "c k/b", "c k/c", "d k/a"]);
     for (headers, body) in requests.iter() {
         assert!(
             requests
@@ -113,7 +113,7 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
                 .all(|other| (other.0["webhook-id"] == headers["webhook-id"]) == (other.1 == *body))
         );
     }
-    assert_ne!(requests[3].0["webhook-timestamp"], requests[4].0["webhook-timestamp"]);
+    assert_ne!(requests[2].0["webhook-timestamp"], requests[3].0["webhook-timestamp"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,8 +139,8 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     assert_eq!(source.run(sink(SECRET)).await.status().dead_letters, 2);
 
     let requests = receiver.requests.lock();
-    assert_eq!((requests.len(), summary(&requests[8].1).as_str()), (9, "c k/c"));
-    assert!(requests[1..7].iter().all(|(headers, _)| headers["webhook-id"] == requests[1].0["webhook-id"]));
+    assert_eq!((requests.len(), summary(&requests[7].1).as_str()), (8, "c k/c"));
+    assert!(requests[..6].iter().all(|(headers, _)| headers["webhook-id"] == requests[0].0["webhook-id"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
     source.run(sink("?token=2")).await.stop().await;
     source.run(sink("/new").rebuild()).await.stop().await;
     let events: Vec<_> = receiver.requests.lock().iter().map(|(_, body)| summary(body)).collect();
-    assert_eq!(events, ["t", "t", "r k/a", "t", "r k/a"]);
+    assert_eq!(events, ["r k/a", "r k/a", "t", "r k/a"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +174,7 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
     let mut operations: Vec<_> =
         receiver.requests.lock().iter().map(|(_, body)| summary(body).remove(0)).collect();
     operations.dedup();
-    assert_eq!(operations, ['t', 'c', 't', 'r']);
+    assert_eq!(operations, ['c', 't', 'r']);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,6 +182,7 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
 async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
     let (source, receiver) = (Source::start().await, Receiver::start().await);
     let (url, dir) = (format!("{}/hunter2", receiver.url), receiver.certificates.path());
+    source.put(&[("k/a", "1")]).await;
     std::fs::write(dir.join("url"), format!("{url}\n")).unwrap();
     receiver.statuses.lock().push_back(503);
     for (line, variable, code) in [
@@ -210,7 +211,7 @@ async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
         let keys: Vec<String> = (0..count).map(|number| format!("{prefix}{number:02}")).collect();
         source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
     }
-    receiver.statuses.lock().extend([200].into_iter().chain([422; 200]));
+    receiver.statuses.lock().extend([422; 200]);
     let sink = || receiver.sink(&source, SECRET).dead_letters("refused/");
     assert_fails(sink(), Invalid, "k/50").await;
     let scans =

@@ -31,7 +31,7 @@ pub use etcd::EtcdChecker;
 pub use index::{BY_TEAM, COUNT_BY_TEAM, INDEXES, IndexChecker, SUM_BY_TEAM, TEAMS, documents, team};
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
-pub use register::RegisterChecker;
+pub use register::{RegisterChecker, expires};
 pub use result::{Anomaly, CheckResult, Validity};
 pub use saga::SagaChecker;
 pub use set::SetChecker;

@@ -13,6 +13,9 @@ const FALSE_REJECTION: &str = "false-rejection";
 const WRONG_LOOKUP: &str = "wrong-lookup";
 const STALE_LOOKUP: &str = "stale-lookup";
 
+/// A timestamp without these bits is in milliseconds.
+const LOGICAL_BITS: u32 = 12;
+
 /// The number of addresses that clients use at a time.
 pub const ADDRESSES: i64 = 8;
 /// The start of the error of a write that the index has rejected.
@@ -38,6 +41,17 @@ pub fn is_active(number: i64) -> bool {
     number / ADDRESSES % 7 != 6
 }
 
+/// Returns the time to live of a row. Every third row has one, which is about as long as a commit takes.
+pub fn ttl_ms(number: i64) -> Option<u64> {
+    (number / ADDRESSES % 3 == 2).then_some(5 + number.unsigned_abs() % 60)
+}
+
+/// Returns what is left of an acknowledged write at a timestamp.
+fn unexpired((write, number): &(ClientCall<'_>, Option<i64>), at: Option<u64>) -> Option<i64> {
+    let ms = |timestamp: Option<u64>| timestamp.unwrap_or(0) >> LOGICAL_BITS;
+    number.filter(|number| ttl_ms(*number).is_none_or(|ttl_ms| ms(at) < ms(write.timestamp()) + ttl_ms))
+}
+
 fn owned_addresses(number: Option<i64>) -> Vec<i64> {
     number.filter(|number| is_active(*number)).map(addresses).unwrap_or_default()
 }
@@ -47,7 +61,8 @@ fn owned_addresses(number: Option<i64>) -> Vec<i64> {
 ///
 /// - `duplicate-value`: a read returns two rows with the same address.
 /// - `wrong-row`: a row is neither from the last acknowledged write before the read, nor from a write with an unknown
-///   outcome. So a write was lost, was applied twice, or took effect although it was rejected.
+///   outcome. So a write was lost, was applied twice, or took effect although it was rejected. A row
+///   must disappear exactly at its expiry.
 /// - `false-rejection`: a write was rejected although no other row can have had its address at that time.
 /// - `wrong-lookup`: a lookup doesn't match the rows at its transaction's commit, with the transaction's earlier writes.
 /// - `stale-lookup`: a lookup has a lower timestamp than a write that was acknowledged before it began.
@@ -70,13 +85,21 @@ impl RowWrites<'_> {
         let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= call.timestamp());
         let last =
             self.acknowledged[..earlier].iter().rfind(|(write, _)| write.invoke.index != call.invoke.index);
-        let last = last.and_then(|(_, number)| *number);
+        let last = last.and_then(|write| unexpired(write, call.timestamp()));
         // If a later read still returns this number, no write with an unknown outcome has replaced it.
         if last.and_then(|number| self.last_seen.get(&number)).is_some_and(|at| *at >= call.timestamp()) {
             return vec![last];
         }
-        let unknown = self.unknown.iter().filter(|(write, _)| write.start < call.end);
-        unknown.map(|(_, number)| *number).chain([last]).collect()
+        self.left_by_unknown(call).chain([last]).collect()
+    }
+
+    /// Returns the numbers that writes with an unknown outcome may have left by the end of a call.
+    fn left_by_unknown(&self, call: &ClientCall<'_>) -> impl Iterator<Item = Option<i64>> {
+        let end = call.end;
+        let numbers =
+            self.unknown.iter().filter(move |(write, _)| write.start < end).map(|(_, number)| *number);
+        let may_have_expired = numbers.clone().flatten().any(|number| ttl_ms(number).is_some());
+        numbers.chain(may_have_expired.then_some(None))
     }
 
     /// Whether a write was acknowledged before a call began, but has a higher timestamp.
@@ -87,13 +110,16 @@ impl RowWrites<'_> {
 
     fn explains(&self, read: &ClientCall<'_>, found: Option<i64>) -> bool {
         let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= read.timestamp());
-        self.acknowledged[..earlier].last().and_then(|(_, number)| *number) == found
-            || self.unknown.iter().any(|(write, number)| write.start < read.end && *number == found)
+        self.acknowledged[..earlier].last().and_then(|write| unexpired(write, read.timestamp())) == found
+            || self.left_by_unknown(read).any(|number| number == found)
     }
 
-    fn may_have(&self, wanted: i64, during: &ClientCall<'_>) -> bool {
+    /// `reached` is a timestamp from before the call.
+    fn may_have(&self, wanted: i64, during: &ClientCall<'_>, reached: Option<u64>) -> bool {
         let first = self.acknowledged.iter().rposition(|(write, _)| write.end < during.start).unwrap_or(0);
-        let mut possible = self.acknowledged[first..].iter().chain(&self.unknown);
+        let acknowledged =
+            self.acknowledged[first..].iter().filter(|write| unexpired(write, reached).is_some());
+        let mut possible = acknowledged.chain(&self.unknown);
         possible.any(|(write, number)| write.start < during.end && owned_addresses(*number).contains(&wanted))
     }
 }
@@ -191,9 +217,12 @@ fn check_read(read: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findin
 fn check_rejection(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) {
     let own: HashMap<_, _> = writes(call).into_iter().collect();
     let addresses: Vec<i64> = own.values().copied().flat_map(owned_addresses).collect();
+    let acknowledged =
+        rows.values().filter_map(|row| row.acknowledged.iter().rfind(|(write, _)| write.end < call.start));
+    let reached = acknowledged.filter_map(|(write, _)| write.timestamp()).max();
     let is_duplicate = addresses.iter().enumerate().any(|(position, wanted)| {
         addresses[..position].contains(wanted)
-            || rows.iter().any(|(key, row)| !own.contains_key(*key) && row.may_have(*wanted, call))
+            || rows.iter().any(|(key, row)| !own.contains_key(*key) && row.may_have(*wanted, call, reached))
     });
     if !is_duplicate {
         findings.anomaly(FALSE_REJECTION, || {

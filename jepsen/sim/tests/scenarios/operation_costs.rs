@@ -10,6 +10,7 @@ use futures::future::join_all;
 use kvorum_client::{Client, Txn};
 use kvorum_sim_hosts::{LinkBehavior, Machine};
 use kvorum_types::codec::keyspace::user_key;
+use kvorum_types::limits::LOCK_TTL_MS;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -30,7 +31,6 @@ const TOLERANCE_OF_SMALL_COUNTS: f64 = 0.05;
 const CLIENTS: u64 = 256;
 const KEYS: u64 = 10_000;
 const VALUE_BYTES: usize = 256;
-const OPERATIONS_PER_CLIENT: u64 = 8;
 /// The round trip of each link while round trips are counted. It is much longer than everything else in a request.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 
@@ -60,6 +60,12 @@ impl Load {
             Self::ReadTen => "read ten keys",
             Self::LockTen => "lock and write ten keys of one shard",
         }
+    }
+
+    /// The counts include the background work until the last lock is released. A longer load dilutes it, but makes the
+    /// test slower.
+    fn operations_per_client(self) -> u64 {
+        if self == Self::TwoPuts { 24 } else { 4 }
     }
 
     /// Returns the keys of one operation. With three shards, two keys are in different ones.
@@ -172,6 +178,8 @@ impl CostCluster {
             let keys: Vec<String> = (first..first + 1000).map(key).collect();
             Load::TwoPuts.execute(&client, &keys, &mut random).await;
         }
+        // The nodes have suspected each other at their start, and recover locks early for a while after that.
+        sleep(Duration::from_millis(LOCK_TTL_MS)).await;
         Self { scenario, client, shards }
     }
 
@@ -199,11 +207,12 @@ impl CostCluster {
     async fn count_work(&self, load: Load) -> Costs {
         sleep(SECOND).await;
         self.take_work();
+        let operations = load.operations_per_client();
         let tasks_before = spawned_tasks().await;
         let allocations_before = ALLOCATOR.stats().allocations;
         join_all((0..CLIENTS).map(async |seed| {
             let mut random = SmallRng::seed_from_u64(seed);
-            for _ in 0..OPERATIONS_PER_CLIENT {
+            for _ in 0..operations {
                 load.execute(&self.client, &load.choose_keys(&mut random), &mut random).await;
             }
         }))
@@ -215,14 +224,14 @@ impl CostCluster {
         let allocations = (ALLOCATOR.stats().allocations - allocations_before) as u64;
         let tasks = spawned_tasks().await - tasks_before;
         let work = self.take_work();
-        let each = |total: u64| total as f64 / (CLIENTS * OPERATIONS_PER_CLIENT) as f64;
+        let each = |total: u64| total as f64 / (CLIENTS * operations) as f64;
         let counted = |kind| each(work.get(kind).copied().unwrap_or(0));
         Costs {
             round_trips: 0.0,
             calls: counted("calls") + counted("vote_queries"),
             commands: counted("commands"),
             timestamps: counted("timestamps"),
-            tasks: each(tasks),
+            tasks: each(tasks) - counted("tasks_of_the_simulator"),
             rows_read: counted("rows_read"),
             rows_written: counted("rows_written"),
             allocations: each(allocations),

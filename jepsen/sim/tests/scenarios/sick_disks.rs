@@ -43,31 +43,23 @@ fn each_sickness_of_each_nodes_disk_is_survived() {
     });
 }
 
-async fn works_while_the_leaders_disk_is(sickness: DiskBehavior) -> Result<(), String> {
+async fn works_while_the_leaders_store_hangs() -> Result<(), String> {
     // Otherwise it is a matter of chance whether the few transactions need the store.
     kvorum_sim_hosts::tune("cache_miss_percent", 100);
     let cluster = Scenario::start(3).await;
     let leader = cluster.machines[cluster.nodes_with_role(&[], "leader")[0]];
-    cluster.check_progress(async || leader.set_disk(sickness)).await
+    cluster.check_progress(async || leader.set_disk(hanging_store())).await
 }
 
 #[test]
 fn a_leader_whose_store_hangs_is_replaced() {
-    run(|| async { works_while_the_leaders_disk_is(hanging_store()).await.expect("progress") });
+    run(|| async { works_while_the_leaders_store_hangs().await.expect("progress") });
 }
 
 #[test]
 fn a_leader_that_stays_while_its_store_hangs_stops_the_cluster() {
     run(|| async {
         bugs::set(Some(Bug::StalledLeaderStays));
-        works_while_the_leaders_disk_is(hanging_store()).await.expect_err("no progress");
-    });
-}
-
-#[test]
-fn a_leader_that_stays_while_its_log_hangs_stops_the_cluster() {
-    run(|| async {
-        bugs::set(Some(Bug::StalledLeaderStays));
-        works_while_the_leaders_disk_is(hanging_log()).await.expect_err("no progress");
+        works_while_the_leaders_store_hangs().await.expect_err("no progress");
     });
 }

@@ -220,7 +220,7 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
             let context = Arc::clone(&shared);
             shared.main.spawn(async move {
                 // The store should refuse this commit. The checker reads the outcome from the rows.
-                let _ = commit_after(lease_end, client, task, v1::AddStep { key, delta }).await;
+                let _ = commit_after(lease_end, client, task, v1::AddStep { key, delta, expiry: None }).await;
                 context.service.finish_delayed_call();
             });
         }

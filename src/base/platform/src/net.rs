@@ -78,6 +78,13 @@ impl TcpStream {
         self.real().map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
     }
 
+    /// Checks that the peer still exists whenever the connection has been idle for `idle`.
+    #[cfg(feature = "server")]
+    pub fn set_keepalive(&self, idle: std::time::Duration) -> io::Result<()> {
+        let keepalive = socket2::TcpKeepalive::new().with_time(idle);
+        self.real().map_or(Ok(()), |stream| socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive))
+    }
+
     /// Closes the connection if sent data is not acknowledged within `timeout`.
     #[cfg(all(feature = "server", target_os = "linux"))]
     pub fn set_user_timeout(&self, timeout: std::time::Duration) -> io::Result<()> {

@@ -3,11 +3,21 @@
 //! Tokio's code for running a task is compiled four times for each type of future. Boxed futures with the same
 //! output have the same type, so they share this code.
 
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 pub use crate::thread::spawn_blocking;
 use kvorum_types::{Error, Result};
+
+/// A [`SharedTask`] ends after this time without work.
+const SHARED_TASK_IDLE_TIME: Duration = Duration::from_millis(500);
 
 /// Like [`tokio::spawn`].
 #[track_caller]
@@ -22,4 +32,48 @@ pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     spawn_blocking(work).await.map_err(|error| Error::unavailable(format!("{what} was aborted: {error}")))?
+}
+
+/// Runs frequent futures that mostly wait on one task, because a task for each would cost more than their work. The task
+/// exists only while it is used. Callers must limit the number of their futures.
+#[derive(Default)]
+pub struct SharedTask(Mutex<Option<mpsc::UnboundedSender<BoxFuture<'static, ()>>>>);
+
+impl SharedTask {
+    /// Runs a future to its end, even if `self` is dropped meanwhile.
+    pub fn run(&self, future: impl Future<Output = ()> + Send + 'static) {
+        // The panic hook reports a panic, and the other futures continue.
+        let mut future = AssertUnwindSafe(future).catch_unwind().map(drop).boxed();
+        let mut running = self.0.lock();
+        if let Some(sender) = &*running {
+            let Err(refused) = sender.send(future) else { return };
+            future = refused.0;
+        }
+        let (sender, receiver) = mpsc::unbounded_channel();
+        *running = Some(sender);
+        // A runtime that is stopping drops the future at once, and its destructor may call this method.
+        drop(running);
+        spawn(run_shared(future, receiver));
+    }
+}
+
+async fn run_shared(
+    first: BoxFuture<'static, ()>,
+    mut added: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>,
+) {
+    let mut running = FuturesUnordered::from_iter([first]);
+    loop {
+        let is_idle = running.is_empty();
+        tokio::select! {
+            biased;
+            _ = running.next(), if !is_idle => {}
+            future = added.recv() => match future {
+                Some(future) => running.push(future),
+                None => break,
+            },
+            // The futures that are already in the channel are still received.
+            () = async { tokio::time::sleep(SHARED_TASK_IDLE_TIME).await }, if is_idle => added.close(),
+        }
+    }
+    running.count().await;
 }

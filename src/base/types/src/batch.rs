@@ -63,10 +63,10 @@ impl BatchExecutor {
                 buffered.is_written = true;
                 Ok(BatchResult::Delete { existed: buffered.record.take().is_some() })
             }
-            BatchStep::Add { key, delta } => {
+            BatchStep::Add { key, delta, expiry } => {
                 let value = counter::sum(key, self.record(key).map(|record| &*record.value), *delta)?;
-                let expiry = self.record(key).map_or(Expiry::Never, |record| record.expiry);
-                self.put(key, counter::text(value), expiry);
+                let kept = self.record(key).map_or(Expiry::Never, |record| record.expiry);
+                self.put(key, counter::text(value), kept.or(*expiry));
                 Ok(BatchResult::Add { value })
             }
             BatchStep::Get { key } => {

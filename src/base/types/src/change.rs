@@ -45,11 +45,11 @@ pub struct Change {
     pub create_ts: Timestamp,
     /// The version number, counted from 1 since the key was created; zero if the key was deleted.
     pub version: u64,
-    /// The previous value, if it was requested.
+    /// The previous value, if it was requested. It may have expired without a change of its own.
     pub before: BeforeImage,
     /// The id of the lease with which the key expires, or 0 if there is none.
     pub lease: u64,
-    /// When the version expires.
+    /// When the new version expires. For a deletion, when the key has expired, or `Never` if it was deleted before.
     pub expiry: Expiry,
     /// The metadata of the previous version, if previous values were requested and the key existed.
     pub replaced: Option<ReplacedVersion>,
@@ -58,6 +58,11 @@ pub struct Change {
 }
 
 impl Change {
+    /// Returns whether the change deletes a key that has expired.
+    pub fn is_expiry(&self) -> bool {
+        self.value.is_none() && self.expiry != Expiry::Never
+    }
+
     /// Returns the size of the key, the new value and the previous value, in bytes.
     pub fn size_bytes(&self) -> usize {
         let before = match &self.before {

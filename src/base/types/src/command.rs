@@ -22,6 +22,8 @@ pub enum BatchStep {
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
+        /// Applies unless the counter already has an expiry.
+        expiry: Expiry,
     },
     /// Reads a key.
     Get { key: Bytes },
@@ -55,6 +57,7 @@ pub enum Operation {
         expect: Expect,
         /// The value to write, or `None` to delete the key.
         value: Option<Bytes>,
+        expiry: Expiry,
     },
     /// Adds to a counter, which is stored as decimal text and ranges from -2^63 to 2^63-1. A missing key
     /// counts as 0.
@@ -62,6 +65,8 @@ pub enum Operation {
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
+        /// Applies unless the counter already has an expiry.
+        expiry: Expiry,
     },
     /// Executes the steps in `then` if all conditions hold. Otherwise, executes the steps in `otherwise`. All
     /// keys must be in the same shard.
@@ -237,7 +242,7 @@ impl Operation {
         match self {
             Self::Put { key, value, .. } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
-            Self::CompareAndSwap { key, expect, value } => {
+            Self::CompareAndSwap { key, expect, value, .. } => {
                 key.len() + expect.size_bytes() + value.as_ref().map_or(0, Bytes::len)
             }
             Self::Add { key, .. } => key.len() + 8,

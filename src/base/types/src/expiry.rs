@@ -1,4 +1,4 @@
-//! The time at which a key is deleted.
+//! The time at which a key ceases to exist (rule R18 in docs/architecture/rules.md).
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use super::Timestamp;
 
 /// When a key expires, by the cluster's clock. A [`Duration`] converts to a time to live.
 ///
-/// The cluster deletes an expired key, usually within two seconds, and never early. Until then, reads still return it.
-/// An addition keeps a key's expiry, and any other write replaces it.
+/// From this time on, the key is absent for every read, condition and transaction. The cluster deletes it soon
+/// afterwards. An addition keeps a key's expiry, and any other write replaces it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Expiry {
     /// The key has no time to live. It may still have a lease.
@@ -36,6 +36,22 @@ impl Expiry {
     /// Returns the time in milliseconds since 1970 UTC, if it is fixed.
     pub fn unix_ms(self) -> Option<u64> {
         if let Self::At { unix_ms } = self { Some(unix_ms) } else { None }
+    }
+
+    /// Returns the first timestamp at which the key is absent, if the time is fixed.
+    pub fn timestamp(self) -> Option<Timestamp> {
+        let ms = self.unix_ms()?.saturating_sub(Timestamp::UNIX_OFFSET_MS);
+        Some(Timestamp::from_ms(ms.min(Timestamp::MAX.ms() + 1)))
+    }
+
+    /// Returns whether a key with this expiry is absent at the timestamp `at`.
+    pub fn has_passed(self, at: Timestamp) -> bool {
+        self.timestamp().is_some_and(|expires_at| expires_at <= at)
+    }
+
+    /// Returns this expiry, or `other` if this one is `Never`.
+    pub fn or(self, other: Self) -> Self {
+        if self == Self::Never { other } else { self }
     }
 
     /// Turns a time to live into a fixed time, for a write that is committed at `commit_ts`.

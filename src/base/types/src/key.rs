@@ -7,6 +7,27 @@ use serde::{Deserialize, Serialize};
 
 use super::limits;
 
+/// The beginning that some keys have in common.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct KeyPrefix {
+    /// The first bytes of the keys.
+    pub bytes: Bytes,
+    /// Whether `bytes` is a packed tuple, which only selects keys that begin with the same whole elements.
+    pub is_tuple: bool,
+}
+
+impl KeyPrefix {
+    /// Returns the prefix of all keys that begin with these bytes.
+    pub fn plain(bytes: impl Into<Bytes>) -> Self {
+        Self { bytes: bytes.into(), is_tuple: false }
+    }
+
+    /// Returns the keys that have this prefix.
+    pub fn range(&self) -> KeyRange {
+        if self.is_tuple { crate::tuple::range(&self.bytes) } else { KeyRange::prefix(self.bytes.clone()) }
+    }
+}
+
 /// The order in which a scan returns rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -43,7 +43,7 @@ pub use descriptor::{NodeRecord, ShardDescriptor};
 pub use error::{Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, LeaderHint, Moved, Result};
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
-pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
+pub use key::{Direction, KeyPrefix, KeyRange, is_valid_name, key_after, prefix_end};
 pub use printable::{escaped_text, printable, quoted_key, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
 pub use record::{Condition, Expect, Record, VersionOrigin};
@@ -51,6 +51,7 @@ pub use refusal::{Lock, MergeRefusalReason, Refusal};
 pub use timestamp::Timestamp;
 pub use tuple::escape::{escape, unescape};
 pub use txn::{
-    AbortReason, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome, TxnPart,
+    TxnStatus, TxnWrite,
 };
 pub use version::{ClusterVersion, SupportedVersions};

@@ -42,6 +42,14 @@ impl Timestamp {
         self.0 & ((1 << Self::LOGICAL_BITS) - 1)
     }
 
+    /// Returns the earlier of two limits. `None` means that there is no limit.
+    pub fn earlier(first: Option<Self>, second: Option<Self>) -> Option<Self> {
+        match (first, second) {
+            (Some(first), Some(second)) => Some(first.min(second)),
+            _ => first.or(second),
+        }
+    }
+
     /// Returns the timestamp that comes `count` steps after this one.
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0 + count)

@@ -25,6 +25,8 @@ pub enum TxnWrite {
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
+        /// Applies unless the counter already has an expiry.
+        expiry: Expiry,
     },
     /// Writes a value that is deleted when a lease ends.
     LeasedPut {
@@ -32,6 +34,8 @@ pub enum TxnWrite {
         value: Bytes,
         /// The id of the lease, which is not 0.
         lease: u64,
+        /// A timestamp at which the lease exists, if it may have been granted after the start timestamp.
+        lease_ts: Option<Timestamp>,
     },
     /// Writes a value from a backup or from etcd.
     RestoredPut {
@@ -57,13 +61,13 @@ impl TxnWrite {
         }
     }
 
-    /// Returns the expiry that the write specifies. An addition keeps the stored one instead.
+    /// Returns the expiry that the write specifies. An addition prefers the stored one.
     pub fn expiry(&self) -> Expiry {
         match self {
-            Self::ExpiringPut { expiry, .. } | Self::RestoredPut { expiry, .. } => *expiry,
-            Self::Put { .. } | Self::Delete { .. } | Self::Add { .. } | Self::LeasedPut { .. } => {
-                Expiry::Never
-            }
+            Self::ExpiringPut { expiry, .. }
+            | Self::RestoredPut { expiry, .. }
+            | Self::Add { expiry, .. } => *expiry,
+            Self::Put { .. } | Self::Delete { .. } | Self::LeasedPut { .. } => Expiry::Never,
         }
     }
 
@@ -128,7 +132,8 @@ pub struct TxnPart {
     /// The ranges whose keys are all deleted (rule R12). They contain no written key. A shard accepts them only in a
     /// `Prepare` that has nothing else.
     pub deletions: Vec<KeyRange>,
-    /// The expected states of written keys, just before the commit. The locks of the writes protect them.
+    /// The expected states of keys, just before the commit. Each key must be written or read, so that a lock protects
+    /// it. If it is only read, its condition replaces the check against the start timestamp.
     pub conditions: Vec<Condition>,
     /// Whether a later attempt would lock the keys. If not, the commit may overtake locking reads.
     pub can_lock: bool,
@@ -204,6 +209,35 @@ impl TxnPart {
             start: a.start.min(b.start),
             end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
         })
+    }
+}
+
+/// The timestamps at which a prepared transaction may be committed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CommitWindow {
+    /// The commit timestamp is not below this one (rule R4).
+    pub prepare_ts: Timestamp,
+    /// The commit timestamp is below this one, at which a key expires that the transaction depends on (rule R18).
+    pub expires_at: Option<Timestamp>,
+}
+
+impl CommitWindow {
+    /// Returns a window without an end.
+    pub fn since(prepare_ts: Timestamp) -> Self {
+        Self { prepare_ts, expires_at: None }
+    }
+
+    /// Returns the timestamps that are in both windows.
+    pub fn intersect(self, other: Self) -> Self {
+        Self {
+            prepare_ts: self.prepare_ts.max(other.prepare_ts),
+            expires_at: Timestamp::earlier(self.expires_at, other.expires_at),
+        }
+    }
+
+    /// Returns the expiry that prevents a commit, if the window is empty.
+    pub fn missed_expiry(self) -> Option<Timestamp> {
+        self.expires_at.filter(|expires_at| *expires_at <= self.prepare_ts)
     }
 }
 
@@ -299,6 +333,8 @@ pub struct PreparedShards {
     /// A lower bound for the timestamps of all attempts to commit the transaction. This is usually the
     /// largest prepare timestamp.
     pub after: Timestamp,
+    /// The earliest [`CommitWindow::expires_at`] of the participants.
+    pub expires_at: Option<Timestamp>,
     /// The ranges in which the participants hold locks. The COMMITTED record stores them, so that any node
     /// can finish the transaction.
     pub spans: Vec<KeyRange>,
@@ -398,6 +434,8 @@ pub enum AbortReason {
     OverBudget(BudgetExceeded),
     /// The check of a constrained key is outdated.
     ConstraintChanged,
+    /// A key that the transaction has read or adds to has expired before the commit (rule R18).
+    Expired { at: Timestamp },
 }
 
 /// The outcome of a command of the commit protocol.
@@ -411,11 +449,9 @@ pub enum TxnOutcome {
     /// been deleted. So it is unknown whether the transaction was committed. The client receives
     /// `Undetermined` (rule R7).
     AbortedLate,
-    /// The transaction is prepared in this shard: its keys and ranges are locked.
-    Prepared {
-        /// The prepare timestamp. A repeated prepare returns the timestamp of the first prepare.
-        prepare_ts: Timestamp,
-    },
+    /// The transaction is prepared in this shard: its keys and ranges are locked. A repeated prepare returns the window
+    /// of the first one.
+    Prepared(CommitWindow),
     /// An `Abort` command without `certain` found a STAGING record and had no effect. The sender must check
     /// whether the listed keys are locked (rule R4).
     StillStaging {
@@ -423,10 +459,7 @@ pub enum TxnOutcome {
         listed: Vec<Bytes>,
     },
     /// A `WriteRollbackMarker` command wrote no rollback marker, because the transaction still holds a lock on the key.
-    StillLocked {
-        /// The prepare timestamp of the lock.
-        prepare_ts: Timestamp,
-    },
+    StillLocked(CommitWindow),
     /// A rollback marker exists at the key, so the transaction can no longer lock it.
     RollbackMarkerWritten,
     /// A `Decide` command had no effect, because the shard of the primary key has neither a lock nor any

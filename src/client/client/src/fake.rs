@@ -291,7 +291,7 @@ impl FakeState {
                 self.set(ts, key, None);
                 Outcome::Deleted { commit_ts: ts, existed }
             }
-            Operation::CompareAndSwap { key, expect, value } => {
+            Operation::CompareAndSwap { key, expect, value, .. } => {
                 let current = self.read(key, ts);
                 if !is_met(expect, current.as_ref()) {
                     return Outcome::NotMatched { commit_ts: ts, current };
@@ -302,7 +302,7 @@ impl FakeState {
                     None => Outcome::Deleted { commit_ts: ts, existed: current.is_some() },
                 }
             }
-            Operation::Add { key, delta } => match self.add_to_counter(ts, key, *delta) {
+            Operation::Add { key, delta, .. } => match self.add_to_counter(ts, key, *delta) {
                 Some(value) => Outcome::Added { commit_ts: ts, value },
                 None => Outcome::Refused(kvorum_types::Refusal::NotACounter { key: key.clone() }),
             },
@@ -347,7 +347,7 @@ impl FakeState {
                 self.set(ts, key, None);
                 BatchResult::Delete { existed }
             }
-            BatchStep::Add { key, delta } => {
+            BatchStep::Add { key, delta, .. } => {
                 BatchResult::Add { value: self.add_to_counter(ts, key, *delta).unwrap_or(0) }
             }
             BatchStep::Get { key } => BatchResult::Get { record: self.read(key, ts) },

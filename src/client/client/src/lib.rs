@@ -72,6 +72,9 @@
 
 mod builder;
 mod changes;
+#[doc(hidden)]
+#[allow(missing_docs)] // Only for kvorum's own programs.
+pub mod checks;
 mod cluster;
 mod decode;
 mod index;

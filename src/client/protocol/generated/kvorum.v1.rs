@@ -8,6 +8,9 @@ pub struct IndexSpec {
     /// The prefix of the keys to index. If empty, all rows are indexed.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
+    /// Whether `prefix` is a packed tuple. The index then covers only keys that begin with the same whole elements.
+    #[prost(bool, tag = "16")]
+    pub prefix_is_tuple: bool,
     /// value, unique, count, sum, min, max or text.
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
@@ -595,8 +598,8 @@ pub struct SagaControl {
     /// For resolve: whether the step took effect.
     #[prost(bool, tag = "5")]
     pub is_done: bool,
-    /// 16 random bytes that identify the request, so that a retry has no further effect. If empty, a retry
-    /// counts as a new request.
+    /// 16 random bytes that identify the request, so that a retry has no further effect. If empty, the id in
+    /// the header is used. Without either, a retry counts as a new request.
     #[prost(bytes = "bytes", tag = "6")]
     pub request_id: ::prost::bytes::Bytes,
 }
@@ -609,8 +612,8 @@ pub struct SagaSignal {
     /// The data of the signal, which becomes the output of the step that waits for it. At most 256 KiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub payload: ::prost::bytes::Bytes,
-    /// 16 random bytes that identify the signal, so that a retry has no further effect. If empty, a retry counts
-    /// as a new signal.
+    /// 16 random bytes that identify the signal, so that a retry has no further effect. If empty, the id in the
+    /// header is used. Without either, a retry counts as a new signal.
     #[prost(bytes = "bytes", tag = "4")]
     pub signal_id: ::prost::bytes::Bytes,
 }
@@ -826,8 +829,8 @@ pub struct SagaSchedule {
 pub struct SagaTrigger {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// 16 random bytes that identify the request, so that a retry has no further effect. If empty, a retry
-    /// counts as a new request.
+    /// 16 random bytes that identify the request, so that a retry has no further effect. If empty, the id in
+    /// the header is used. Without either, a retry counts as a new request.
     #[prost(bytes = "bytes", tag = "2")]
     pub request_id: ::prost::bytes::Bytes,
 }
@@ -1026,8 +1029,8 @@ pub struct Record {
     #[prost(uint64, tag = "6")]
     pub expires_unix_ms: u64,
 }
-/// When a key expires, by the cluster's clock. The cluster then deletes the key, usually within two seconds. Until then,
-/// reads still return it. An addition keeps a key's expiry, and any other write replaces it.
+/// When a key expires, by the cluster's clock. From then on, no read, condition or transaction
+/// finds the key. An addition keeps a key's expiry, and any other write replaces it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Expiry {
     #[prost(oneof = "expiry::Expiry", tags = "1, 2")]
@@ -1315,6 +1318,9 @@ pub struct CompareAndSwapRequest {
     /// The new value. If unset, the key is deleted.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
+    /// If unset, the new value does not expire.
+    #[prost(message, optional, tag = "5")]
+    pub expiry: ::core::option::Option<Expiry>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompareAndSwapReply {
@@ -1346,6 +1352,9 @@ pub struct AddRequest {
     /// The amount to add. May be negative.
     #[prost(sint64, tag = "3")]
     pub delta: i64,
+    /// Applies unless the counter already has an expiry. With a time to live, the counter is a rate limiter.
+    #[prost(message, optional, tag = "4")]
+    pub expiry: ::core::option::Option<Expiry>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddReply {
@@ -1407,6 +1416,9 @@ pub struct AddStep {
     /// The amount to add. May be negative.
     #[prost(sint64, tag = "2")]
     pub delta: i64,
+    /// Applies unless the counter already has an expiry.
+    #[prost(message, optional, tag = "3")]
+    pub expiry: ::core::option::Option<Expiry>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchRequest {
@@ -1538,6 +1550,9 @@ pub struct ScanPageRequest {
     /// most 256. Read the keys afterwards at a new timestamp, because their previous owners may have just changed them.
     #[prost(bytes = "bytes", tag = "3")]
     pub lock_owner: ::prost::bytes::Bytes,
+    /// Also returns the keys that have expired, but whose deletion is not in the changelog yet. Ignored with `count_only`.
+    #[prost(bool, tag = "4")]
+    pub with_expired: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanPageReply {
@@ -1592,7 +1607,7 @@ pub mod write {
     pub enum Write {
         #[prost(message, tag = "1")]
         Put(super::PutStep),
-        /// Deletes this key. Deleting a missing key is allowed, and conflicts like any other write.
+        /// Deletes this key. Deleting a missing key is allowed, and conflicts like any other write. Subscribers don't see it.
         #[prost(bytes, tag = "2")]
         Delete(::prost::bytes::Bytes),
         /// Adds to a counter without reading it. A missing key counts as 0.
@@ -1609,9 +1624,12 @@ pub struct LeasedPut {
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// The id of a lease that exists at the transaction's start timestamp.
+    /// The id of a lease that exists at the transaction's start timestamp, or at `lease_ts`.
     #[prost(uint64, tag = "3")]
     pub lease: u64,
+    /// If the lease may have been granted after the start timestamp: a later result of the call `Timestamp`. Otherwise 0.
+    #[prost(uint64, tag = "4")]
+    pub lease_ts: u64,
 }
 /// A complete transaction with its reads and writes. Limits: 10,000 keys read and written, 1,000 ranges, and
 /// 16 MiB of keys and values. Must be committed within ten minutes after its start timestamp.
@@ -1877,9 +1895,13 @@ pub struct Change {
     /// Otherwise 0.
     #[prost(uint64, tag = "8")]
     pub original_ts: u64,
-    /// The time at which the key expires, in milliseconds since 1970 UTC, or 0.
+    /// The time at which the key expires or has expired, in milliseconds since 1970 UTC, or 0.
     #[prost(uint64, tag = "9")]
     pub expires_unix_ms: u64,
+    /// Whether the key was deleted because it has expired. If an expired key is written again before its deletion, there is
+    /// only the change with the new value, which has version 1.
+    #[prost(bool, tag = "10")]
+    pub expired: bool,
 }
 /// The changes of one transaction to the subscribed keys, in key order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2834,7 +2856,7 @@ pub mod lease_request {
         GetWithKeys(bool),
         #[prost(bool, tag = "8")]
         List(bool),
-        /// Returns only the id, if the lease existed at this timestamp.
+        /// Returns only the id, if the lease existed at this timestamp. `ts` is then the timestamp of its last change.
         #[prost(uint64, tag = "9")]
         ExistsAtTs(u64),
     }
@@ -6790,6 +6812,10 @@ pub struct LoginRequest {
     /// How long the token is valid, in seconds. 0 means 3,600. The maximum is 30 days.
     #[prost(uint32, tag = "3")]
     pub lifetime_s: u32,
+    /// If true, a node accepts the token for as long as it sees it at least once in each half of the lifetime. After a
+    /// restart, the node has forgotten this.
+    #[prost(bool, tag = "4")]
+    pub renew_on_use: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -6817,7 +6843,7 @@ pub struct Grant {
     /// read, write or admin. Each level includes the levels before it.
     #[prost(string, tag = "1")]
     pub level: ::prost::alloc::string::String,
-    /// keys, range, write-only-range, index, consumer, saga, queue, namespace, feature, backup or cluster.
+    /// keys, tuple, range, write-only-range, index, consumer, saga, queue, namespace, feature, backup or cluster.
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
     /// For `keys`, a key prefix. For `backup` and `cluster`, empty. Otherwise, a name. A name that ends with `*`
@@ -7133,7 +7159,7 @@ pub struct ListLeasesRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutWithLeaseRequest {
-    /// `request_id` is ignored: a repeated request writes the key again.
+    /// `request_id` is refused, because a repeated request writes the key again. `Kv.Commit` recognises retries.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     #[prost(message, optional, tag = "2")]

@@ -154,7 +154,7 @@ fn transactions_have_a_start_and_writes() {
 
 #[test]
 fn duplicate_keys_in_a_transaction_are_rejected() {
-    let add = || write(v1::write::Write::Add(v1::AddStep { key: "k".into(), delta: 1 }));
+    let add = || write(v1::write::Write::Add(v1::AddStep { key: "k".into(), delta: 1, expiry: None }));
     assert_invalid(commit(&txn(vec![delete("k"), add()])), &["\"k\"", "twice", "written"]);
     let reads = |keys: [&'static str; 2]| v1::CommitRequest {
         read_keys: keys.map(Bytes::from).to_vec(),

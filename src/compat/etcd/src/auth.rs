@@ -71,7 +71,12 @@ pub async fn authenticate(
     if !call.admitted.node.uses_tls() {
         return Err(errors::authentication_disabled());
     }
-    let login = v1::LoginRequest { user: request.name, password: request.password, lifetime_s: 0 };
+    let login = v1::LoginRequest {
+        user: request.name,
+        password: request.password,
+        lifetime_s: 0,
+        renew_on_use: true,
+    };
     match call.admitted.node.log_in(&call.admitted.caller, login).await {
         Ok(reply) => Ok(pb::AuthenticateResponse { header: call.recent_header(), token: reply.token }),
         Err(error) if error.kind == ErrorKind::Denied => {

@@ -120,7 +120,10 @@ impl LeaseFeature {
             What::ExistsAtTs(at) => {
                 let lease = rows.read(id, ReadAt::Snapshot(validate::timestamp("exists_at_ts", at)?)).await?;
                 let found = lease.record.filter(|record| !record.is_ending);
-                Ok(reply(found.map(|_| v1::Lease { id, ..v1::Lease::default() }), lease.at))
+                Ok(reply(
+                    found.map(|_| v1::Lease { id, ..v1::Lease::default() }),
+                    lease.changed_at.unwrap_or(lease.at),
+                ))
             }
         }
     }
@@ -154,7 +157,7 @@ impl LessorCall<'_> {
         let owner = if is_anonymous { lease::SHARED_OWNER } else { self.user };
         let record = LeaseRecord { ttl_ms, owner: owner.into(), grant: request_id.unique, is_ending: false };
         let (key, value) = (keyspace::lease_record(self.id), Some(codec::encode(&record).into()));
-        let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value };
+        let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never };
         match self.lessor.system()?.execute(request_id, &create, self.rows.deadline).await? {
             Outcome::Put { commit_ts, .. } => {
                 self.term.timers.lock().renew(self.id, &record, self.term.now_ms());

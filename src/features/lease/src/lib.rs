@@ -25,7 +25,7 @@ mod lessor;
 
 mod expiry;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -43,7 +43,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, RequestId, Result, TxnWrite};
+use kvorum_types::{Condition, Expect, KeyRange, RequestId, Result, Timestamp, TxnWrite};
 
 pub use lessor::LeaseFeature;
 
@@ -119,16 +119,28 @@ impl Feature for LeaseFeature {
     ///
     /// # Errors
     ///
-    /// `Invalid` if a lease doesn't exist at the start timestamp. All attempts of a commit get the same result.
+    /// `Invalid` if a lease doesn't exist at the start timestamp, or at a later `lease_ts`. All attempts of a commit get the same result.
     fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             let client = self.node.client_until(deadline).await?;
-            for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
-                let exists = What::ExistsAtTs(commit.start_ts().0);
-                if client.connection().lease_request(lease, exists).await?.leases.is_empty() {
+            let mut leases = BTreeMap::new();
+            for write in &commit.part.writes {
+                if let TxnWrite::LeasedPut { lease, lease_ts, .. } = write {
+                    let at = leases.entry(*lease).or_insert(commit.start_ts());
+                    *at = lease_ts.unwrap_or_default().max(*at);
+                }
+            }
+            for (lease, at) in leases {
+                let reply = client.connection().lease_request(lease, What::ExistsAtTs(at.0)).await?;
+                if reply.leases.is_empty() {
                     return Err(not_found(lease));
                 }
-                commit.part.reads.push(keyspace::lease_record(lease));
+                let key = keyspace::lease_record(lease);
+                if at > commit.start_ts() {
+                    let expect = Expect::CommitTs(Timestamp(reply.ts));
+                    commit.part.conditions.push(Condition { key: key.clone(), expect });
+                }
+                commit.part.reads.push(key);
             }
             add_attachments(&mut commit.part);
             commit.normalise_internal()

@@ -42,6 +42,8 @@ pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
 pub struct LeaseSnapshot {
     pub at: Timestamp,
     pub record: Option<LeaseRecord>,
+    /// The commit timestamp of the record.
+    pub changed_at: Option<Timestamp>,
     pub epoch: Option<u128>,
 }
 
@@ -82,8 +84,10 @@ impl LeaseRows<'_> {
         let keys = [keyspace::lease_record(id), Bytes::from_static(keyspace::LESSOR_EPOCH)];
         let (at, mut records) = self.rows.read(&keys, at, self.deadline).await?;
         let epoch = records.pop().flatten().map(|epoch| codec::decode(&epoch.value, "the lessor"));
-        let record = records.pop().flatten().map(|record| decode(&record.value));
-        Ok(LeaseSnapshot { at, record: record.transpose()?, epoch: epoch.transpose()? })
+        let stored = records.pop().flatten();
+        let changed_at = stored.as_ref().map(|record| record.commit_ts);
+        let record = stored.map(|record| decode(&record.value));
+        Ok(LeaseSnapshot { at, changed_at, record: record.transpose()?, epoch: epoch.transpose()? })
     }
 
     async fn wait_for_permit(&self, semaphore: &FairSemaphore) -> Result<FairPermit> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum_client::LeaseId;
-use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, required};
+use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, refuse_request_id, request_id, required};
 use kvorum_protocol::lease::not_found;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::lease_request::What;
@@ -11,8 +11,12 @@ use kvorum_protocol::v1::lease_request::What;
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Leases", CallRoute::DATA, ())
         .unary("Grant", |call, request: v1::GrantLeaseRequest| async move {
+            let id = request_id(request.header.as_ref())?;
             let client = call.client_for(request.header).await?;
-            client.connection().grant_lease(Duration::from_millis(request.ttl_ms)).await
+            match id {
+                Some(id) => client.connection().grant_lease_once(request.ttl_ms, id).await,
+                None => client.connection().grant_lease(Duration::from_millis(request.ttl_ms)).await,
+            }
         })
         .unary("KeepAlive", |call, request: v1::LeaseRef| async move {
             let lease =
@@ -32,7 +36,12 @@ pub fn methods() -> Vec<GrpcMethod> {
             call.client_for(request.header).await?.connection().lease_request(0, What::List(true)).await
         })
         .unary("PutWithLease", |call, request: v1::PutWithLeaseRequest| async move {
-            let (client, put) = (call.client_for(request.header).await?, required(request.put, "put")?);
+            refuse_request_id(
+                request.header.as_ref(),
+                "use `Kv.Commit` with a `leased_put` if you need to retry",
+            )?;
+            let put = required(request.put, "put")?;
+            let client = call.client_for(request.header).await?;
             Ok(v1::CommitReply {
                 commit_ts: client.put_with_lease(put.key, put.value, LeaseId(put.lease)).await?.0,
             })

@@ -15,7 +15,7 @@ use std::str::FromStr;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kvorum_client::ChangeEvent;
 use kvorum_client::sink::SinkEvent;
-use kvorum_types::{BeforeImage, Change, Timestamp};
+use kvorum_types::{BeforeImage, Change, Expiry, Timestamp};
 use serde_json::{Value, json};
 
 /// The format of an event.
@@ -45,7 +45,13 @@ impl Envelope {
     pub fn documents(self, name: &str, event: &ChangeEvent) -> Vec<Value> {
         match event {
             ChangeEvent::Row(row) => {
-                vec![self.wrap(snapshot_row(name, row.record.commit_ts, &row.key, Some(&row.record.value)))]
+                vec![self.wrap(snapshot_row(
+                    name,
+                    row.record.commit_ts,
+                    &row.key,
+                    Some(&row.record.value),
+                    row.record.expiry,
+                ))]
             }
             ChangeEvent::Changes(transaction) => {
                 let (ts, count) = (transaction.commit_ts, transaction.changes.len() as u64);
@@ -57,9 +63,9 @@ impl Envelope {
     }
 
     pub(crate) fn message(self, name: &str, event: &SinkEvent) -> String {
-        let Change { key, value, original_ts, .. } = &event.change;
+        let Change { key, value, original_ts, expiry, .. } = &event.change;
         let payload = if event.snapshot {
-            snapshot_row(name, original_ts.unwrap_or(event.ts), key, value.as_deref())
+            snapshot_row(name, original_ts.unwrap_or(event.ts), key, value.as_deref(), *expiry)
         } else {
             change(name, event.ts, &event.change, event.index + 1, event.last)
         };
@@ -85,9 +91,12 @@ fn payload(op: &str, name: &str, ts: Timestamp) -> Value {
     json!({ "op": op, "before": null, "after": null, "ts_ms": ts_ms, "source": source, "transaction": null })
 }
 
-fn snapshot_row(name: &str, ts: Timestamp, key: &[u8], value: Option<&[u8]>) -> Value {
+fn snapshot_row(name: &str, ts: Timestamp, key: &[u8], value: Option<&[u8]>, expiry: Expiry) -> Value {
     let mut payload = payload("r", name, ts);
     payload["after"] = row(key, value);
+    if let Some(unix_ms) = expiry.unix_ms() {
+        payload["after"]["expires_ms"] = unix_ms.into();
+    }
     payload
 }
 
@@ -106,6 +115,11 @@ fn change(name: &str, ts: Timestamp, change: &Change, order: u64, is_last: bool)
         _ => Value::Null,
     };
     payload["after"] = change.value.as_deref().map(|value| row(&change.key, Some(value))).into();
+    if change.is_expiry() {
+        payload["source"]["expired"] = true.into();
+    } else if let Some(unix_ms) = change.expiry.unix_ms() {
+        payload["after"]["expires_ms"] = unix_ms.into();
+    }
     payload["source"]["last_in_transaction"] = is_last.into();
     payload["transaction"] =
         json!({ "id": ts.0.to_string(), "total_order": order, "data_collection_order": order });
@@ -131,7 +145,13 @@ fn schema() -> Value {
         let fields: Value = fields.iter().map(field).collect();
         json!({ "field": name, "type": "struct", "name": schema, "optional": true, "fields": fields })
     };
-    let row = [("key", "string"), ("key_bytes", "bytes"), ("value", "string"), ("value_bytes", "bytes")];
+    let row = [
+        ("key", "string"),
+        ("key_bytes", "bytes"),
+        ("value", "string"),
+        ("value_bytes", "bytes"),
+        ("expires_ms", "int64"),
+    ];
     let source = [
         ("connector", "string"),
         ("name", "string"),
@@ -139,6 +159,7 @@ fn schema() -> Value {
         ("ts_ms", "int64"),
         ("commit_ts", "int64"),
         ("last_in_transaction", "boolean"),
+        ("expired", "boolean"),
     ];
     let transaction = [("id", "string"), ("total_order", "int64"), ("data_collection_order", "int64")];
     let fields = [
@@ -212,7 +233,9 @@ mod tests {
     #[test]
     fn the_schema_is_an_envelope_and_describes_every_field() {
         let update = event(Some(b"\xfe"), 2, BeforeImage::Value("v".into()));
-        for payload in [update, snapshot_row("shop", Timestamp(7), b"k", Some(b"v"))] {
+        for payload in
+            [update, snapshot_row("shop", Timestamp(7), b"k", Some(b"v"), Expiry::At { unix_ms: 9 })]
+        {
             let wrapped = Envelope::DebeziumSchema.wrap(payload);
             assert!(wrapped["schema"]["name"].as_str().unwrap().ends_with(".Envelope"));
             check_schema(&wrapped["schema"], &wrapped["payload"]);

@@ -191,6 +191,18 @@ impl Session {
         }
     }
 
+    /// Returns whether the stream has, or may have had, a message with the sink's subject.
+    async fn has_been_used(&self, stream: &Stream) -> Result<bool> {
+        match stream.get_last_raw_message_by_subject(&self.subject).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => {
+                let state = &stream.cached_info().state;
+                Ok(state.messages < state.last_sequence)
+            }
+            Err(error) => Err(self.error(&error)),
+        }
+    }
+
     async fn publish(&mut self, message: PublishMessage) -> Result<(), PublishError> {
         let message = message.expected_last_sequence(self.last_sequence);
         let sent = self.jetstream.send_publish(self.subject.clone(), message).await?;
@@ -268,6 +280,13 @@ impl Target for Nats {
             return Err(errors::needs_rebuild(format!(
                 "the stream {name} has lost messages: it ends at {}, but has acknowledged message {acknowledged}",
                 session.last_sequence
+            )));
+        }
+        if sink.is_new && !sink.rebuild && session.has_been_used(&stream).await? {
+            return Err(errors::needs_rebuild(format!(
+                "the stream {name} has received events, but the cluster {} has no checkpoint of this sink: the \
+                 source's address is wrong, the source was restored, or the sink was dropped",
+                sink.cluster
             )));
         }
         session.stored = session.last_position(&stream, sink).await?;

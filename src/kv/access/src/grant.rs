@@ -7,7 +7,7 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{Error, KeyRange, Result, key_after, limits};
+use kvorum_types::{Error, KeyRange, Result, key_after, limits, tuple};
 
 /// The characters that are written as `%XX` in the target of a range.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'.').add(b' ');
@@ -60,13 +60,15 @@ kvorum_types::named_enum! {
         Range = "range",
         /// Like `Range`, but the keys can't be read, and can be written only through etcd's API.
         WriteOnlyRange = "write-only-range",
+        /// Like `Keys`, for the keys that begin with the whole elements of a packed tuple.
+        Tuple = "tuple",
     }
 }
 
 impl GrantScope {
     /// Whether grants in this scope apply to keys.
     pub const fn has_keys(self) -> bool {
-        matches!(self, Self::Keys | Self::Range | Self::WriteOnlyRange)
+        matches!(self, Self::Keys | Self::Tuple | Self::Range | Self::WriteOnlyRange)
     }
 
     /// Whether grants in this scope have a target.
@@ -106,8 +108,11 @@ impl Grant {
     /// `Invalid` if the target is not valid in this scope.
     pub fn new(level: AccessLevel, scope: GrantScope, target: Bytes) -> Result<Self> {
         let problem = match scope {
-            GrantScope::Keys if target.len() > limits::MAX_KEY_BYTES => {
+            GrantScope::Keys | GrantScope::Tuple if target.len() > limits::MAX_KEY_BYTES => {
                 format!("the prefix has {} bytes, but the limit is {}", target.len(), limits::MAX_KEY_BYTES)
+            }
+            GrantScope::Tuple if target.is_empty() || tuple::decode(&target).is_err() => {
+                "expected a tuple with at least one element, such as (\"orders\", 17)".to_owned()
             }
             GrantScope::Range | GrantScope::WriteOnlyRange if parse_range(&target).is_none() => format!(
                 "expected KEY, START.. or START..END with START before END. A key has at most {} bytes",
@@ -145,6 +150,7 @@ impl Grant {
     pub fn keys(&self) -> Option<KeyRange> {
         match self.scope {
             GrantScope::Keys => Some(KeyRange::prefix(self.target.clone())),
+            GrantScope::Tuple => Some(tuple::range(&self.target)),
             GrantScope::Range | GrantScope::WriteOnlyRange => parse_range(&self.target),
             _ => None,
         }
@@ -181,7 +187,7 @@ fn is_name_pattern(target: &[u8]) -> bool {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.level.name(), self.scope.name())?;
-        if let Some(tuple) = kvorum_types::tuple::display(&self.target) {
+        if let Some(tuple) = tuple::display(&self.target) {
             write!(f, " {tuple}")?;
         } else if self.scope.has_target() {
             write!(f, " {:?}", String::from_utf8_lossy(&self.target))?;

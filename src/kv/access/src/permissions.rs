@@ -25,7 +25,9 @@ impl Permissions {
         let ranges = |level: AccessLevel| {
             let ranges = grants.iter().filter_map(|grant| match grant.scope {
                 _ if is_unrestricted => Some(KeyRange::all()),
-                GrantScope::Keys | GrantScope::Range if grant.level >= level => grant.keys(),
+                GrantScope::Keys | GrantScope::Tuple | GrantScope::Range if grant.level >= level => {
+                    grant.keys()
+                }
                 GrantScope::Backup if level == AccessLevel::Read => Some(KeyRange::all()),
                 _ => None,
             });

@@ -98,7 +98,10 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
     }
     let (mut stored, mut succeeded) = (StoredVersions::new(), true);
     for Condition { key, expect } in body.conditions {
-        succeeded = succeeded && single::matches(view, key, read_once(&mut stored, key, current)?, expect)?;
+        succeeded = succeeded && {
+            let existing = context.existing(read_once(&mut stored, key, current)?)?;
+            single::matches(view, key, existing, expect)?
+        };
     }
     let steps = body.steps(succeeded);
     for step in steps {
@@ -106,7 +109,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         if let Some(lock) = lock::find_conflict(context, access)? {
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
-        read_once(&mut stored, step.key(), current)?;
+        context.existing(read_once(&mut stored, step.key(), current)?)?;
     }
     let (executor, results) = match execute_steps(context, context.timestamp, &stored, steps)? {
         Ok(executed) => executed,
@@ -123,7 +126,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
                 number,
                 ..Version::put(None, commit_ts, context.id, value).with_expiry(expiry)
             },
-            None if previous.as_ref().is_some_and(|row| row.version.value.is_some()) => {
+            None if previous.as_ref().is_some_and(|row| row.version.exists_at(context.timestamp)) => {
                 Version::tombstone(context.timestamp, context.id)
             }
             // The key did not exist before the batch, and still does not exist.
@@ -158,7 +161,10 @@ fn execute_steps(
     let record = |row: &VersionRow| {
         Some(Record { value: row.inline_value().cloned().unwrap_or_default(), ..row.record_without_value()? })
     };
-    let records = stored.iter().map(|(key, row)| (key.clone(), row.as_ref().and_then(record)));
+    let records = stored.iter().map(|(key, row)| {
+        let existing = row.as_ref().filter(|row| row.version.exists_at(commit_ts));
+        (key.clone(), existing.and_then(record))
+    });
     let mut executor = BatchExecutor::new(commit_ts, records);
     let mut results = Vec::with_capacity(steps.len());
     for step in steps {

@@ -293,8 +293,32 @@ impl ChangesPagePlan {
             set_value(view, change, commit_ts, mvcc::committed_at(view, key, commit_ts)?)?;
         }
         transactions.retain(|transaction| transaction.commit_ts <= through);
+        for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
+            explain_deletions(view, transaction, keys)?;
+        }
+        transactions.retain(|transaction| !transaction.changes.is_empty());
         Ok(ChangesPage { transactions, through, rest: self.rest })
     }
+}
+
+/// Marks the deletions of expired keys, and removes those of missing keys. A transaction writes a tombstone even for
+/// a missing key (rule R6), but that is not a change.
+fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedKey]) -> Result<()> {
+    if transaction.changes.iter().all(|change| change.value.is_some()) {
+        return Ok(());
+    }
+    let commit_ts = transaction.commit_ts;
+    for (mut change, (key, shard)) in std::mem::take(&mut transaction.changes).into_iter().zip(keys) {
+        if change.value.is_none() {
+            let superseded = mvcc::superseded_at(view, *shard, key, commit_ts)?;
+            let Some(deleted) = superseded.filter(|row| row.version.value.is_some()) else { continue };
+            if !deleted.version.exists_at(commit_ts) {
+                change.expiry = deleted.version.expiry();
+            }
+        }
+        transaction.changes.push(change);
+    }
+    Ok(())
 }
 
 /// Returns the encoded size of the change in a row of the changelog, without the previous value.

@@ -69,7 +69,7 @@ pub fn checksum_at(
     at: Timestamp,
     mut after_page: impl FnMut(),
 ) -> Result<RowsChecksum> {
-    let mut request = PageRequest::new(range, at);
+    let mut request = PageRequest { with_expired: true, ..PageRequest::new(range, at) };
     let mut hash = Xxh3::new();
     let mut rows = 0;
     loop {

@@ -44,10 +44,10 @@ pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operatio
     match operation {
         Operation::Put { key, value, expiry } => single::put(context, key, value, *expiry),
         Operation::Delete { key } => single::delete(context, key),
-        Operation::CompareAndSwap { key, expect, value } => {
-            single::compare_and_swap(context, key, expect, value.as_ref())
+        Operation::CompareAndSwap { key, expect, value, expiry } => {
+            single::compare_and_swap(context, key, expect, value.as_ref(), *expiry)
         }
-        Operation::Add { key, delta } => counter::add(context, key, *delta),
+        Operation::Add { key, delta, expiry } => counter::add(context, key, *delta, *expiry),
         Operation::Batch { conditions, then, otherwise } => {
             batch::run(context, batch::BatchBody { conditions, then, otherwise })
         }
@@ -182,6 +182,8 @@ pub struct ShardCommand {
     /// The timestamp of the command. The leader requests it from the timestamp oracle after it has received
     /// the command.
     pub timestamp: Timestamp,
+    /// How far the timestamp is ahead of the cluster's clock. The command fails if that makes a key expire early.
+    pub lead_ms: u64,
     /// The operation.
     pub operation: Operation,
     /// The work that this attempt may do.
@@ -200,6 +202,7 @@ impl ShardCommand {
         Self {
             id,
             timestamp,
+            lead_ms: 0,
             operation,
             budget: CommandBudget::LARGEST,
             validation: None,

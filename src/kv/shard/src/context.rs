@@ -28,6 +28,8 @@ pub(super) struct CommandContext<'a, 'v> {
     /// The timestamp of the command. The versions that the command writes have this commit timestamp, unless
     /// the command itself contains the commit timestamp of a transaction.
     pub timestamp: Timestamp,
+    /// See [`ShardCommand::lead_ms`](crate::ShardCommand::lead_ms).
+    pub lead_ms: u64,
     pub state: &'a mut ShardState,
     pub shards: &'a mut ShardChanges,
     pub overlay: &'a mut Overlay<'v>,
@@ -61,6 +63,27 @@ impl CommandContext<'_, '_> {
     /// Returns the latest version of a key, which may be a tombstone.
     pub fn current(&self, key: &[u8]) -> Result<Option<VersionRow>> {
         mvcc::current(self.view(), key, self.state.safe_point)
+    }
+
+    /// Returns a version if it is a value that has not expired at the command's timestamp (rule R18).
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the version has expired only because the timestamp is ahead of the clock.
+    pub fn existing<'r>(&self, row: Option<&'r VersionRow>) -> Result<Option<&'r VersionRow>> {
+        let Some(row) = row else { return Ok(None) };
+        if row.version.exists_at(self.timestamp) {
+            return Ok(Some(row));
+        }
+        let clock = Timestamp::from_ms(self.timestamp.ms().saturating_sub(self.lead_ms));
+        if row.version.exists_at(clock) {
+            return Err(Error::unavailable(format!(
+                "a key expires within {} ms, and can't be used until then, because the timestamp oracle has just \
+                 moved to another node. Nothing was written: retry",
+                self.lead_ms
+            )));
+        }
+        Ok(None)
     }
 
     /// Returns the version of a key that an earlier attempt of the command wrote.

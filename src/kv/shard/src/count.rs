@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Each value that was written adds one key, and each value that was superseded removes one. A span is scanned again if
-//! the history is longer than that scan, has been truncated, or is incomplete because of a lock.
+//! the history is longer than that scan, has been truncated, or is incomplete because of a lock. It is also
+//! scanned again if one of its keys may have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ use bytes::Bytes;
 
 use super::ShardState;
 use super::changes::{changelogs, count_changes_after};
+use super::expiry::of_row;
 use super::participant::lock;
 use super::read::{PageRequest, ReadAttempt, ResolvedTxns, ScanPage, scan_page};
 use kvorum_storage::changelog_row::ChangelogValue;
@@ -40,7 +42,10 @@ const MAX_SPANS_BYTES: usize = 4 * 1024 * 1024;
 pub struct CountedSpan {
     range: KeyRange,
     pub at: Timestamp,
+    /// Includes the keys that have expired, but are not deleted yet.
     keys: u64,
+    /// No key expires before this timestamp.
+    first_expiry: Option<Timestamp>,
 }
 
 impl CountedSpan {
@@ -66,7 +71,9 @@ impl CountedSpans {
     /// Adds a span, and removes those that it overlaps.
     pub fn insert(&mut self, span: CountedSpan) {
         if let Some(same) = self.by_start.get_mut(&span.range.start).filter(|old| old.range == span.range) {
-            (same.at, same.keys) = (span.at, span.keys);
+            same.at = span.at;
+            same.keys = span.keys;
+            same.first_expiry = span.first_expiry;
             return;
         }
         while let Some(old) = self.last_overlap(&span.range).and_then(|start| self.by_start.remove(&start)) {
@@ -102,6 +109,8 @@ pub struct CountPage {
     pub next: Option<Bytes>,
     /// The locks at which the page has ended. Determine the visibility of their transactions before continuing.
     pub locks: Vec<Lock>,
+    /// As in [`ScanPage::last_expiry`].
+    pub last_expiry: Option<Timestamp>,
 }
 
 /// Counts keys at the timestamp `at`. The range must have a changelog, as user keys do.
@@ -127,7 +136,9 @@ impl KeyCounter<'_> {
         let mut has_news = known.iter().any(|span| span.at != self.at);
         let mut known = self.correct(known)?.into_iter().peekable();
         let mut page = CountPage { next: Some(range.start.clone()), ..CountPage::default() };
-        let (mut spans, mut scanned_keys) = (Vec::new(), 0);
+        let mut spans = Vec::new();
+        let mut scanned_keys = 0;
+        let mut expired_keys = 0;
         while let Some(start) = page.next.clone().filter(|_| scanned_keys < MAX_SCANNED_KEYS) {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
@@ -148,20 +159,36 @@ impl KeyCounter<'_> {
                     let is_kept = is_full || (start != range.start && end != range.end);
                     has_news |= is_kept;
                     let range = KeyRange::new(start, found.next.or(end));
-                    (CountedSpan { range, at: self.at, keys: keys as u64 }, is_kept)
+                    let expiries = found.rows.iter().filter_map(|(_, record)| record.expiry.timestamp());
+                    let passed = expiries.clone().filter(|expires_at| *expires_at <= self.at);
+                    expired_keys += passed.clone().count() as u64;
+                    page.last_expiry = page.last_expiry.max(passed.max());
+                    (
+                        CountedSpan { range, at: self.at, keys: keys as u64, first_expiry: expiries.min() },
+                        is_kept,
+                    )
                 }
             };
             page.keys += span.keys;
             page.next = span.range.end.clone().filter(|_| span.range.end != range.end);
             spans.extend(is_kept.then_some(span));
         }
+        page.keys -= expired_keys;
         spans.extend(known);
         Ok((page, if has_news { self.join_small(spans) } else { Vec::new() }))
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
         let (direction, at, max_rows) = (Direction::Forward, self.at, self.span_keys);
-        let request = PageRequest { range, direction, keys_only: true, at, max_rows, max_bytes: usize::MAX };
+        let request = PageRequest {
+            range,
+            direction,
+            keys_only: true,
+            with_expired: true,
+            at,
+            max_rows,
+            max_bytes: usize::MAX,
+        };
         scan_page(self.view, self.state.counts, &request, self.resolved)
     }
 
@@ -171,6 +198,7 @@ impl KeyCounter<'_> {
                 && last.keys + next.keys <= self.span_keys as u64;
             if joins {
                 (last.range.end, last.keys) = (next.range.end.take(), last.keys + next.keys);
+                last.first_expiry = Timestamp::earlier(last.first_expiry, next.first_expiry);
             }
             joins
         });
@@ -204,8 +232,9 @@ impl KeyCounter<'_> {
             self.replay(Family::History, &rows, &mut spans)?;
         }
         // A span that has grown is divided, so that the edges of ranges remain cheap.
-        let small = spans.into_iter().filter(|span| span.keys <= 2 * self.span_keys as u64);
-        Ok(small.map(|span| CountedSpan { at: self.at, ..span }).collect())
+        spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
+        spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
+        Ok(spans.into_iter().map(|span| CountedSpan { at: self.at, ..span }).collect())
     }
 
     /// Leaves out the spans with locks whose transactions could still add rows to the needed part of the history.
@@ -229,6 +258,7 @@ impl KeyCounter<'_> {
     /// Applies the written values in `changelog`, or the superseded values in `history`.
     fn replay(&self, family: Family, rows: &KeyRange, spans: &mut [CountedSpan]) -> Result<()> {
         let is_written = family == Family::Changelog;
+        let mut changed_keys = BTreeSet::new();
         for row in self.view.scan(family, rows, Direction::Forward) {
             let (row, value) = row?;
             let (_, ts, key) = shard_history::parse_key(&row)?;
@@ -236,6 +266,10 @@ impl KeyCounter<'_> {
             let Some(span) = spans[..end].last_mut() else { continue };
             if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
                 continue;
+            }
+            if is_written && changed_keys.insert(key.clone()) {
+                let expiry = of_row(mvcc::at(self.view, &key, self.at)?.as_ref());
+                span.first_expiry = Timestamp::earlier(span.first_expiry, expiry.timestamp());
             }
             let is_value = if is_written {
                 // The changelog doesn't distinguish deletions from empty values.

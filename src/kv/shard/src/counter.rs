@@ -7,18 +7,22 @@ use super::single::{self, KeyCheck};
 use super::{expiry, outcome};
 use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::counter::{parse, sum, text};
-use kvorum_types::{Outcome, Refusal, Result};
+use kvorum_types::{Expiry, Outcome, Refusal, Result};
 
-/// Returns the value of a counter with the version `row` after adding `delta`. A large value is not read, because
+/// Returns the value of a counter with the existing version `row` after adding `delta`. A large value is not read, because
 /// it can't be a counter.
 pub(super) fn stored_sum(key: &Bytes, row: Option<&VersionRow>, delta: i64) -> Result<i64, Refusal> {
-    let row = row.filter(|row| row.version.value.is_some());
     sum(key, row.map(|row| row.inline_value().map_or(&[][..], |value| value)), delta)
 }
 
 /// Adds to a counter. A missing key counts as 0. If the value is not a number or the sum overflows, this
 /// outcome is recorded, so that retries return it too.
-pub(super) fn add(context: &mut CommandContext<'_, '_>, key: &Bytes, delta: i64) -> Result<Outcome> {
+pub(super) fn add(
+    context: &mut CommandContext<'_, '_>,
+    key: &Bytes,
+    delta: i64,
+    expiry: Expiry,
+) -> Result<Outcome> {
     let current = match single::check_key(context, key)? {
         KeyCheck::Duplicate(first) => {
             let commit_ts = first.version.commit_ts;
@@ -34,8 +38,9 @@ pub(super) fn add(context: &mut CommandContext<'_, '_>, key: &Bytes, delta: i64)
         KeyCheck::Answered(outcome) => return Ok(outcome),
         KeyCheck::Ready(current) => current,
     };
-    let expiry = expiry::of_row(current.as_ref());
-    match stored_sum(key, current.as_ref(), delta) {
+    let existing = context.existing(current.as_ref())?;
+    let expiry = expiry::of_row(existing).or(expiry);
+    match stored_sum(key, existing, delta) {
         Ok(value) => Ok(match single::write(context, key, current, Some(&text(value)), expiry)? {
             Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
             refused => refused,

@@ -324,6 +324,7 @@ impl BatchEvaluation<'_> {
         let mut context = CommandContext {
             id: command.id,
             timestamp: command.timestamp,
+            lead_ms: command.lead_ms,
             state: &mut self.state,
             shards: &mut self.shards,
             before_bytes: self.overlay.batch().encoded_bytes(),

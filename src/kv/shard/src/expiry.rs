@@ -1,12 +1,12 @@
-//! Deletes expired keys. The deletions are ordinary tombstones, so they reach the changelog, and conflict with the
-//! transactions that have read the keys.
+//! Deletes expired keys, which reads and commands already ignore. The deletions are ordinary tombstones, so they
+//! reach the changelog.
 
 use bytes::Bytes;
 
 use super::context::CommandContext;
 use super::participant::lock::{self, Access};
 use kvorum_storage::mvcc::{Version, VersionRow};
-use kvorum_types::{Expiry, Outcome, Refusal, Result};
+use kvorum_types::{Expiry, Outcome, Refusal, Result, Timestamp};
 
 /// The keys are only candidates, because they may have been written since they were found. Repeating the command is
 /// harmless. A locked key stays in the expiry queue. If no key can be deleted because of locks, the command is refused, so
@@ -42,4 +42,9 @@ pub(super) fn delete_expired(
 
 pub(super) fn of_row(row: Option<&VersionRow>) -> Expiry {
     row.map_or(Expiry::Never, |row| row.version.expiry())
+}
+
+/// Returns the timestamp at which a key expires, unless it had already expired at a transaction's `start_ts`.
+pub(super) fn after_start(expiry: Expiry, start_ts: Timestamp) -> Option<Timestamp> {
+    expiry.timestamp().filter(|expires_at| *expires_at > start_ts)
 }

@@ -8,7 +8,7 @@
 //! commands     put a=1 @10, prepare txn 7 (writes b=2, primary b) @11
 //! log entry    current  a -> 1 @10            a new version
 //!              lock     b -> 2, txn 7 @11     a staged value
-//! outcomes     Put { commit_ts: 10, .. }, Txn(Prepared { prepare_ts: 11 })
+//! outcomes     Put { commit_ts: 10, .. }, Txn(Prepared(CommitWindow { prepare_ts: 11, .. }))
 //! ```
 //!
 //! | Files | Content |

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::expiry::after_start;
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::VersionSummary;
 use kvorum_types::bugs::{self, Bug};
@@ -27,6 +28,8 @@ pub struct RangeValidation {
     ranges: Vec<KeyRange>,
     start_ts: Timestamp,
     progress: Mutex<ValidationProgress>,
+    /// The first expiry among the keys that were checked, and that existed at `start_ts`.
+    expires_at: Mutex<Option<Timestamp>>,
 }
 
 /// The state of a validation.
@@ -39,13 +42,15 @@ pub(super) enum ValidationProgress {
 }
 
 /// Searches the keys from `from` on for one that was written or deleted after `start_ts`. Reads at most `max_rows`
-/// rows. `start_ts` must not be below the safe point, because tombstones might then be missing.
+/// rows. `start_ts` must not be below the safe point, because tombstones might then be missing. Lowers `expires_at` to
+/// the expiries of the keys that existed at `start_ts`.
 pub(super) fn validate_rows(
     view: &dyn View,
     ranges: &[KeyRange],
     from: &Bytes,
     start_ts: Timestamp,
     max_rows: usize,
+    expires_at: &mut Option<Timestamp>,
 ) -> Result<ValidationProgress> {
     let rest = KeyRange::new(from.clone(), None);
     let ranges = ranges.iter().filter_map(|range| range.intersect(&rest));
@@ -55,10 +60,11 @@ pub(super) fn validate_rows(
         if number == max_rows {
             return Ok(ValidationProgress::Paused(key));
         }
-        let commit_ts = VersionSummary::of(&raw)?.commit_ts;
+        let VersionSummary { commit_ts, expiry, .. } = VersionSummary::of(&raw)?;
         if commit_ts > start_ts {
             return Ok(ValidationProgress::Changed(AbortReason::Changed { key, commit_ts }));
         }
+        *expires_at = Timestamp::earlier(*expires_at, after_start(expiry, start_ts));
     }
     Ok(ValidationProgress::Unchanged)
 }
@@ -68,7 +74,7 @@ impl RangeValidation {
     /// transaction's command. The evaluator stops checking writes for it when it is dropped.
     pub fn new(ranges: &[KeyRange], start_ts: Timestamp) -> Arc<Self> {
         let progress = Mutex::new(ValidationProgress::Paused(Bytes::new()));
-        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress })
+        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress, expires_at: Mutex::default() })
     }
 
     /// Reads the next `max_rows` rows, and returns whether the validation is complete. `view` must contain all entries
@@ -79,7 +85,19 @@ impl RangeValidation {
     /// Errors of the storage engine; `Corrupt` if a row is malformed.
     pub fn read_page(&self, view: &dyn View, max_rows: usize) -> Result<bool> {
         let ValidationProgress::Paused(next) = self.progress() else { return Ok(true) };
-        Ok(self.record(validate_rows(view, &self.ranges, &next, self.start_ts, max_rows)?))
+        let mut expires_at = None;
+        let step = validate_rows(view, &self.ranges, &next, self.start_ts, max_rows, &mut expires_at)?;
+        self.record_expiry(expires_at);
+        Ok(self.record(step))
+    }
+
+    pub(super) fn expires_at(&self) -> Option<Timestamp> {
+        *self.expires_at.lock()
+    }
+
+    fn record_expiry(&self, found: Option<Timestamp>) {
+        let mut expires_at = self.expires_at.lock();
+        *expires_at = Timestamp::earlier(*expires_at, found);
     }
 
     pub(super) fn progress(&self) -> ValidationProgress {
@@ -98,7 +116,8 @@ impl RangeValidation {
     fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
         let after = self.ranges.partition_point(|range| range.start <= key);
         if after.checked_sub(1).is_some_and(|place| self.ranges[place].contains(key)) {
-            let commit_ts = VersionSummary::of(raw)?.commit_ts;
+            let VersionSummary { commit_ts, expiry, .. } = VersionSummary::of(raw)?;
+            self.record_expiry(after_start(expiry, self.start_ts));
             if commit_ts > self.start_ts {
                 self.record(ValidationProgress::Changed(AbortReason::Changed {
                     key: key.clone(),

@@ -115,7 +115,7 @@ pub fn check_readable(state: &ShardState, at: Timestamp) -> Result<()> {
 
 /// Reads an internal key at the timestamp `at`, or its latest version if `at` is [`Timestamp::MAX`]. Returns
 /// [`ReadAttempt::Locked`] if the key has a write lock that was prepared at or before `at`, and the lock's
-/// transaction is not in `resolved` (rule R3).
+/// transaction is not in `resolved` (rule R3). The caller must ignore a record that has expired (rule R18).
 ///
 /// # Errors
 ///
@@ -214,6 +214,9 @@ pub struct PageRequest {
     pub direction: Direction,
     /// Whether to leave out the values.
     pub keys_only: bool,
+    /// Whether to include the keys that have expired, but are not deleted yet. They are always included at
+    /// [`Timestamp::MAX`].
+    pub with_expired: bool,
     /// The read timestamp. [`Timestamp::MAX`] reads the latest versions.
     pub at: Timestamp,
     /// The maximum number of rows, from 1 to [`limits::MAX_PAGE_ROWS`]. Larger values are reduced.
@@ -227,7 +230,15 @@ impl PageRequest {
     /// Returns the request for the first page of a forward scan, with values and of the maximum size.
     pub fn new(range: KeyRange, at: Timestamp) -> Self {
         let (max_rows, max_bytes) = (limits::MAX_PAGE_ROWS, limits::MAX_PAGE_BYTES);
-        Self { range, direction: Direction::Forward, keys_only: false, at, max_rows, max_bytes }
+        Self {
+            range,
+            direction: Direction::Forward,
+            keys_only: false,
+            with_expired: false,
+            at,
+            max_rows,
+            max_bytes,
+        }
     }
 
     /// Returns the request for the next page. `next` is the [`ScanPage::next`] that this request returned.
@@ -250,6 +261,9 @@ pub struct ScanPage {
     /// the start of the remaining range, for a reverse scan its end. A page may have no rows and still not be
     /// the last one (see [`MAX_EXAMINED_ROWS`]).
     pub next: Option<Bytes>,
+    /// The latest expiry of the keys that were left out because they have expired.
+    #[serde(skip)]
+    pub last_expiry: Option<Timestamp>,
 }
 
 /// Reads a page of a scan, and treats locks in the same way as [`read_key`]. The memory use depends on the
@@ -304,10 +318,13 @@ pub(super) fn scan_page_examining(
     let (mut rows, mut bytes, mut examined) = (0, 0, 0);
     // The last key that was examined, unless it is in the page.
     let mut skipped = None;
+    let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
+    let mut hidden_bytes = 0;
     for found in examine(view, counts, request, resolved) {
         let (key, raw, effect) = found?;
         let full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
-        if full || examined >= max_examined || locks.len() >= MAX_PAGE_LOCKS {
+        let has_worked_enough = examined >= max_examined || hidden_bytes > limits::MAX_PAGE_BYTES;
+        if full || has_worked_enough || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
             // continues below the last key that was examined.
             page.next = match request.direction {
@@ -326,6 +343,11 @@ pub(super) fn scan_page_examining(
             (None, None) => Ok(None),
         };
         match read {
+            Ok(Some(record)) if hides_expired && record.expiry.has_passed(request.at) => {
+                page.last_expiry = page.last_expiry.max(record.expiry.timestamp());
+                // Its value has been read, although it is not returned.
+                hidden_bytes += record.value.len();
+            }
             Ok(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();

@@ -75,6 +75,7 @@ pub(super) fn compare_and_swap(
     key: &Bytes,
     expect: &Expect,
     value: Option<&Bytes>,
+    expiry: Expiry,
 ) -> Result<Outcome> {
     let current = match check_key(context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
@@ -91,14 +92,14 @@ pub(super) fn compare_and_swap(
     if let Some(excess) = context.excess {
         return Ok(outcome::record(context, key, Outcome::Refused(Refusal::OverBudget(excess))));
     }
-    if !matches(context.view(), key, current.as_ref(), expect)? {
+    if !matches(context.view(), key, context.existing(current.as_ref())?, expect)? {
         let not_matched = not_matched(context, key, current, context.timestamp)?;
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
         }
         return Ok(outcome::record(context, key, not_matched));
     }
-    write(context, key, current, value, Expiry::Never)
+    write(context, key, current, value, expiry)
 }
 
 /// Returns whether the version `row` of a key is in the expected state. Reads a large value only if it has the
@@ -124,6 +125,7 @@ fn not_matched(
     row: Option<VersionRow>,
     commit_ts: Timestamp,
 ) -> Result<Outcome> {
+    let row = row.filter(|row| row.version.exists_at(commit_ts));
     let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
     context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
     let current = row.load(context.view(), key)?.into_record();
@@ -145,7 +147,7 @@ pub(super) fn write(
         Some(value) => {
             Version::put(current.as_ref(), context.timestamp, context.id, value.clone()).with_expiry(expiry)
         }
-        None if current.as_ref().is_some_and(|row| row.version.value.is_some()) => {
+        None if context.existing(current.as_ref())?.is_some() => {
             Version::tombstone(context.timestamp, context.id)
         }
         None => {

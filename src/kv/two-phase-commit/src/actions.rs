@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use kvorum_types::{AbortReason, KeyRange, Outcome, Refusal, Timestamp, TxnCommand, TxnStatus};
+use kvorum_types::{AbortReason, CommitWindow, KeyRange, Outcome, Refusal, Timestamp, TxnCommand, TxnStatus};
 
 /// The number of a call to a shard. It is unique within one state machine.
 pub type CallId = u32;
@@ -83,8 +83,8 @@ pub enum TxnEvent {
     /// The reply to [`TxnAction::QueryLock`].
     LockStatus {
         call: CallId,
-        /// The prepare timestamp of the lock, or `None` if there is no lock.
-        prepare_ts: Option<Timestamp>,
+        /// The window of the lock, or `None` if there is no lock.
+        window: Option<CommitWindow>,
     },
     /// The call failed or its outcome is unknown. The next [`TxnEvent::Resend`] repeats the call, which is
     /// safe because all commands are idempotent.

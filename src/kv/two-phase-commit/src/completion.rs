@@ -24,7 +24,9 @@ use bytes::Bytes;
 use super::actions::{CallId, PendingCalls, TxnAction, TxnEvent, TxnResult};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome, TxnStatus};
+use kvorum_types::{
+    AbortReason, CommitWindow, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome, TxnStatus,
+};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 enum CompletionStage {
@@ -36,9 +38,9 @@ enum CompletionStage {
     Aborting,
     /// Writing rollback markers at the keys that the STAGING record lists. A key that is still locked gets no
     /// marker. If all keys are locked, the transaction is committed at the largest prepare timestamp (rule
-    /// R5).
+    /// R5), unless a key has expired by then (rule R18).
     Marking {
-        commit_ts: Option<Timestamp>,
+        window: Option<CommitWindow>,
     },
     /// The transaction is committed. Reading its record to find out where the participants hold locks.
     LocatingLocks {
@@ -73,13 +75,18 @@ pub(super) struct Completion {
     pub(super) abort_result: Option<TxnResult>,
 }
 
-/// Returns the largest prepare timestamp so far, including `prepare_ts`. The largest one of all participants
-/// is the commit timestamp of a parallel commit.
-pub(super) fn commit_ts(so_far: Option<Timestamp>, prepare_ts: Timestamp) -> Timestamp {
+/// Adds the window of one more participant. The first timestamp in the window of all participants is the commit
+/// timestamp of a parallel commit.
+pub(super) fn narrow(so_far: Option<CommitWindow>, mut window: CommitWindow) -> CommitWindow {
+    if bugs::on(Bug::CommitAfterExpiry) {
+        window.expires_at = None;
+    }
     match so_far {
-        None => prepare_ts,
-        Some(so_far) if bugs::on(Bug::CommitAtSmallestPrepareTs) => so_far.min(prepare_ts),
-        Some(so_far) => so_far.max(prepare_ts),
+        None => window,
+        Some(so_far) if bugs::on(Bug::CommitAtSmallestPrepareTs) => {
+            CommitWindow::since(so_far.prepare_ts.min(window.prepare_ts))
+        }
+        Some(so_far) => so_far.intersect(window),
     }
 }
 
@@ -129,7 +136,7 @@ impl Completion {
     }
 
     /// Writes the ABORTED record. `certain` means that the transaction cannot be committed because a
-    /// participant refused its prepare or has a rollback marker.
+    /// participant refused its prepare or has a rollback marker, or because its window is empty.
     pub(super) fn abort(&mut self, certain: bool, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = CompletionStage::Aborting;
@@ -145,7 +152,7 @@ impl Completion {
         if !self.all_spans_known {
             self.set_lock_spans(self.shards.spans_of_keys(listed));
         }
-        self.stage = CompletionStage::Marking { commit_ts: None };
+        self.stage = CompletionStage::Marking { window: None };
         for key in listed {
             self.calls.send(key, TxnCommand::WriteRollbackMarker { key: key.clone() }, actions);
         }
@@ -272,12 +279,17 @@ impl Completion {
                 self.release_locks(Decision::Aborted, actions);
             }
             (Aborting, TxnOutcome::StillStaging { listed }) => self.write_markers(&listed, actions),
-            (Marking { commit_ts: so_far }, TxnOutcome::StillLocked { prepare_ts }) => {
-                let so_far = commit_ts(*so_far, prepare_ts);
-                self.stage = Marking { commit_ts: Some(so_far) };
+            (Marking { window: so_far }, TxnOutcome::StillLocked(window)) => {
+                let window = narrow(*so_far, window);
+                self.stage = Marking { window: Some(window) };
                 self.calls.remove(call);
-                if self.calls.is_empty() {
-                    self.decide(so_far, actions);
+                if !self.calls.is_empty() {
+                    return;
+                }
+                if window.missed_expiry().is_some() {
+                    self.abort(true, actions);
+                } else {
+                    self.decide(window.prepare_ts, actions);
                 }
             }
             (Marking { .. }, TxnOutcome::RollbackMarkerWritten | TxnOutcome::Aborted { .. }) => {

@@ -25,7 +25,8 @@ use super::completion::{self, Completion};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    AbortReason, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp, TxnCommand, TxnOutcome, TxnPart,
+    AbortReason, CommitWindow, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp, TxnCommand,
+    TxnOutcome, TxnPart,
 };
 
 /// The progress of a commit until the transaction is committed or must be aborted. The [`Completion`] handles
@@ -49,7 +50,8 @@ struct Participants {
 #[derive(Clone, Debug)]
 struct ParticipantState {
     part: TxnPart,
-    prepare_ts: Option<Timestamp>,
+    /// `None` until the part is prepared.
+    window: Option<CommitWindow>,
 }
 
 /// The state machine that executes the commit of one transaction.
@@ -147,7 +149,7 @@ impl Coordinator {
     /// Handles the outcome of a `Prepare` or `CommitPrimary` command.
     fn on_prepare_outcome(&mut self, call: CallId, outcome: Outcome, actions: &mut Vec<TxnAction>) {
         match outcome {
-            Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) => self.on_prepared(call, prepare_ts, actions),
+            Outcome::Txn(TxnOutcome::Prepared(window)) => self.on_prepared(call, window, actions),
             // The transaction was committed by `CommitPrimary`, by another coordinator or by a recovery.
             Outcome::Txn(TxnOutcome::Committed { commit_ts }) => {
                 let mut spans = self.lock_spans();
@@ -183,9 +185,9 @@ impl Coordinator {
         }
     }
 
-    fn on_prepared(&mut self, call: CallId, prepare_ts: Timestamp, actions: &mut Vec<TxnAction>) {
+    fn on_prepared(&mut self, call: CallId, window: CommitWindow, actions: &mut Vec<TxnAction>) {
         if let Some(participant) = self.participants.prepared.get_mut(&call) {
-            participant.prepare_ts = Some(prepare_ts);
+            participant.window = Some(window);
         }
         self.completion.calls.remove(call);
         self.continue_if_prepared(actions);
@@ -193,26 +195,35 @@ impl Coordinator {
 
     fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
         let prepared = self.participants.prepared.values();
-        let timestamps = prepared.map(|participant| participant.prepare_ts).collect::<Option<Vec<_>>>();
-        let Some(timestamps) = timestamps else { return };
+        let windows = prepared.map(|participant| participant.window).collect::<Option<Vec<_>>>();
+        let Some(windows) = windows else { return };
         if let Some(rest) = self.participants.after_deletions.take() {
             let parts = self.completion.shards.split_part(&rest);
             self.send_prepares(parts, actions);
             return self.continue_if_prepared(actions);
         }
+
+        let window = windows.iter().fold(None, |so_far, window| Some(completion::narrow(so_far, *window)));
         if let Some(last) = self.participants.last.clone() {
-            return self.commit_primary(last, actions);
+            return self.commit_primary(last, window.and_then(|window| window.expires_at), actions);
         }
-        let commit_ts = timestamps.iter().copied().reduce(|a, b| completion::commit_ts(Some(a), b));
-        let Some(commit_ts) = commit_ts else { return };
-        assert!(timestamps.iter().all(|ts| *ts <= commit_ts), "rule R4: a commit follows all its prepares");
+        let Some(window) = window else { return };
+        if let Some(at) = window.missed_expiry() {
+            return self.abort(true, TxnResult::Aborted { reason: AbortReason::Expired { at } }, actions);
+        }
+
+        let commit_ts = window.prepare_ts;
+        assert!(
+            windows.iter().all(|window| window.prepare_ts <= commit_ts),
+            "rule R4: a commit follows all its prepares"
+        );
         self.completion.set_lock_spans(self.lock_spans());
         self.completion.acknowledge(TxnResult::Committed { commit_ts }, actions);
         self.completion.decide(commit_ts, actions);
     }
 
     /// Commits the transaction in the shard of the primary key, after all other shards have been prepared.
-    fn commit_primary(&mut self, part: TxnPart, actions: &mut Vec<TxnAction>) {
+    fn commit_primary(&mut self, part: TxnPart, expires_at: Option<Timestamp>, actions: &mut Vec<TxnAction>) {
         // The shard of the primary key checks whether an earlier attempt has already committed the
         // transaction. For this, it searches the versions that are newer than `after`: the latest prepare
         // timestamp of the participants with writes. If the commit were older than one of these prepares, the
@@ -223,17 +234,20 @@ impl Coordinator {
         // later. The commit wrote nothing at these keys, so the prepare in the new shard can't find it.
         let writers =
             self.participants.prepared.values().filter(|participant| !participant.part.writes.is_empty());
-        let after = writers.filter_map(|participant| participant.prepare_ts).max();
+        let after = writers.filter_map(|participant| Some(participant.window?.prepare_ts)).max();
         let after = after.unwrap_or(self.commit.start_ts());
-        let prepared =
-            PreparedShards { after, spans: [self.lock_spans(), self.completion.deletions.clone()].concat() };
+        let prepared = PreparedShards {
+            after,
+            expires_at,
+            spans: [self.lock_spans(), self.completion.deletions.clone()].concat(),
+        };
         let command = TxnCommand::CommitPrimary { primary: self.completion.primary.clone(), part, prepared };
         let call = self.completion.calls.send(&self.completion.primary, command, actions);
         self.participants.last_call = Some(call);
     }
 
     /// Aborts the transaction and reports `result`, unless the transaction turns out to be committed already.
-    /// Set `certain` only if a shard has rejected the prepare, so that a commit is impossible.
+    /// Set `certain` only if a commit is impossible: a shard has rejected the prepare, or the window is empty.
     fn abort(&mut self, certain: bool, result: TxnResult, actions: &mut Vec<TxnAction>) {
         self.completion.set_lock_spans(self.lock_spans());
         self.completion.abort_result = Some(result);
@@ -266,7 +280,7 @@ impl Coordinator {
             let command =
                 TxnCommand::Prepare { primary: self.completion.primary.clone(), part: part.clone(), listed };
             let call = self.completion.calls.send(&to, command, actions);
-            self.participants.prepared.insert(call, ParticipantState { part, prepare_ts: None });
+            self.participants.prepared.insert(call, ParticipantState { part, window: None });
         }
     }
 
@@ -283,7 +297,7 @@ impl Coordinator {
         let part = match (&*last, prepared.get(&call)) {
             _ if *only_call == Some(call) => &self.commit.part,
             (Some(last), _) if *last_call == Some(call) => last,
-            (_, Some(ParticipantState { part, prepare_ts: None })) => part,
+            (_, Some(ParticipantState { part, window: None })) => part,
             _ => return,
         };
         self.completion.shards = ShardRanges::new(shards);

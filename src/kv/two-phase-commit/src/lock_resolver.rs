@@ -21,7 +21,7 @@ use super::actions::{PendingCalls, TxnAction, TxnEvent};
 use super::completion;
 use kvorum_shard::TxnVisibility;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Lock, Timestamp, TxnId, TxnStatus};
+use kvorum_types::{CommitWindow, Lock, Timestamp, TxnId, TxnStatus};
 
 /// The result of a [`LockResolver`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,8 +45,8 @@ enum ResolverStage {
         again: bool,
     },
     CheckingListedKeys {
-        /// The largest prepare timestamp of the keys checked so far.
-        commit_ts: Option<Timestamp>,
+        /// The window of the keys checked so far.
+        so_far: Option<CommitWindow>,
     },
     Done,
 }
@@ -95,16 +95,21 @@ impl LockResolver {
     pub fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) -> Option<LockResolution> {
         match self.calls.intercept(event, actions)? {
             TxnEvent::Status { status, .. } => self.on_status(status, actions),
-            TxnEvent::LockStatus { call, prepare_ts } => {
-                let ResolverStage::CheckingListedKeys { commit_ts } = &mut self.stage else { return None };
-                let Some(prepare_ts) = prepare_ts else {
+            TxnEvent::LockStatus { call, window } => {
+                let ResolverStage::CheckingListedKeys { so_far } = &mut self.stage else { return None };
+                let Some(window) = window else {
                     self.query_status(true, actions);
                     return None;
                 };
-                *commit_ts = Some(completion::commit_ts(*commit_ts, prepare_ts));
+                let window = *so_far.insert(completion::narrow(*so_far, window));
                 self.calls.remove(call);
-                let commit_ts = commit_ts.filter(|_| self.calls.is_empty())?;
-                self.finish(TxnVisibility::Committed { commit_ts }, false)
+                if !self.calls.is_empty() {
+                    return None;
+                }
+                if window.missed_expiry().is_some() {
+                    return self.finish(TxnVisibility::NotVisible, false);
+                }
+                self.finish(TxnVisibility::Committed { commit_ts: window.prepare_ts }, false)
             }
             TxnEvent::Moved { call, .. } => {
                 self.calls.mark_failed(call);
@@ -140,7 +145,7 @@ impl LockResolver {
             // received the reply. So check each of these keys.
             TxnStatus::Staging { listed } => {
                 self.calls.clear();
-                self.stage = ResolverStage::CheckingListedKeys { commit_ts: None };
+                self.stage = ResolverStage::CheckingListedKeys { so_far: None };
                 for key in listed {
                     self.calls.start(|call| TxnAction::QueryLock { call, key, at: Some(self.at) }, actions);
                 }

@@ -79,8 +79,8 @@ impl Recovery {
             // The lock still exists. The transaction may have been committed since its status was
             // queried. In that case, the record or the version at the primary key proves the commit,
             // and the shard refuses the abort.
-            Some(TxnEvent::LockStatus { prepare_ts: Some(_), .. }) => self.completion.abort(false, actions),
-            Some(TxnEvent::LockStatus { prepare_ts: None, .. }) => self.completion.finish(actions),
+            Some(TxnEvent::LockStatus { window: Some(_), .. }) => self.completion.abort(false, actions),
+            Some(TxnEvent::LockStatus { window: None, .. }) => self.completion.finish(actions),
             Some(moved @ TxnEvent::Moved { .. }) => self.completion.handle(moved, actions),
             _ => {}
         }

@@ -39,6 +39,8 @@ pub const CONNECTION_BYTES: usize = 48 * 1024;
 /// responses that the HTTP server has already taken.
 #[cfg(target_os = "linux")]
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The idle time after which TCP checks that a client still exists.
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// The limit on open files that a node requests from the operating system.
 const TARGET_FILES: u64 = 64 * 1024;
 /// The maximum number of open files of the store.
@@ -228,6 +230,8 @@ fn connection(
 fn configure(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     stream.set_user_timeout(WRITE_TIMEOUT)?;
+    // HTTP/1 has no pings, so only TCP can notice that the client of an idle connection has disappeared.
+    stream.set_keepalive(KEEP_ALIVE)?;
     stream.set_nodelay(true)
 }
 

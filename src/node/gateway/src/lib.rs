@@ -48,7 +48,7 @@ pub use route::{
     AccessPolicy, CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RulesFreshness, no_grants,
 };
 pub use service::{
-    GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into, required,
-    status,
+    GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into,
+    refuse_request_id, request_id, required, status,
 };
 pub use work::{LIGHT_WORK_BYTES, run_work};

@@ -35,6 +35,8 @@ pub struct PortSettings {
     pub stream_window_bytes: u32,
     /// The interval and the timeout of HTTP/2 pings.
     pub keep_alive: Duration,
+    /// An HTTP/1 connection is closed if the head of its next request doesn't arrive within this time.
+    pub idle_timeout: Option<Duration>,
 }
 
 impl PortSettings {
@@ -47,13 +49,13 @@ impl PortSettings {
             max_streams: 16 * 1024,
             stream_window_bytes: STREAM_WINDOW_BYTES,
             keep_alive: Duration::from_secs(20),
+            idle_timeout: Some(Duration::from_secs(30)),
         }
     }
 
     fn server(&self) -> Builder<TokioExecutor> {
         let mut server = Builder::new(TokioExecutor::new());
-        // With a timer, hyper closes an HTTP/1 connection that sends no complete head for 30 s.
-        server.http1().timer(TokioTimer::new());
+        server.http1().timer(TokioTimer::new()).header_read_timeout(self.idle_timeout);
         server
             .http2()
             .timer(TokioTimer::new())

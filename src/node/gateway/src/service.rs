@@ -18,7 +18,7 @@ use kvorum_client::Client;
 use kvorum_memory::DecodeCosts;
 use kvorum_protocol::{DESCRIPTORS, convert, v1, validate};
 use kvorum_types::limits::MAX_MESSAGE_BYTES;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, RequestId, Result};
 
 /// The assumed memory for each byte of a request whose method is not declared in `proto/kvorum`.
 const UNDECLARED_EXPANSION: usize = 256;
@@ -61,6 +61,21 @@ impl AdmittedCall {
             Ok(self.client().await?.with_deadline(header.deadline))
         })
     }
+}
+
+/// Returns the id with which the caller wants retries of a request to be recognised.
+pub fn request_id(header: Option<&v1::Header>) -> Result<Option<RequestId>> {
+    Ok(validate::header(header)?.id)
+}
+
+/// Rejects a request id for a call whose retry would have a second effect. `advice` says what to do instead.
+pub fn refuse_request_id(header: Option<&v1::Header>, advice: &str) -> Result<()> {
+    if request_id(header)?.is_none() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "this call can't recognise a retry by its `request_id`. Nothing was done: omit the id, and {advice}"
+    )))
 }
 
 /// Returns a field of a request that must be set.

@@ -21,7 +21,7 @@ use kvorum_replica::peer_call::{PeerCall, PeerMessage};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_types::{
-    ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
+    ClusterId, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
     Timestamp,
 };
 
@@ -138,7 +138,7 @@ impl Member {
 
     /// Increments a counter in the system keyspace, and returns its new value. `what` names it in errors.
     pub async fn increment(&self, key: &'static [u8], what: &str) -> Result<u64> {
-        match self.write_system(Operation::Add { key: key.into(), delta: 1 }).await? {
+        match self.write_system(Operation::Add { key: key.into(), delta: 1, expiry: Expiry::Never }).await? {
             Outcome::Added { value, .. } => Ok(value as u64),
             other => Err(Error::corrupt(format!("unexpected outcome of incrementing {what}: {other:?}"))),
         }

@@ -9,8 +9,8 @@ use kvorum_protocol::convert;
 use kvorum_shard::PageRequest;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,
-    Timestamp, limits,
+    ClusterVersion, Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId,
+    Result, Timestamp, limits,
 };
 
 /// Reads and updates the records on behalf of one request.
@@ -116,7 +116,12 @@ impl SystemRecords<'_> {
             if value == old.as_ref().map(codec::encode) {
                 return Ok((old, new));
             }
-            let swap = Operation::CompareAndSwap { key: key.clone(), expect, value: value.map(Bytes::from) };
+            let swap = Operation::CompareAndSwap {
+                key: key.clone(),
+                expect,
+                value: value.map(Bytes::from),
+                expiry: Expiry::Never,
+            };
             if self.swap(&swap, what).await? {
                 return Ok((old, new));
             }

@@ -127,8 +127,7 @@ impl Replica {
                     found = Some(FoundLock { lock, is_expedited: false, attempt_time: began.elapsed() })
                 }
                 outcome => {
-                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared { .. })) && waiter.has_followers()
-                    {
+                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_))) && waiter.has_followers() {
                         self.report_prepared(submission.id, submission.operation, &outcome);
                     }
                     return Ok(outcome);

@@ -26,8 +26,8 @@ use kvorum_platform::ByteSemaphore;
 use kvorum_shard as shard;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    AbortReason, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
-    TxnCommand, TxnId, TxnOutcome, TxnStatus,
+    AbortReason, CommitWindow, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId,
+    Result, Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,
 };
 
 /// A replica of a shard on this node.
@@ -166,7 +166,7 @@ impl Replica {
     /// Like [`report_blocking`](Self::report_blocking), for the locks that an operation has just acquired, if any.
     pub(crate) fn report_prepared(&self, txn: TxnId, operation: &Operation, outcome: &Outcome) {
         if let Operation::Txn(TxnCommand::Prepare { primary, part, .. }) = operation
-            && let Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) = *outcome
+            && let Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. })) = *outcome
             && let Some(key) = part.named_keys().next()
         {
             self.report_blocking(&Lock { key: key.clone(), txn, primary: primary.clone(), prepare_ts });
@@ -236,7 +236,7 @@ impl Replica {
         shard::txn_status(&*view, &state, primary, txn)
     }
 
-    /// Returns the timestamp at which a transaction has locked `key`, or `None` if it has not locked the key.
+    /// Returns the window of a transaction's lock on `key`, or `None` if it has not locked the key.
     /// `at` has the same meaning as in [`txn_status`](Self::txn_status).
     ///
     /// # Errors
@@ -249,7 +249,7 @@ impl Replica {
         txn: TxnId,
         at: Option<Timestamp>,
         deadline: Instant,
-    ) -> Result<Option<Timestamp>> {
+    ) -> Result<Option<CommitWindow>> {
         self.confirm_leadership(self.batches_before(key, at), deadline).await?;
         let replica = self.group.replica();
         let (_, view) = replica.state_and_view(|range| range.contains(key))?;

@@ -191,6 +191,14 @@ impl TimestampBatcher {
         ts.min(self.cluster_time().unwrap_or_else(earliest))
     }
 
+    /// Returns how far an issued timestamp is ahead of the clock because of a new oracle. A key that has expired only
+    /// because of this lead must not be reported as absent yet (rule R18). A much larger lead comes from a wrong
+    /// clock, and counts as 0.
+    pub fn lead_ms(&self, ts: Timestamp) -> u64 {
+        let lead_ms = ts.ms() - self.reached(ts).ms();
+        if lead_ms <= 2 * kvorum_oracle::CEILING_AHEAD_MS { lead_ms } else { 0 }
+    }
+
     /// Returns a timestamp that is at most `max_age` old. It is suitable for the ID of a request (rule R8 in
     /// docs/architecture/rules.md), and for reads that need not see the latest writes.
     ///

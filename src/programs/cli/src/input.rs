@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::exit::file_error;
 use kvorum_client::ScanOptions;
 use kvorum_protocol::validate;
+use kvorum_types::KeyPrefix;
 use kvorum_types::limits::MAX_VALUE_BYTES;
 use kvorum_types::{Error, KeyRange, Result, tuple};
 
@@ -36,11 +37,16 @@ pub fn packed_tuple(argument: &OsStr, hex: bool) -> Result<Option<Bytes>> {
         .map_err(|error| Error::invalid(format!("{}. If it is not a tuple, use --hex", error.message)))
 }
 
-/// Returns the keys that a prefix selects. A tuple selects whole elements.
+/// Parses a prefix. A tuple selects whole elements.
+pub fn prefix(argument: &OsStr, hex: bool) -> Result<KeyPrefix> {
+    let bytes = bound(argument, hex)?;
+    validate::bound("prefix", &bytes)?;
+    Ok(KeyPrefix { bytes, is_tuple: packed_tuple(argument, hex)?.is_some() })
+}
+
+/// Returns the keys that a prefix selects.
 pub fn prefix_range(argument: &OsStr, hex: bool) -> Result<KeyRange> {
-    let prefix = bound(argument, hex)?;
-    validate::bound("prefix", &prefix)?;
-    Ok(if packed_tuple(argument, hex)?.is_some() { tuple::range(&prefix) } else { KeyRange::prefix(prefix) })
+    Ok(prefix(argument, hex)?.range())
 }
 
 /// Returns the keys that the options `--prefix`, `--start` and `--end` select together.

@@ -1,5 +1,6 @@
 """The name and the types of a table, and the encoding of its rows."""
 
+import contextlib
 import json
 from dataclasses import dataclass
 from datetime import date
@@ -8,7 +9,7 @@ from enum import Enum
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
-from . import _convert, _json, tuples
+from . import _convert, _json, _update, tuples
 from ._process import with_gate
 from ._types import QueryItem, Record
 from .errors import CorruptError, InvalidError
@@ -163,6 +164,31 @@ class Table(Generic[K, V]):
         # pydantic's own parser would round the numbers to floats.
         fields = json.loads(text, parse_float=_parse_fraction)
         return self._value_adapter.validate_python(fields, strict=False, by_alias=False, by_name=True)
+
+    @with_gate
+    def _keep_unknown(self, old: Record, known: str, changed: str) -> str:
+        """Returns `changed`, with the fields of the stored value that are not in `known`."""
+        if known.encode() == old.value:
+            return changed
+        stored_fields, known_fields, merged = (
+            json.loads(text, parse_float=_parse_fraction) for text in (old.value, known, changed)
+        )
+        try:
+            parts = list(_update.unknown_parts(stored_fields, known_fields, merged))
+        except ValueError as error:
+            raise InvalidError(
+                f"in row {self.decode_key(old.key)!r} of table {self.name!r}, {error}, so changing it could lose them. "
+                "Nothing was written: add these fields to the type, or replace the value with `put`"
+            ) from error
+
+        # A field that changes the decoded value is not unknown: it is an old name of a known field.
+        intended = self.encode_value(self._parse(changed))
+        for path, value in parts:
+            candidate = _update.with_part(merged, path, value)
+            with contextlib.suppress(ValueError):
+                if self.encode_value(self._parse(_json.dumps(candidate))) == intended:
+                    merged = candidate
+        return _json.dumps(merged)
 
     def _wrong_key(self, key: object) -> TypeError:
         types = ", ".join(getattr(element, "__name__", str(element)) for element in self._key_types)

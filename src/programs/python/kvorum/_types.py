@@ -92,7 +92,12 @@ class Change:
     lease: int | None = None
     """The id of the new value's lease, if it has one."""
     expiry: datetime | None = None
-    """When the new value expires, in UTC."""
+    """When the new value expires, or when a deleted one has expired, in UTC."""
+
+    @property
+    def is_expiry(self) -> bool:
+        """Whether the key was deleted because it has expired."""
+        return self.value is None and self.expiry is not None
 
     def json(self) -> Any:
         """Parses the value like `Record.json`. Returns `None` if there is no value."""

@@ -125,9 +125,12 @@ impl NativeClient {
         })
     }
 
-    fn add(&self, key: Vec<u8>, delta: i64) -> PyResult<NativeCall> {
+    fn add(&self, key: Vec<u8>, delta: i64, expiry: convert::ExpiryTuple) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client.add(key, delta).await.map(|done| (done.value, done.commit_ts.0))
+            client
+                .add_with_expiry(key, delta, convert::expiry(expiry))
+                .await
+                .map(|done| (done.value, done.commit_ts.0))
         })
     }
 
@@ -136,10 +139,16 @@ impl NativeClient {
         key: Vec<u8>,
         expected: Option<Vec<u8>>,
         value: Option<Vec<u8>>,
+        expiry: convert::ExpiryTuple,
     ) -> PyResult<NativeCall> {
         let expected = expected.map_or(Expect::Absent, |value| Expect::Value(value.into()));
         self.0.spawn(|client| async move {
-            let done = client.compare_and_swap(key, expected, value.map(Bytes::from)).await?;
+            let done = match value {
+                Some(value) => {
+                    client.compare_and_swap_with_expiry(key, expected, value, convert::expiry(expiry)).await?
+                }
+                None => client.compare_and_swap(key, expected, None).await?,
+            };
             Ok((done.swapped(), done.commit_ts().0))
         })
     }

@@ -18,6 +18,7 @@ pub struct IndexKeywords {
     name: String,
     kind: String,
     prefix: Vec<u8>,
+    prefix_is_tuple: bool,
     on: Vec<String>,
     filter: String,
     measure: Option<String>,
@@ -37,7 +38,9 @@ impl IndexKeywords {
         if let Some(policy) = self.on_error {
             spec = spec.on_error(variant(&policy, &RowErrorPolicy::ALL, RowErrorPolicy::name)?);
         }
-        Ok(spec.prefix(self.prefix).filter(self.filter))
+        spec.prefix = self.prefix.into();
+        spec.prefix_is_tuple = self.prefix_is_tuple;
+        Ok(spec.filter(self.filter))
     }
 }
 

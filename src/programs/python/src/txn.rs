@@ -95,8 +95,8 @@ impl NativeTxn {
         self.0.with(|txn| txn.delete(key))
     }
 
-    fn add(&self, key: &[u8], delta: i64) -> PyResult<()> {
-        self.0.with(|txn| txn.add(key, delta))
+    fn add(&self, key: &[u8], delta: i64, expiry: convert::ExpiryTuple) -> PyResult<()> {
+        self.0.with(|txn| txn.add_with_expiry(key, delta, convert::expiry(expiry)))
     }
 
     fn start_saga(&self, start: SagaStartTuple) -> PyResult<()> {

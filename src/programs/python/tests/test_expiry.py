@@ -11,8 +11,18 @@ LATER = datetime(2090, 1, 2, 3, 4, 5, 6000, timezone.utc)
 
 def test_an_expired_key_is_deleted_in_the_changelog(client):
     events = client.subscribe("k", since=client.put("k", "v", ttl_s=0.01))
-    assert next(event for event in events if event.changes).changes == [kvorum.Change(b"k", None)]
+    [change] = next(event for event in events if event.changes).changes
+    assert (change.key, change.value, change.is_expiry) == (b"k", None, True)
     assert client.get("k") is None
+
+
+def test_a_lock_and_a_rate_limiter_need_one_call(client):
+    past = datetime(2026, 1, 1, tzinfo=timezone.utc)
+    client.put("lock", "other", expiry=past)
+    assert client.compare_and_swap("lock", None, "me", expiry=LATER).value
+    client.put("requests", "7", expiry=past)
+    assert [client.add("requests", 1, expiry=LATER).value, client.add("requests", 1, ttl_s=1).value] == [1, 2]
+    assert client.get("lock").expiry == client.get("requests").expiry == LATER
 
 
 def test_a_put_with_the_result_of_a_locking_read_keeps_the_lifetime(client):

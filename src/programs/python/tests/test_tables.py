@@ -155,3 +155,30 @@ def test_tables_have_lookups_searches_expiries_and_queues(client):
         return txn.table(table).scan_skip_locked()
 
     assert client.transact(lambda txn: take(txn) + client.transact(take).value).value == [(1, first), (2, second)]
+
+
+def test_an_update_keeps_the_fields_that_its_type_lacks(client):
+    line = make_dataclass("Line", [("n", int)])
+    user = make_dataclass("User", [("name", str), ("home", line), ("lines", list[line])])
+    users = Table("users", int, user)
+    stored = '{"name":"a","banned":true,"debt":19.90,"home":{"n":1,"x":2},"lines":[{"n":3,"y":4}]}'
+
+    def update(**changes):
+        client.put(users.key(1), stored)
+        client.table(users).update(1, lambda old: replace(old, **changes))
+        return client.get(users.key(1)).value.decode()
+
+    assert update(name="b") == '{"name":"b","home":{"n":1,"x":2},"lines":[{"n":3,"y":4}],"banned":true,"debt":19.90}'
+    assert '"home":{"n":7,"x":2}' in update(home=line(7))
+    assert '[{"n":3,"y":4},{"n":5}]' in update(lines=[line(3), line(5)])
+    with pytest.raises(kvorum.InvalidError, match=r"\$\.lines"):
+        update(lines=[line(9)])
+    assert client.get(users.key(1)).value.decode() == stored
+
+
+def test_an_index_on_a_tuple_covers_only_whole_elements(client):
+    for key in [("t", b"\x01", 1), ("t", b"\x01\x00", 2)]:
+        client.put(key, '{"mail": "a"}')
+    client.indexes.ensure("mails", "unique", prefix=("t", b"\x01"), on=["$.mail"])
+    client.put(("t", b"\x01\x00", 3), '{"mail": "a"}')
+    assert [kvorum.tuples.unpack(item.key) for item in client.query("mails")] == [("t", b"\x01", 1)]

@@ -57,7 +57,7 @@ async fn a_standby_continues_the_snapshot_with_the_same_ids() -> Result<()> {
         let target = Recorder { received: Arc::clone(&received), capacity };
         client.sink(NAME, Box::new(target)).takeover_after(2 * TIMEOUT).start()
     };
-    let first = start(3)?;
+    let first = start(2)?;
     let report = reported(&client, SinkState::Retrying).await;
     assert_eq!((report.snapshot_rows, report.error), (2, Some(Error::unavailable("full"))));
     let second = start(usize::MAX)?;
@@ -69,12 +69,9 @@ async fn a_standby_continues_the_snapshot_with_the_same_ids() -> Result<()> {
     first.stop().await;
     second.wait_for(client.timestamp().await?, TIMEOUT).await?;
     let mut received = received.lock().clone();
-    assert_eq!(received[3], received[4], "the failed row is repeated");
+    assert_eq!(received[2], received[3], "the failed row is repeated");
     received.dedup();
-    assert_eq!(
-        received.into_iter().map(|(_, key)| key).collect::<Vec<_>>(),
-        ["clear", "a", "b", "y", "z", "z"]
-    );
+    assert_eq!(received.into_iter().map(|(_, key)| key).collect::<Vec<_>>(), ["a", "b", "y", "z", "z"]);
     Ok(())
 }
 

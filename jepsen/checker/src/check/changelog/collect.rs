@@ -150,10 +150,14 @@ impl<'a> ChangelogOps<'a> {
         by_value.or_else(|| delta.and_then(|delta| self.by_delta.get(&(key, delta)))).copied()
     }
 
-    /// Returns the positions in `txns` of the transactions that delete exactly these keys and write nothing
+    /// Returns the positions in `txns` of the transactions that delete exactly these existing keys and write nothing
     /// else. Includes failed transactions.
-    pub fn removals(&self, keys: &[&'a str]) -> &[usize] {
-        self.removals.get(keys).map_or(&[], Vec::as_slice)
+    pub fn removals(&self, keys: &[&'a str], exists: impl Fn(&str) -> bool) -> Vec<usize> {
+        let matching =
+            self.removals.iter().filter(|(deleted, _)| deleted.iter().filter(|key| exists(key)).eq(keys));
+        let mut positions: Vec<usize> = matching.flat_map(|(_, positions)| positions).copied().collect();
+        positions.sort_unstable();
+        positions
     }
 
     pub fn count(&self, outcome: OpType) -> usize {

@@ -90,7 +90,7 @@ impl<'a> TxnMatcher<'_, 'a> {
         }
         let mut keys: Vec<&'a str> = delivered.changes.iter().map(|change| change.key.as_str()).collect();
         keys.sort_unstable();
-        let candidates = self.collected.removals(&keys);
+        let candidates = self.collected.removals(&keys, |key| rows.contains_key(key));
         let outcome = |position: &&usize| self.collected.txns[**position].call.outcome();
         let open =
             |position: &&usize| outcome(position) == OpType::Info && self.delivered_at[**position].is_none();
@@ -151,7 +151,10 @@ fn difference(
     rows: &RowMap<'_>,
 ) -> Option<(&'static str, String)> {
     let actual = |key: &str| delivered.changes.iter().find(|change| change.key == key);
-    if let Some(missing) = txn.writes.keys().find(|key| actual(key).is_none()) {
+    // The deletion of a missing key is not a change.
+    let changed =
+        txn.writes.iter().filter(|(key, write)| **write != KeyWrite::Delete || rows.contains_key(**key));
+    if let Some((missing, _)) = changed.clone().find(|(key, _)| actual(key).is_none()) {
         return Some((TORN, format!("The write of {missing:?} was not delivered.")));
     }
     let mut wrong_sum = None;
@@ -159,7 +162,7 @@ fn difference(
         let key = change.key.as_str();
         match (txn.writes.get(key), change.value) {
             (Some(KeyWrite::Put(value)), Some(actual)) if *value == actual => {}
-            (Some(KeyWrite::Delete), None) => {}
+            (Some(KeyWrite::Delete), None) if rows.contains_key(key) => {}
             (Some(KeyWrite::Add(delta)), Some(actual)) => {
                 let before = rows.get(key).copied().unwrap_or(0);
                 if before.checked_add(*delta) != Some(actual) {
@@ -171,7 +174,7 @@ fn difference(
         }
     }
     // All keys match at this point, so a different number of changes means that a key occurs twice.
-    if delivered.changes.len() != txn.writes.len() {
+    if delivered.changes.len() != changed.count() {
         return Some((TORN, "A key was delivered twice.".to_owned()));
     }
     wrong_sum
@@ -184,7 +187,7 @@ fn check_lost(stream: &SubscriberStream<'_>, collected: &ChangelogOps<'_>, findi
         let txn = &collected.txns[*position];
         if *at > stream.progress {
             beyond += 1;
-        } else if !stream.transactions.contains_key(at) {
+        } else if !stream.transactions.contains_key(at) && !only_deletes_missing_keys(txn, *at, stream) {
             findings.anomaly(LOST, || {
                 let text = format!(
                     "{}\nSubscriber {:?} has reached timestamp {}, but did not receive this transaction.",
@@ -204,4 +207,12 @@ fn check_lost(stream: &SubscriberStream<'_>, collected: &ChangelogOps<'_>, findi
             stream.subscriber.name, stream.progress
         ));
     }
+}
+
+fn only_deletes_missing_keys(txn: &ClientTxn<'_>, at: u64, stream: &SubscriberStream<'_>) -> bool {
+    txn.writes.iter().all(|(key, write)| {
+        let mut earlier = stream.transactions.range(..at).rev().flat_map(|(_, delivered)| delivered.changes);
+        *write == KeyWrite::Delete
+            && earlier.find(|change| change.key == *key).is_none_or(|last| last.value.is_none())
+    })
 }

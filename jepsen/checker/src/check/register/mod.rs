@@ -21,6 +21,11 @@ pub(super) const NONLINEARIZABLE: &str = "nonlinearizable";
 pub(super) const UNWRITTEN: &str = "unwritten-value";
 pub(super) const ABORTED: &str = "aborted-read";
 
+/// Returns whether a value is written with a time to live. It may then disappear at any time, but never comes back.
+pub const fn expires(value: i64) -> bool {
+    value < 0
+}
+
 /// The number of states that the search may always explore for a key, even if the total has already reached
 /// [`CheckOptions::max_states`].
 const MIN_STATES_PER_KEY: usize = 20_000;

@@ -50,6 +50,13 @@ pub(super) struct RegisterModel {
     pub maybe_observed: Vec<bool>,
 }
 
+fn written_value(call: &ClientCall<'_>) -> Option<i64> {
+    match call.argument() {
+        OpValue::Int(value) | OpValue::Cas { new: value, .. } => Some(*value),
+        _ => None,
+    }
+}
+
 impl RegisterModel {
     /// Creates the model. Leaves out operations that cannot change the result of the check: failed
     /// operations, reads without a response, and writes with an unknown outcome if no other operation
@@ -76,6 +83,13 @@ impl RegisterModel {
                 _ => continue,
             };
             steps.push(RegisterOp { call: position, action, start: call.start, end: call.end });
+            // An expiry is like a deletion of exactly this value, at an unknown time.
+            if let RegisterAction::Write(new) | RegisterAction::Cas(_, new) = action
+                && written_value(call).is_some_and(super::expires)
+            {
+                let action = RegisterAction::Cas(new, NIL);
+                steps.push(RegisterOp { call: position, action, start: call.start, end: usize::MAX });
+            }
         }
         let mut observed = vec![false; values.len()];
         for step in &steps {

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use porcupine_rs::{Model, Operation};
 
+use super::expires;
 use crate::check::result::Findings;
 use crate::history::{ClientCall, Function, OpType, OpValue};
 
@@ -45,7 +46,12 @@ impl Model for PorcupineRegister {
     fn step(value: &Option<i64>, step: &PorcupineStep) -> (bool, Option<i64>) {
         let Some(left) = STEPS_LEFT.get().checked_sub(1) else { return (false, *value) };
         STEPS_LEFT.set(left);
+        let may_be_gone = value.is_none_or(expires);
         match *step {
+            PorcupineStep::Read(None) => (may_be_gone, None),
+            PorcupineStep::Cas(None, new) => (may_be_gone, Some(new)),
+            // If the comparison has failed, this step can come last.
+            PorcupineStep::UnknownCas(None, new) if may_be_gone => (true, Some(new)),
             PorcupineStep::Read(seen) => (seen == *value, *value),
             PorcupineStep::Write(new) => (true, Some(new)),
             PorcupineStep::Cas(old, new) => (old == *value, Some(new)),
@@ -85,10 +91,11 @@ fn operations(calls: &[ClientCall<'_>]) -> Vec<Operation<PorcupineRegister>> {
             PorcupineStep::Write(_) => None,
         })
         .collect();
-    // Each write with an unknown outcome doubles the search. If nobody observed its value, it can always come last.
+    // Each write with an unknown outcome doubles the search. If nobody observed its value, it can always come last,
+    // unless its expiry explains an empty register.
     let matters = |(call, step): &(&ClientCall<'_>, PorcupineStep)| match step {
         PorcupineStep::Write(new) | PorcupineStep::UnknownCas(_, new) => {
-            call.is_ok() || observed.contains(new)
+            call.is_ok() || observed.contains(new) || expires(*new)
         }
         PorcupineStep::Read(_) | PorcupineStep::Cas(..) => true,
     };

@@ -125,8 +125,10 @@ bug_groups! {
         /// A leader whose disk hangs keeps its leadership (rule R14).
         StalledLeaderStays,
     }
-    /// The bugs in lists of commands, which the exhaustive check detects.
-    IN_LISTS {
+    /// The bugs of the commit protocol that only the exhaustive check detects.
+    IN_MODEL {
+        /// A transaction is committed although a key that it has read in a prepared shard has expired since (rule R18).
+        CommitAfterExpiry,
         /// All items of a cleanup command are executed for the transaction of the first one (rule R15).
         CleanupUsesFirstId,
         /// An item of a cleanup command that the shard has refused is reported as done (rule R15).
@@ -162,7 +164,7 @@ impl Bug {
         let groups = [
             &Self::IN_STATE_MACHINES[..],
             &Self::IN_DRIVERS,
-            &Self::IN_LISTS,
+            &Self::IN_MODEL,
             &Self::IN_SCHEDULING,
             &Self::IN_SNAPSHOTS,
         ];

@@ -82,6 +82,11 @@ pub fn range(packed: &[u8]) -> KeyRange {
     KeyRange::new(packed.to_vec(), Some([packed, &[ESCAPE]].concat().into()))
 }
 
+/// Returns the rest of `key` if it is in the [`range`] of a packed tuple.
+pub fn strip_prefix<'k>(key: &'k [u8], packed: &[u8]) -> Option<&'k [u8]> {
+    key.strip_prefix(packed).filter(|rest| rest.first() != Some(&ESCAPE))
+}
+
 fn put_element(key: &mut Vec<u8>, element: &Element) {
     match element {
         Element::Null => key.push(NULL),

@@ -22,7 +22,7 @@ pub(crate) mod escape;
 mod text;
 mod typed;
 
-pub use element::{Element, MAX_DEPTH, decode, encode, range};
+pub use element::{Element, MAX_DEPTH, decode, encode, range, strip_prefix};
 pub use text::{display, parse};
 pub use typed::{AsKey, PrefixOf, TupleKey, pack, unpack};
 pub use uuid::Uuid;

@@ -17,7 +17,7 @@ use futures::{Stream, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Client, Row};
+use crate::{Client, Row, ScanOptions};
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_protocol::validate;
 use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
@@ -120,6 +120,7 @@ pub enum Oversized {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeEvent {
     /// An existing row. A subscription with [`Since::Scan`] delivers all existing rows before the changes.
+    /// A row may have just expired. Its deletion then follows.
     Row(Row),
     /// A committed transaction, with all of its changes to the selected keys. A single write is a transaction
     /// too.
@@ -249,7 +250,14 @@ impl Client {
     ///
     /// As for [`get_at`](Self::get_at).
     pub async fn value_before(&self, commit_ts: Timestamp, change: &Change) -> Result<Option<Bytes>> {
-        Ok(self.get_at(&change.key, commit_ts.prev()).await?.map(|record| record.value))
+        self.value_after_changes(&change.key, commit_ts.prev()).await
+    }
+
+    /// Returns the value that the changes up to `at` have left at a key, even if it has expired.
+    #[doc(hidden)]
+    pub async fn value_after_changes(&self, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
+        let options = ScanOptions::within(KeyRange::single(key.clone())).at(at).with_expired();
+        Ok(self.scan(options).next().await.transpose()?.map(|row| row.record.value))
     }
 }
 

@@ -357,7 +357,7 @@ impl Subscriber {
     }
 
     async fn scan_range(&self, at: Timestamp, start: &mut Bytes, end: Option<Bytes>) -> Result<()> {
-        let options = ScanOptions { start: start.clone(), end, ..ScanOptions::default() };
+        let options = ScanOptions { start: start.clone(), end, with_expired: true, ..ScanOptions::default() };
         let mut scan = self.client.scan_as_of(options, ReadAt::Snapshot(at));
         let (mut batch, mut size_bytes) = (Vec::new(), 0);
         while let Some(row) = scan.next().await {

@@ -78,7 +78,7 @@ impl FakeState {
             TxnWrite::Delete { key } => {
                 self.set(ts, key, None);
             }
-            TxnWrite::Add { key, delta } => {
+            TxnWrite::Add { key, delta, .. } => {
                 self.add_to_counter(ts, key, *delta).expect("a counter");
             }
         }

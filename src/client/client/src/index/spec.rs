@@ -24,6 +24,8 @@ pub struct IndexSpec {
     pub kind: IndexKind,
     /// The prefix of the indexed keys.
     pub prefix: Bytes,
+    /// Whether `prefix` is a packed tuple: see [`tuple_prefix`](Self::tuple_prefix).
+    pub prefix_is_tuple: bool,
     /// The fields to sort or group by.
     pub on: Vec<String>,
     /// The field to aggregate.
@@ -47,6 +49,7 @@ impl IndexSpec {
             name: name.into(),
             kind,
             prefix: Bytes::new(),
+            prefix_is_tuple: false,
             on: Vec::new(),
             measure: None,
             covering: Vec::new(),
@@ -57,9 +60,15 @@ impl IndexSpec {
         }
     }
 
-    /// Indexes only rows whose keys have this prefix.
+    /// Indexes only rows whose keys begin with these bytes.
     pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Self {
-        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..self }
+        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), prefix_is_tuple: false, ..self }
+    }
+
+    /// Indexes only rows whose keys begin with the elements of a packed tuple, such as the
+    /// [`key_prefix`](crate::Table::key_prefix) of a table. Unlike its bytes, `("a",)` doesn't select `("a\0b",)`.
+    pub fn tuple_prefix(self, packed: impl AsRef<[u8]>) -> Self {
+        Self { prefix_is_tuple: true, ..self.prefix(packed) }
     }
 
     /// Adds a field to sort or group by, in the form `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`. Examples:
@@ -113,6 +122,7 @@ impl IndexSpec {
             name: spec.name,
             kind: variant(&spec.kind, IndexKind::from_name)?,
             prefix: spec.prefix,
+            prefix_is_tuple: spec.prefix_is_tuple,
             on: spec.on,
             measure: if_set(spec.measure),
             covering: spec.covering,
@@ -131,6 +141,7 @@ impl From<IndexSpec> for v1::IndexSpec {
             name: spec.name,
             kind: spec.kind.name().to_owned(),
             prefix: spec.prefix,
+            prefix_is_tuple: spec.prefix_is_tuple,
             on: spec.on,
             measure: spec.measure.unwrap_or_default(),
             covering: spec.covering,

@@ -73,8 +73,18 @@ impl Batch {
     }
 
     /// Adds a step that adds `delta` to a counter if all conditions are met.
-    pub fn then_add(mut self, key: impl AsRef<[u8]>, delta: i64) -> Self {
-        self.request.then.push(add(key, delta));
+    pub fn then_add(self, key: impl AsRef<[u8]>, delta: i64) -> Self {
+        self.then_add_with_expiry(key, delta, Expiry::Never)
+    }
+
+    /// Like [`then_add`](Self::then_add). `expiry` applies unless the counter already has one.
+    pub fn then_add_with_expiry(
+        mut self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Self {
+        self.request.then.push(add(key, delta, expiry.into()));
         self
     }
 
@@ -107,8 +117,18 @@ impl Batch {
     }
 
     /// Adds a step that adds `delta` to a counter if any condition is not met.
-    pub fn otherwise_add(mut self, key: impl AsRef<[u8]>, delta: i64) -> Self {
-        self.request.otherwise.push(add(key, delta));
+    pub fn otherwise_add(self, key: impl AsRef<[u8]>, delta: i64) -> Self {
+        self.otherwise_add_with_expiry(key, delta, Expiry::Never)
+    }
+
+    /// Like [`otherwise_add`](Self::otherwise_add). `expiry` applies unless the counter already has one.
+    pub fn otherwise_add_with_expiry(
+        mut self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Self {
+        self.request.otherwise.push(add(key, delta, expiry.into()));
         self
     }
 
@@ -132,8 +152,12 @@ fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>, expiry: Expiry) -> v1::St
     step(v1::step::Step::Put(v1::PutStep { key: bytes(key), value: value.into(), expiry }))
 }
 
-fn add(key: impl AsRef<[u8]>, delta: i64) -> v1::Step {
-    step(v1::step::Step::Add(v1::AddStep { key: bytes(key), delta }))
+fn add(key: impl AsRef<[u8]>, delta: i64, expiry: Expiry) -> v1::Step {
+    step(v1::step::Step::Add(v1::AddStep {
+        key: bytes(key),
+        delta,
+        expiry: convert::expiry_to_proto(expiry),
+    }))
 }
 
 /// The result of [`Client::batch`](crate::Client::batch).

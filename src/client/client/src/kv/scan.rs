@@ -52,6 +52,8 @@ pub struct ScanOptions {
     pub limit_bytes: Option<u64>,
     /// The timestamp to read at. With `None`, the scan reads the latest data.
     pub at: Option<Timestamp>,
+    /// See [`with_expired`](Self::with_expired).
+    pub with_expired: bool,
 }
 
 impl ScanOptions {
@@ -90,6 +92,13 @@ impl ScanOptions {
     /// Makes the scan return the keys without their values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self
+    }
+
+    /// Also returns the keys that have expired, but are not deleted yet. The rows are then those that all changes up to
+    /// the scan's timestamp have produced, as in an index or a sink. A count ignores this option.
+    pub fn with_expired(mut self) -> Self {
+        self.with_expired = true;
         self
     }
 
@@ -164,6 +173,7 @@ struct ScanCursor {
     reverse: bool,
     keys_only: bool,
     count_only: bool,
+    with_expired: bool,
     /// Empty unless the scan locks its keys.
     lock_owner: Bytes,
     limits: RowBudget,
@@ -241,6 +251,7 @@ impl Client {
             range,
             reverse,
             keys_only: true,
+            with_expired: false,
             count_only: false,
             lock_owner: Bytes::copy_from_slice(&owner.to_be_bytes()),
             limits: RowBudget::new(&ScanOptions::all().limit_rows(max_keys as u64)),
@@ -262,6 +273,7 @@ impl Client {
             range,
             reverse: options.reverse,
             keys_only: options.keys_only,
+            with_expired: options.with_expired,
             count_only: false,
             lock_owner: Bytes::new(),
             limits: RowBudget::new(&options),
@@ -369,6 +381,7 @@ impl ScanCursor {
             Ok(Request::ScanPage(v1::ScanPageRequest {
                 scan: Some(scan),
                 count_only: self.count_only,
+                with_expired: self.with_expired,
                 lock_owner: self.lock_owner.clone(),
             }))
         };

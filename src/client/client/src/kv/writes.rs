@@ -156,7 +156,42 @@ impl Client {
         expect: Expect,
         value: Option<Bytes>,
     ) -> Result<CasResult> {
-        let key = Bytes::copy_from_slice(key.as_ref());
+        self.swap(key.as_ref(), expect, value, Expiry::Never).await
+    }
+
+    /// Writes a value that expires, if the key meets the condition `expect`. This is a lock in one call:
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// use kvorum::client::Expect;
+    ///
+    /// let ttl = std::time::Duration::from_secs(30);
+    /// let is_mine = client.compare_and_swap_with_expiry("lock/report", Expect::Absent, "me", ttl).await?.swapped();
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`put_with_expiry`](Self::put_with_expiry).
+    pub async fn compare_and_swap_with_expiry(
+        &self,
+        key: impl AsRef<[u8]>,
+        expect: Expect,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) -> Result<CasResult> {
+        self.swap(key.as_ref(), expect, Some(value.into()), expiry.into()).await
+    }
+
+    async fn swap(
+        &self,
+        key: &[u8],
+        expect: Expect,
+        value: Option<Bytes>,
+        expiry: Expiry,
+    ) -> Result<CasResult> {
+        let expiry = convert::expiry_to_proto(convert::checked_expiry(expiry)?);
+        let key = Bytes::copy_from_slice(key);
         validate::entry(&key, value.as_deref().unwrap_or_default())?;
         let expect = Some(convert::expect_to_proto(expect));
         validate::expect_bytes(&key, expect.as_ref())?;
@@ -166,6 +201,7 @@ impl Client {
                 key: key.clone(),
                 expect: expect.clone(),
                 value: value.clone(),
+                expiry,
             }))
         };
         match self.send_command(&key, &build).await? {
@@ -185,10 +221,33 @@ impl Client {
     /// As for [`put`](Self::put). Also `Invalid` if the current value is not a number, or if the sum does not
     /// fit into 64 bits.
     pub async fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<AddResult> {
+        self.add_with_expiry(key, delta, Expiry::Never).await
+    }
+
+    /// Like [`add`](Self::add). `expiry` applies unless the counter already has one, so this is a rate limiter:
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// let minute = std::time::Duration::from_secs(60);
+    /// let is_allowed = client.add_with_expiry("requests/ada", 1, minute).await?.value <= 100;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`add`](Self::add) and [`put_with_expiry`](Self::put_with_expiry).
+    pub async fn add_with_expiry(
+        &self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Result<AddResult> {
+        let expiry = convert::expiry_to_proto(convert::checked_expiry(expiry.into())?);
         let key = Bytes::copy_from_slice(key.as_ref());
         validate::key(&key)?;
-        let build =
-            |header, _: &RequestTarget| Ok(Request::Add(v1::AddRequest { header, key: key.clone(), delta }));
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Add(v1::AddRequest { header, key: key.clone(), delta, expiry }))
+        };
         match self.send_command(&key, &build).await? {
             Outcome::Added { commit_ts, value } => Ok(AddResult { commit_ts, value }),
             _ => Err(unexpected_reply()),

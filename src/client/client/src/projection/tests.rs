@@ -154,7 +154,7 @@ async fn invalid_options_are_rejected_without_a_write() {
         &[KeyRange::prefix("other/")],
         CursorState::Streaming { after: Timestamp(1) },
     );
-    let other = Checkpoint { owner: 1, rows: 0, position: Position::At(other) };
+    let other = Checkpoint { owner: 1, omitted: 0, rows: 0, position: Position::At(other) };
     client.put("place", other.encode()).await.expect("put");
     let error = start("sum", "place").await.err().expect("refused");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("other keys"), "{error}");

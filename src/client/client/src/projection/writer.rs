@@ -78,7 +78,7 @@ impl<P: Projection> ProjectionWriter<P> {
                 None => (Position::new(sink, self.client.resolve_start(&sink.ranges, since).await?), 0),
             };
             position.check(sink)?;
-            txn.put(&self.key, Checkpoint { owner: self.owner, rows, position }.encode())
+            txn.put(&self.key, Checkpoint { owner: self.owner, rows, omitted: 0, position }.encode())
         });
         taken.await.map(drop)
     }

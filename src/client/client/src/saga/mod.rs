@@ -2,6 +2,7 @@
 
 pub mod countermeasures;
 mod filter;
+mod running;
 mod start;
 mod task;
 mod view;

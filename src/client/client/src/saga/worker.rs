@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::Sagas;
+use super::running::RunningAttempts;
 use super::task::Task;
 use crate::{Client, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
@@ -29,6 +30,8 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// How long a worker tries to report a result.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after which a handler notices that its task is cancelled.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the list of shards is refreshed.
 const SHARD_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a poll was refused. It also limits the rate of warnings.
@@ -134,6 +137,9 @@ impl SagaWorker {
 
     /// Adds a handler for tasks with external effects. A task can be executed more than once, possibly by
     /// different workers: pass [`Task::idempotency_key`] to external services to avoid repeated effects.
+    ///
+    /// A timeout doesn't interrupt the handler: watch [`Task::cancelled`], and give its requests their own timeouts. Until
+    /// it returns, it occupies one of the worker's slots, and this worker doesn't compensate or check the step.
     pub fn activity<F, Fut>(mut self, handler: impl Into<String>, run: F) -> Self
     where
         F: Fn(Task) -> Fut + Send + Sync + 'static,
@@ -184,6 +190,7 @@ impl SagaWorker {
             slots: Arc::new(Semaphore::new(self.concurrency)),
             slots_per_shard: AtomicUsize::new(1),
             worker: self,
+            attempts: RunningAttempts::default(),
             tracker: TaskTracker::new(),
             stop,
             abort: CancellationToken::new(),
@@ -205,6 +212,7 @@ struct RunningWorker {
     slots: Arc<Semaphore>,
     /// The maximum number of slots that the poll of one shard can occupy.
     slots_per_shard: AtomicUsize,
+    attempts: RunningAttempts,
     tracker: TaskTracker,
     /// Stops the worker from accepting more tasks.
     stop: CancellationToken,
@@ -344,44 +352,79 @@ impl RunningWorker {
     /// one.
     async fn execute(&self, task: SagaTask) -> Option<SagaTask> {
         let lease_end = Instant::now() + Duration::from_millis(task.lease_ms);
+        let running = self.attempts.begin(&task);
         let cancelled = CancellationToken::new();
-        let attempt = async {
-            let new_task = || Task::new(task.clone(), cancelled.clone());
-            match self.worker.handlers.get(&task.handler) {
-                Some(Handler::Activity(run)) if !task.is_txn => run(new_task()?).await,
-                Some(Handler::Txn(run)) if task.is_txn => self.commit(run, &new_task()?, lease_end).await,
-                _ => {
-                    let what = if task.is_txn { "transaction" } else { "activity" };
-                    tracing::error!(
-                        handler = task.handler,
-                        queue = task.queue,
-                        "received a task without a handler for it"
-                    );
-                    Err(Failure::new(format!(
-                        "worker {} has no {what} handler {:?}",
-                        self.worker.name, task.handler
-                    ))
-                    .kind("no_handler")
-                    .did_nothing())
-                }
-            }
-        };
+
         // A panic counts as a failed attempt.
-        let attempt = std::panic::AssertUnwindSafe(attempt).catch_unwind();
+        let attempt =
+            std::panic::AssertUnwindSafe(self.run_handler(&task, &cancelled, lease_end)).catch_unwind();
+        let mut attempt = Box::pin(attempt);
         let result = tokio::select! {
-            result = attempt => {
-                result.unwrap_or_else(|_| Err(Failure::new("the handler panicked").kind("panic")))
+            result = &mut attempt => {
+                Some(result.unwrap_or_else(|_| Err(Failure::new("the handler panicked").kind("panic"))))
             }
-            () = self.heartbeat(&task, &cancelled) => return None,
             () = self.abort.cancelled() => {
-                Err(Failure::new("the worker stopped before the task was finished").kind("stopped"))
+                Some(Err(Failure::new("the worker stopped before the task was finished").kind("stopped")))
             }
-            () = tokio::time::sleep_until(lease_end) => {
-                cancelled.cancel();
-                Err(Failure::new("the task took longer than its lease").kind("timeout"))
+            () = self.heartbeat(&task, &cancelled) => None,
+            () = tokio::time::sleep_until(lease_end) => None,
+        };
+        if let Some(result) = result {
+            drop((attempt, running));
+            return self.report(&task, result, !self.stop.is_cancelled()).await;
+        }
+
+        // The attempt is over for the cluster. Dropping an activity wouldn't stop a request that it has sent, or a thread
+        // that it has started, so it keeps its slot until it returns. A transaction can no longer commit.
+        cancelled.cancel();
+        let report = async {
+            if Instant::now() >= lease_end {
+                let failure = Failure::new("the task took longer than its lease").kind("timeout");
+                self.report(&task, Err(failure), false).await;
             }
         };
-        self.report(&task, result).await
+        let is_activity = !task.is_txn;
+        let finish = async move {
+            if is_activity {
+                self.abort.run_until_cancelled(attempt).await;
+            }
+        };
+        tokio::join!(report, finish);
+        None
+    }
+
+    async fn run_handler(
+        &self,
+        task: &SagaTask,
+        cancelled: &CancellationToken,
+        lease_end: Instant,
+    ) -> Result<Bytes, Failure> {
+        for earlier in self.attempts.preceding(task) {
+            tracing::debug!(
+                saga = task.saga_id,
+                step = task.step,
+                "waiting for the handler of an earlier attempt"
+            );
+            if cancelled.run_until_cancelled(earlier.cancelled()).await.is_none() {
+                return Err(Failure::new("an earlier handler of this step is still running").did_nothing());
+            }
+        }
+
+        let new_task = || Task::new(task.clone(), cancelled.clone());
+        match self.worker.handlers.get(&task.handler) {
+            Some(Handler::Activity(run)) if !task.is_txn => run(new_task()?).await,
+            Some(Handler::Txn(run)) if task.is_txn => self.commit(run, &new_task()?, lease_end).await,
+            _ => {
+                let what = if task.is_txn { "transaction" } else { "activity" };
+                tracing::error!(
+                    handler = task.handler,
+                    queue = task.queue,
+                    "received a task without a handler for it"
+                );
+                let message = format!("worker {} has no {what} handler {:?}", self.worker.name, task.handler);
+                Err(Failure::new(message).kind("no_handler").did_nothing())
+            }
+        }
     }
 
     async fn commit(&self, run: &TxnHandler, task: &Task, lease_end: Instant) -> Result<Bytes, Failure> {
@@ -397,15 +440,17 @@ impl RunningWorker {
         committed.await.map(|_| Bytes::new())
     }
 
-    /// Sends heartbeats until the attempt is no longer valid. Never returns if the task needs no heartbeats.
+    /// Sends heartbeats until the attempt is no longer valid. Even if the task needs none, their replies say whether it is
+    /// cancelled.
     async fn heartbeat(&self, task: &SagaTask, cancelled: &CancellationToken) {
-        if task.heartbeat_ms == 0 {
-            return std::future::pending().await;
-        }
-        let interval = Duration::from_millis((task.heartbeat_ms / 3).max(1));
+        let timeout = match task.heartbeat_ms {
+            0 => REPORT_TIMEOUT,
+            heartbeat_ms => Duration::from_millis(heartbeat_ms),
+        };
+        let interval = (timeout / 3).clamp(Duration::from_millis(1), MAX_HEARTBEAT_INTERVAL);
         loop {
             sleep(interval).await;
-            let client = self.worker.client.with_deadline(Duration::from_millis(task.heartbeat_ms));
+            let client = self.worker.client.with_deadline(timeout);
             match client.connection.report_saga_task(&task.token, Report::Heartbeat(true)).await {
                 Ok(reply) if reply.cancel_requested => cancelled.cancel(),
                 Ok(_) => {}
@@ -419,7 +464,12 @@ impl RunningWorker {
         }
     }
 
-    async fn report(&self, task: &SagaTask, result: Result<Bytes, Failure>) -> Option<SagaTask> {
+    async fn report(
+        &self,
+        task: &SagaTask,
+        result: Result<Bytes, Failure>,
+        wants_next: bool,
+    ) -> Option<SagaTask> {
         let stats = &self.worker.stats;
         if task.is_txn && result.is_ok() {
             // The commit has already completed the step.
@@ -433,7 +483,7 @@ impl RunningWorker {
         let is_done = matches!(report, Report::Output(_));
         let client = self.worker.client.with_deadline(REPORT_TIMEOUT);
         let SagaWorker { queue, name, .. } = &self.worker;
-        let next = (!self.stop.is_cancelled()).then(|| new_poll(queue, name, 1, Duration::ZERO));
+        let next = wants_next.then(|| new_poll(queue, name, 1, Duration::ZERO));
         match client.connection.report_and_continue(&task.token, report, next).await {
             Ok(reply) => {
                 let ended = if is_done { &stats.completed } else { &stats.failed };

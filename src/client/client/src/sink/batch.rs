@@ -70,8 +70,24 @@ impl SinkBatch<'_> {
     ///
     /// # Errors
     ///
-    /// The errors of [`Client::changes_at`]. Roll back, and return them unchanged.
+    /// The errors of [`Client::changes_at`] and of [`refuse`](Self::refuse). Roll back, and return them unchanged.
     pub async fn next_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
+        while let Some(events) = self.read_events().await? {
+            let mut accepted = Vec::with_capacity(events.len());
+            for mut event in events {
+                match self.sink.omitted.remove_from_change(&mut event.change) {
+                    Ok(()) => accepted.push(event),
+                    Err(reason) => self.refuse(&event, &reason).await?,
+                }
+            }
+            if !accepted.is_empty() {
+                return Ok(Some(accepted));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
         let sink: Arc<str> = self.sink.name.as_str().into();
         if matches!(self.reader, Reader::Start) {
             let Some(ts) = self.deliveries.first().and_then(oversized) else {

@@ -2,9 +2,10 @@
 //!
 //! | bytes | content |
 //! | --- | --- |
-//! | 1 | the format, 2 |
+//! | 1 | the format, 3 |
 //! | 16 | the run that owns the target |
 //! | 8 | the number of rows of the snapshot so far |
+//! | 8 | a hash of the omitted fields, or 0 |
 //! | 1 | the state: 1 while processing events, 2 while clearing the target |
 //! | rest | in state 1, the cursor with its checksum; in state 2, a timestamp |
 
@@ -14,7 +15,7 @@ use super::SinkInfo;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 const AT: u8 = 1;
 const CLEARING: u8 = 2;
 
@@ -72,15 +73,38 @@ pub(crate) struct Checkpoint {
     /// A random id of the run. A run stores its id before any events, which makes the writes of earlier runs fail.
     pub(crate) owner: u128,
     pub(crate) rows: u64,
+    /// Identifies the fields that the target's rows lack.
+    pub(crate) omitted: u64,
     pub(crate) position: Position,
 }
 
 impl Checkpoint {
+    /// Returns whether the target has received no row, or is about to lose all of them.
+    pub(super) fn is_blank(&self) -> bool {
+        match self.position {
+            Position::Clearing(_) => true,
+            Position::At(_) => self.rows == 0 && self.position.watermark().is_none(),
+        }
+    }
+
+    /// Rejects a checkpoint of another cluster, of other keys, or with other omitted fields.
+    pub(super) fn check(&self, sink: &SinkInfo) -> Result<()> {
+        self.position.check(sink)?;
+        if self.omitted != sink.omitted.fingerprint() && !self.is_blank() {
+            return Err(Error::invalid(format!(
+                "the rows of {:?} were copied with other omitted fields: use the same --omit as before, or --rebuild",
+                sink.name
+            )));
+        }
+        Ok(())
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(80);
         out.put_u8(FORMAT);
         out.put_u128(self.owner);
         out.put_u64(self.rows);
+        out.put_u64(self.omitted);
         match &self.position {
             Position::At(cursor) => {
                 out.put_u8(AT);
@@ -98,12 +122,18 @@ impl Checkpoint {
         let parse = || {
             let (owner, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
             let (rows, rest) = rest.split_first_chunk()?;
+            let (omitted, rest) = rest.split_first_chunk()?;
             let position = match rest {
                 [AT, cursor @ ..] => Position::At(Cursor::decode(cursor).ok()?),
                 [CLEARING, ts @ ..] => Position::Clearing(Timestamp(u64::from_be_bytes(ts.try_into().ok()?))),
                 _ => return None,
             };
-            Some(Self { owner: u128::from_be_bytes(*owner), rows: u64::from_be_bytes(*rows), position })
+            Some(Self {
+                owner: u128::from_be_bytes(*owner),
+                rows: u64::from_be_bytes(*rows),
+                omitted: u64::from_be_bytes(*omitted),
+                position,
+            })
         };
         parse().ok_or_else(|| {
             let message =
@@ -126,7 +156,7 @@ mod tests {
         let positions = [streaming, scanning, Position::Clearing(Timestamp(9))];
         assert_eq!(positions.each_ref().map(Position::watermark), [Some(Timestamp(9)), None, None]);
         for position in positions {
-            let checkpoint = Checkpoint { owner: 3, rows: 5, position };
+            let checkpoint = Checkpoint { owner: 3, rows: 5, omitted: 8, position };
             let bytes = checkpoint.encode();
             assert_eq!(Checkpoint::decode(&bytes), Ok(checkpoint));
             assert!((0..bytes.len()).all(|len| Checkpoint::decode(&bytes[..len]).is_err()));

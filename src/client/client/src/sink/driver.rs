@@ -26,7 +26,7 @@ use super::handle::Progress;
 use super::read_ahead::ReadAhead;
 use super::registration::Registration;
 use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
-use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
+use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
@@ -52,6 +52,7 @@ pub(crate) struct Driver {
     pub(crate) progress: Progress,
     pub(super) registration: Option<Arc<Registration>>,
     pub(super) dead_letters: Option<Arc<DeadLetters>>,
+    pub(super) allows_empty_source: bool,
     target: Box<dyn Target>,
     limits: TargetOptions,
     /// The checkpoint that this run has last read or written.
@@ -105,9 +106,15 @@ impl Driver {
             progress: Progress::default(),
             registration: None,
             dead_letters: None,
+            allows_empty_source: false,
             target,
             limits,
-            checkpoint: Checkpoint { owner, rows: 0, position: Position::Clearing(Timestamp::ZERO) },
+            checkpoint: Checkpoint {
+                owner,
+                rows: 0,
+                omitted: 0,
+                position: Position::Clearing(Timestamp::ZERO),
+            },
             expected: None,
             is_untracked: false,
             batch_events: limits.batch_events,
@@ -133,12 +140,11 @@ impl Driver {
     /// Reads the checkpoint, and makes this run its owner.
     pub(crate) async fn open(&mut self) -> Result<()> {
         let (saved, receipt) = self.registration.as_deref().map(Registration::saved).unwrap_or_default();
-        // A target that is about to be cleared has nothing to lose, so a mistyped address can still be corrected.
-        let is_clearing = matches!(
-            saved.as_deref().map(Checkpoint::decode),
-            Some(Ok(Checkpoint { position: Position::Clearing(_), .. }))
-        );
-        self.sink.receipt = if self.sink.rebuild || is_clearing { Bytes::new() } else { receipt };
+        // A target without rows has nothing to lose, so a mistyped address can still be corrected.
+        let is_blank =
+            matches!(saved.as_deref().map(Checkpoint::decode), Some(Ok(saved)) if saved.is_blank());
+        self.sink.receipt = if self.sink.rebuild || is_blank { Bytes::new() } else { receipt };
+        self.sink.is_new = saved.is_none();
         let state = self.target.open(&self.sink).await?;
         self.is_untracked = state == TargetState::Untracked;
         if let Some(registration) = self.registration.as_ref().filter(|_| state == TargetState::Untracked) {
@@ -155,12 +161,18 @@ impl Driver {
         };
         let (position, rows) = match self.expected.as_deref().map(Checkpoint::decode) {
             Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => (found.position, 0),
-            Some(found) if !self.sink.rebuild => found.map(|found| (found.position, found.rows))?,
-            // An untracked target may have rows, because a restore of the source loses the checkpoint.
-            _ if self.sink.rebuild || self.is_untracked => {
+            Some(found) if !self.sink.rebuild => {
+                let found = found?;
+                found.check(&self.sink)?;
+                (found.position, found.rows)
+            }
+            _ if self.sink.rebuild => {
+                if state != TargetState::Empty && !self.allows_empty_source {
+                    self.check_source_has_keys().await?;
+                }
                 (Position::Clearing(self.client.timestamp().await?), 0)
             }
-            _ if state == TargetState::Empty => (self.start_position().await?, 0),
+            _ if state == TargetState::Empty || self.is_untracked => (self.start_position().await?, 0),
             _ => {
                 return Err(Error::new(
                     ErrorKind::TooOld,
@@ -168,8 +180,8 @@ impl Driver {
                 ));
             }
         };
-        position.check(&self.sink)?;
-        let checkpoint = Checkpoint { owner: self.checkpoint.owner, rows, position };
+        let omitted = self.sink.omitted.fingerprint();
+        let checkpoint = Checkpoint { owner: self.checkpoint.owner, rows, omitted, position };
         if self.expected == Some(checkpoint.encode()) {
             return self.adopt(checkpoint).await;
         }
@@ -177,6 +189,22 @@ impl Driver {
             registration.confirm().await?;
         }
         Ok(self.write(&[], checkpoint).await?)
+    }
+
+    /// Fails if a rebuild would replace the target's rows with nothing. They may be the last copy.
+    async fn check_source_has_keys(&mut self) -> Result<()> {
+        for range in &self.sink.ranges {
+            let first = ScanOptions::within(range.clone()).keys_only().limit_rows(1);
+            if !self.client.scan(first).collect_rows().await?.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(Error::invalid(format!(
+            "the source cluster {} has none of the sink's keys, so a rebuild would only delete the target's rows, which \
+             may be the last copy. Nothing was deleted: check the source's address and the prefixes, restore the source, \
+             or add --allow-empty-source",
+            self.sink.cluster
+        )))
     }
 
     async fn start_position(&mut self) -> Result<Position> {
@@ -264,7 +292,7 @@ impl Driver {
     pub(crate) async fn apply(&mut self, deliveries: &[Delivery]) -> Result<(), BatchError> {
         let Some(last) = deliveries.last() else { return Ok(()) };
         let rows = self.checkpoint.rows + count_rows(deliveries);
-        let next = Checkpoint { owner: self.checkpoint.owner, rows, position: Position::At(last.cursor()) };
+        let next = Checkpoint { rows, position: Position::At(last.cursor()), ..self.checkpoint };
         if next == self.checkpoint {
             return Ok(());
         }

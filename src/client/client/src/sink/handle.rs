@@ -211,8 +211,9 @@ async fn run(mut driver: Driver) {
     };
     if registration.is_some() && error.kind == ErrorKind::TooOld {
         error.message += &format!(
-            ". Nothing was skipped. To delete the target's rows and copy them again, run `kvorum sink run {} --rebuild` \
-             with the same options",
+            ". Nothing was skipped. First check that the source is the right cluster and has the data, because the \
+             target may be the last copy. To delete the target's rows and copy them again, run `kvorum sink run {} \
+             --rebuild` with the same options",
             driver.sink.name
         );
     }

@@ -18,6 +18,7 @@ mod dead_letters;
 mod deleted_ranges;
 pub(crate) mod driver;
 mod handle;
+mod omit;
 mod read_ahead;
 mod registration;
 mod target;
@@ -39,6 +40,7 @@ use driver::{Driver, DriverOptions};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::{v1, validate};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, limits};
+use omit::OmittedFields;
 use registration::Registration;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
@@ -56,7 +58,9 @@ pub struct SinkBuilder {
     name: String,
     target: Box<dyn Target>,
     keys: SubscribeOptions,
+    omitted: Vec<String>,
     rebuild: bool,
+    allows_empty_source: bool,
     dead_letters: Option<Vec<u8>>,
     lease: Duration,
 }
@@ -72,7 +76,9 @@ impl Client {
             name: name.to_owned(),
             target,
             keys: SubscribeOptions::all(),
+            omitted: Vec::new(),
             rebuild: false,
+            allows_empty_source: false,
             dead_letters: None,
             lease: DEFAULT_LEASE,
         }
@@ -92,6 +98,14 @@ impl SinkBuilder {
         self
     }
 
+    /// Leaves a field out of all JSON values, such as `password` or `login.hash`. A path applies to each element of a
+    /// list. A value that begins like an object or a list, but is not valid JSON, is refused. Changing the fields requires a
+    /// [`rebuild`](Self::rebuild).
+    pub fn omit(mut self, path: impl Into<String>) -> Self {
+        self.omitted.push(path.into());
+        self
+    }
+
     /// Makes the sink take over at once, delete the target's rows, and copy a new snapshot. Readers of the target see
     /// incomplete data until it is done. Once the rows are deleted, any later start continues the rebuild.
     ///
@@ -99,6 +113,12 @@ impl SinkBuilder {
     /// that process's [`takeover_after`](Self::takeover_after).
     pub fn rebuild(mut self) -> Self {
         self.rebuild = true;
+        self
+    }
+
+    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has none of the sink's keys.
+    pub fn allow_empty_source(mut self) -> Self {
+        self.allows_empty_source = true;
         self
     }
 
@@ -123,7 +143,7 @@ impl SinkBuilder {
     /// `Invalid` if an option is invalid. Temporary errors are retried. [`SinkHandle::ended`] returns the others:
     ///
     /// - `TooOld` if the target needs a [`rebuild`](Self::rebuild), for example because the changelog was truncated,
-    /// - `Invalid` if the target refuses a row, or if the sink had other prefixes,
+    /// - `Invalid` if the target refuses a row, if the sink had other prefixes, or if a rebuild finds the source empty,
     /// - `Denied` if either side rejects the credentials.
     pub fn start(self) -> Result<SinkHandle> {
         if !(1000..=limits::MAX_DEADLINE_MS.into()).contains(&self.lease.as_millis()) {
@@ -134,6 +154,7 @@ impl SinkBuilder {
         }
         let (sink, address) = (SinkInfo { rebuild: self.rebuild, ..self.info()? }, self.target.describe());
         let mut driver = Driver::new(self.client, sink, self.target, rand::random(), DRIVER_OPTIONS);
+        driver.allows_empty_source = self.allows_empty_source;
         driver.registration = Some(Arc::new(Registration::new(&driver, &address, self.lease)));
         if let Some(prefix) = &self.dead_letters {
             driver.dead_letters = Some(Arc::new(DeadLetters::new(&driver, prefix)?));
@@ -156,7 +177,8 @@ impl SinkBuilder {
 
     fn info(&self) -> Result<SinkInfo> {
         validate::name("a sink", &self.name)?;
-        SinkInfo::new(&self.client, &self.name, &self.keys)
+        let omitted = OmittedFields::parse(&self.omitted)?;
+        Ok(SinkInfo { omitted, ..SinkInfo::new(&self.client, &self.name, &self.keys)? })
     }
 }
 

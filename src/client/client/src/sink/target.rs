@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::omit::OmittedFields;
 use super::{Comparison, SinkBatch};
 use crate::{Client, SubscribeOptions};
 use kvorum_types::{ClusterId, Error, KeyRange, Result};
@@ -49,9 +50,6 @@ pub trait Target: Send {
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()>;
 
     /// Deletes all rows of this sink, or tells the receivers to do so, before a rebuild sends a new snapshot.
-    ///
-    /// An untracked target is also cleared before its first snapshot, because a new sink can't be distinguished from one
-    /// whose source was restored.
     ///
     /// The batch has no events, and the checkpoint stays as it is. Each transaction must lock the checkpoint and call
     /// [`SinkBatch::check`]. After an interruption, the call is repeated with the same [`SinkBatch::id`].
@@ -104,12 +102,24 @@ pub struct SinkInfo {
     pub rebuild: bool,
     /// The [`Target::receipt`] that was stored last. Empty for a new sink, and for a rebuild.
     pub receipt: Bytes,
+    /// Whether the source cluster has no checkpoint of this sink. An untracked target that has already received events
+    /// must then fail with `TooOld`, unless `rebuild` is set: they are from another source.
+    pub is_new: bool,
+    pub(crate) omitted: OmittedFields,
 }
 
 impl SinkInfo {
     pub(crate) fn new(client: &Client, name: &str, keys: &SubscribeOptions) -> Result<Self> {
         let (cluster, ranges) = (client.connection.cluster()?, keys.key_ranges()?);
-        Ok(Self { name: name.to_owned(), cluster, ranges, rebuild: false, receipt: Bytes::new() })
+        Ok(Self {
+            name: name.to_owned(),
+            cluster,
+            ranges,
+            rebuild: false,
+            receipt: Bytes::new(),
+            is_new: true,
+            omitted: OmittedFields::default(),
+        })
     }
 }
 

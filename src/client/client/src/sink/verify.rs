@@ -70,9 +70,9 @@ impl Comparison {
     ///
     /// `Invalid` if the target has no complete snapshot. `TooOld` if the source can't be read at the checkpoint.
     pub async fn start(&mut self, checkpoint: Option<&[u8]>) -> Result<()> {
-        let position = checkpoint.map(Checkpoint::decode).transpose()?.map(|checkpoint| checkpoint.position);
-        position.iter().try_for_each(|position| position.check(&self.sink))?;
-        let at = position.and_then(|position| position.watermark()).ok_or_else(|| {
+        let checkpoint = checkpoint.map(Checkpoint::decode).transpose()?;
+        checkpoint.iter().try_for_each(|checkpoint| checkpoint.check(&self.sink))?;
+        let at = checkpoint.and_then(|checkpoint| checkpoint.position.watermark()).ok_or_else(|| {
             Error::invalid(format!(
                 "the target has no complete snapshot of the sink {:?}: check the name, or run the sink first",
                 self.sink.name
@@ -102,7 +102,7 @@ impl Comparison {
             self.record(key, Difference::Extra);
             return Ok(());
         };
-        if matches(&row.record.value) {
+        if self.sink.omitted.remove(&row.record.value).is_ok_and(|value| matches(&value)) {
             self.result.equal += 1;
         } else {
             self.record(key, Difference::Changed);

@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
+use super::update::{self, UpdatedValue};
 use crate::{
     Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions, Written,
 };
@@ -141,7 +142,8 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     /// the row in the meantime, tries again, until the client's deadline. Returns the new value.
     ///
     /// `change` receives `None` if the row does not exist. It may be called several times. The row keeps its lease or its
-    /// expiry.
+    /// expiry, and the fields that `V` doesn't have. If these are in the elements of a list, `change` may only append
+    /// to this list or empty it; otherwise, the call fails with `Invalid`.
     pub async fn update(
         &self,
         key: impl AsKey<K>,
@@ -152,8 +154,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         let client = self.client.with_deadline_at(until.into_std());
         let mut held = client.get(&key).await?;
         loop {
-            let value = change(decode_found(&key, held.clone())?);
-            let encoded = encode(&key, &value)?;
+            let UpdatedValue { value, encoded } = update::apply(&key, held.as_ref(), &mut change)?;
             match replace(&client, &key, encoded, held).await? {
                 Ok(commit_ts) => return Ok(Written { value, commit_ts }),
                 Err(current) => held = current,

@@ -4,6 +4,7 @@ mod client;
 mod scan;
 mod schema;
 mod txn;
+mod update;
 
 pub use client::{TableClient, TypedRecord};
 pub use scan::TableScan;

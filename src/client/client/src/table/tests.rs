@@ -93,3 +93,46 @@ async fn a_scan_continues_after_rows_of_other_types() {
         assert!(rejected.next().await.is_none());
     }
 }
+
+#[tokio::test]
+async fn an_update_keeps_the_fields_that_its_type_lacks() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Line {
+        n: u32,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct User {
+        #[serde(alias = "nick")]
+        name: String,
+        home: Option<Line>,
+        lines: Vec<Line>,
+    }
+    const USERS: Table<u64, User> = Table::new("users");
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    let stored =
+        r#"{"nick":"a","id":123456789012345678901234567890,"home":{"n":1,"x":2},"lines":[{"n":3,"y":4}]}"#;
+    let update = async |change: fn(&mut User)| {
+        client.put(USERS.key(1), stored).await.unwrap();
+        let changed = |user: Option<User>| {
+            let mut user = user.unwrap();
+            change(&mut user);
+            user
+        };
+        client.table(USERS).update(1, changed).await?;
+        let record = client.get(USERS.key(1)).await.unwrap().unwrap();
+        Ok::<_, crate::Error>(String::from_utf8(record.value.to_vec()).unwrap())
+    };
+
+    let renamed = update(|user| user.name.push('b')).await.unwrap();
+    let expected =
+        r#"{"home":{"n":1,"x":2},"id":123456789012345678901234567890,"lines":[{"n":3,"y":4}],"name":"ab"}"#;
+    assert_eq!(renamed, expected);
+    assert!(update(|user| user.home = None).await.unwrap().contains(r#""home":null"#));
+    assert!(
+        update(|user| user.lines.push(Line { n: 5 })).await.unwrap().contains(r#"[{"n":3,"y":4},{"n":5}]"#)
+    );
+    assert!(update(|user| user.lines.clear()).await.unwrap().contains(r#""lines":[]"#));
+    let refused = update(|user| user.lines[0].n = 9).await.unwrap_err();
+    assert!(refused.kind == ErrorKind::Invalid && refused.message.contains("$.lines"), "{refused}");
+}

@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use super::client::TypedRecord;
 use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
+use super::update::{self, UpdatedValue};
 use crate::{Expiry, LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
@@ -113,12 +114,13 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     }
 
     /// Reads a value, changes it and writes it back. `change` receives `None` if the row does not exist. Returns the
-    /// new value. The row keeps its lease or its expiry.
+    /// new value. The row keeps its lease or its expiry, and its unknown fields, as in
+    /// [`TableClient::update`](super::TableClient::update).
     pub async fn update(&self, key: impl AsKey<K>, change: impl FnOnce(Option<V>) -> V) -> Result<V> {
         let key = self.table.key(key);
         let old = self.txn.get(&key).await?;
-        let value = change(decode_found(&key, old.clone())?);
-        self.txn.replace(&key, encode(&key, &value)?, old.as_ref())?;
+        let UpdatedValue { value, encoded } = update::apply(&key, old.as_ref(), change)?;
+        self.txn.replace(&key, encoded, old.as_ref())?;
         Ok(value)
     }
 

@@ -21,7 +21,8 @@ use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp};
 pub(super) enum BufferedWrite {
     Put(Bytes, Expiry),
     Delete,
-    Add(i64),
+    /// The expiry applies unless the counter already has one.
+    Add(i64, Expiry),
     /// A value, and the id of its lease.
     LeasedPut(Bytes, u64),
 }
@@ -29,21 +30,23 @@ pub(super) enum BufferedWrite {
 impl BufferedWrite {
     /// Returns whether the new value depends on the stored value.
     pub(super) fn needs_base(&self) -> bool {
-        matches!(self, Self::Add(_))
+        matches!(self, Self::Add(..))
     }
 
     /// Returns the combination of this write and a later addition.
-    fn plus(&self, key: &Bytes, delta: i64) -> Result<Self> {
+    fn plus(&self, key: &Bytes, delta: i64, expiry: Expiry) -> Result<Self> {
         match self {
-            Self::Put(value, expiry) => Ok(Self::Put(add_to_counter(key, Some(value), delta)?, *expiry)),
-            Self::LeasedPut(value, _) => {
-                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, Expiry::Never))
+            Self::Put(value, kept) => {
+                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, kept.or(expiry)))
             }
-            Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, Expiry::Never)),
-            Self::Add(before) => before.checked_add(delta).map(Self::Add).ok_or_else(|| {
-                let refusal = Refusal::CounterOverflow { key: user_key(key), value: *before, delta };
-                convert::refusal_to_error(&refusal)
-            }),
+            Self::LeasedPut(value, _) => Ok(Self::Put(add_to_counter(key, Some(value), delta)?, expiry)),
+            Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, expiry)),
+            Self::Add(before, kept) => {
+                before.checked_add(delta).map(|sum| Self::Add(sum, kept.or(expiry))).ok_or_else(|| {
+                    let refusal = Refusal::CounterOverflow { key: user_key(key), value: *before, delta };
+                    convert::refusal_to_error(&refusal)
+                })
+            }
         }
     }
 
@@ -51,7 +54,7 @@ impl BufferedWrite {
         match self {
             Self::Put(value, _) | Self::LeasedPut(value, _) => value.len(),
             Self::Delete => 0,
-            Self::Add(_) => 8,
+            Self::Add(..) => 8,
         }
     }
 
@@ -64,9 +67,11 @@ impl BufferedWrite {
                 expiry: convert::expiry_to_proto(*expiry),
             }),
             Self::Delete => Write::Delete(key),
-            Self::Add(delta) => Write::Add(v1::AddStep { key, delta: *delta }),
+            Self::Add(delta, expiry) => {
+                Write::Add(v1::AddStep { key, delta: *delta, expiry: convert::expiry_to_proto(*expiry) })
+            }
             Self::LeasedPut(value, lease) => {
-                Write::LeasedPut(v1::LeasedPut { key, value: value.clone(), lease: *lease })
+                Write::LeasedPut(v1::LeasedPut { key, value: value.clone(), lease: *lease, lease_ts: 0 })
             }
         };
         v1::Write { write: Some(write) }
@@ -85,14 +90,17 @@ pub(super) fn apply_write(
         None => return Ok(base),
         Some(BufferedWrite::Delete) => return Ok(None),
         Some(BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _)) => value.clone(),
-        Some(BufferedWrite::Add(delta)) => {
+        Some(BufferedWrite::Add(delta, _)) => {
             add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?
         }
     };
     let (lease, expiry) = match (own, base) {
         (Some(BufferedWrite::LeasedPut(_, lease)), _) => (*lease, Expiry::Never),
         (Some(BufferedWrite::Put(_, expiry)), _) => (0, *expiry),
-        (_, base) => (0, base.map_or(Expiry::Never, |base| base.expiry)),
+        (Some(BufferedWrite::Add(_, expiry)), base) => {
+            (0, base.map_or(*expiry, |base| base.expiry.or(*expiry)))
+        }
+        (None | Some(BufferedWrite::Delete), _) => (0, Expiry::Never),
     };
     Ok(Some(Record {
         value,
@@ -194,7 +202,7 @@ impl TxnBuffer {
         }
         let key = Bytes::copy_from_slice(key);
         let write = match (self.writes.get(&key), &write) {
-            (Some(before), BufferedWrite::Add(delta)) => before.plus(&key, *delta)?,
+            (Some(before), BufferedWrite::Add(delta, expiry)) => before.plus(&key, *delta, *expiry)?,
             _ => write,
         };
         self.bytes += write.size_bytes();
@@ -334,23 +342,23 @@ mod tests {
     fn writes_to_a_key_are_combined() {
         let mut buffer = TxnBuffer::default();
         let put = |value: &'static str| BufferedWrite::Put(value.into(), Expiry::Never);
-        buffer.write(b"a", BufferedWrite::Add(2)).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(3)).expect("buffered");
-        assert_eq!(written(&buffer, "a"), Some(BufferedWrite::Add(5)));
+        buffer.write(b"a", BufferedWrite::Add(2, Expiry::Never)).expect("buffered");
+        buffer.write(b"a", BufferedWrite::Add(3, Expiry::Never)).expect("buffered");
+        assert_eq!(written(&buffer, "a"), Some(BufferedWrite::Add(5, Expiry::Never)));
         buffer.write(b"a", put("7")).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(-9)).expect("buffered");
+        buffer.write(b"a", BufferedWrite::Add(-9, Expiry::Never)).expect("buffered");
         assert_eq!(written(&buffer, "a"), Some(put("-2")));
         buffer.write(b"a", BufferedWrite::Delete).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(4)).expect("buffered");
+        buffer.write(b"a", BufferedWrite::Add(4, Expiry::Never)).expect("buffered");
         assert_eq!(written(&buffer, "a"), Some(put("4")));
         buffer.write(b"a", put("text")).expect("buffered");
         assert_eq!(
-            buffer.write(b"a", BufferedWrite::Add(1)).expect_err("not a counter").kind,
+            buffer.write(b"a", BufferedWrite::Add(1, Expiry::Never)).expect_err("not a counter").kind,
             ErrorKind::Invalid
         );
-        buffer.write(b"b", BufferedWrite::Add(i64::MAX)).expect("buffered");
+        buffer.write(b"b", BufferedWrite::Add(i64::MAX, Expiry::Never)).expect("buffered");
         assert_eq!(
-            buffer.write(b"b", BufferedWrite::Add(1)).expect_err("too large").kind,
+            buffer.write(b"b", BufferedWrite::Add(1, Expiry::Never)).expect_err("too large").kind,
             ErrorKind::Invalid
         );
         let commit = buffer.end().expect("two writes");
@@ -375,11 +383,11 @@ mod tests {
         assert_eq!(show(None, Some(&base)), Ok(Some("5".into())));
         assert_eq!(show(Some(BufferedWrite::Delete), Some(&base)), Ok(None));
         assert_eq!(show(Some(BufferedWrite::Put("x".into(), Expiry::Never)), None), Ok(Some("x".into())));
-        assert_eq!(show(Some(BufferedWrite::Add(2)), Some(&base)), Ok(Some("7".into())));
-        assert_eq!(show(Some(BufferedWrite::Add(2)), None), Ok(Some("2".into())));
+        assert_eq!(show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&base)), Ok(Some("7".into())));
+        assert_eq!(show(Some(BufferedWrite::Add(2, Expiry::Never)), None), Ok(Some("2".into())));
         let text = Record { value: "five".into(), ..base };
         assert!(
-            show(Some(BufferedWrite::Add(2)), Some(&text))
+            show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&text))
                 .expect_err("not a counter")
                 .message
                 .contains("\"k\"")

@@ -135,7 +135,7 @@ impl ScanMerger {
         match &mut write {
             // With `keys_only`, the stored rows are received without their values, so the sum can't be
             // computed. It isn't needed either, because the scan returns no values. So put an empty value.
-            BufferedWrite::Add(_) if self.keys_only => {
+            BufferedWrite::Add(..) if self.keys_only => {
                 let expiry = base.as_ref().map(|row| row.record.expiry).unwrap_or_default();
                 write = BufferedWrite::Put(Bytes::new(), expiry);
             }

@@ -228,7 +228,21 @@ impl Txn {
     /// As for [`put`](Self::put). If the value is not a counter, or if the sum does not fit into 64 bits,
     /// this call or the commit fails with `Invalid`.
     pub fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<()> {
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Add(delta))
+        self.add_with_expiry(key, delta, Expiry::Never)
+    }
+
+    /// Like [`add`](Self::add). `expiry` applies unless the counter already has one.
+    ///
+    /// # Errors
+    /// As for [`add`](Self::add) and [`put_with_expiry`](Self::put_with_expiry).
+    pub fn add_with_expiry(
+        &self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Result<()> {
+        let expiry = kvorum_protocol::convert::checked_expiry(expiry.into())?;
+        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Add(delta, expiry))
     }
 
     /// Starts a saga when the transaction is committed.
@@ -298,6 +312,15 @@ impl Txn {
             // was read here, so any recent timestamp will do.
             None => shared.new_id(until).await?.seen_ts,
         };
+        if started.is_some() && commit.writes.iter().any(has_lease) {
+            // The closure may have been granted the lease after its first read.
+            let now = reader.client.timestamp().await?;
+            for write in &mut commit.writes {
+                if let Some(v1::write::Write::LeasedPut(put)) = &mut write.write {
+                    put.lease_ts = now.0;
+                }
+            }
+        }
         commit.start_ts = seen_ts.0;
         commit.can_lock = reader.is_automatic
             && commit.absent_values.is_empty()

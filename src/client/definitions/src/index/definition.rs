@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
 use crate::unknown_name;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
-use kvorum_types::{Error, Result, codec, is_valid_name};
+use kvorum_types::{Error, KeyPrefix, KeyRange, Result, codec, is_valid_name, tuple};
 
 kvorum_types::named_enum! {
     /// The kind of an index, which determines the queries that it supports.
@@ -116,6 +116,9 @@ pub struct ParsedIndexSpec {
     pub name: String,
     /// The prefix of the user keys to index; empty for all rows.
     pub prefix: Bytes,
+    /// Whether `prefix` is a packed tuple, which only selects keys that begin with the same whole elements.
+    #[serde(default)]
+    pub prefix_is_tuple: bool,
     /// The kind of the index.
     pub kind: IndexKind,
     /// The 1 to 8 fields that the index is ordered or grouped by, or that a `text` index searches.
@@ -143,6 +146,22 @@ pub struct ParsedIndexSpec {
     /// What to do with a row that can't be indexed.
     #[serde(default)]
     pub on_error: RowErrorPolicy,
+}
+
+impl ParsedIndexSpec {
+    /// Returns the user keys that the index covers.
+    pub fn keys(&self) -> KeyRange {
+        KeyPrefix { bytes: self.prefix.clone(), is_tuple: self.prefix_is_tuple }.range()
+    }
+
+    /// Returns the rest of a user key after the prefix, or `None` if the index doesn't cover the key.
+    pub fn strip_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
+        if self.prefix_is_tuple {
+            tuple::strip_prefix(key, &self.prefix)
+        } else {
+            key.strip_prefix(&self.prefix[..])
+        }
+    }
 }
 
 /// The id of an index, and the number of one of its versions.

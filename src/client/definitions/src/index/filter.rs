@@ -32,6 +32,8 @@ pub enum Predicate {
     GreaterOrEqual(Datum),
     /// `prefix`: the value is a string with this prefix.
     Prefix(String),
+    /// Several comparisons that the same element of a list must pass: see [`FilterExpr::join_list_ranges`].
+    Range(Vec<Predicate>),
 }
 
 impl Predicate {
@@ -49,6 +51,7 @@ impl Predicate {
             Self::Greater(bound) => is_comparable(bound) && datum > bound,
             Self::GreaterOrEqual(bound) => is_comparable(bound) && datum >= bound,
             Self::Prefix(prefix) => matches!(datum, Datum::String(text) if text.starts_with(prefix.as_str())),
+            Self::Range(bounds) => bounds.iter().all(|bound| bound.matches(datum)),
         }
     }
 
@@ -61,6 +64,9 @@ impl Predicate {
             Self::Greater(bound) => (">", bound.elements().into()),
             Self::GreaterOrEqual(bound) => (">=", bound.elements().into()),
             Self::Prefix(prefix) => ("prefix", vec![Datum::String(prefix.clone())].into()),
+            Self::Range(bounds) => {
+                ("range", bounds.iter().flat_map(|bound| bound.parts().1.into_owned()).collect())
+            }
         }
     }
 
@@ -72,6 +78,7 @@ impl Predicate {
             Self::Greater(bound) => Self::Greater(bound.fold_case()),
             Self::GreaterOrEqual(bound) => Self::GreaterOrEqual(bound.fold_case()),
             Self::Prefix(prefix) => Self::Prefix(fold_case(prefix)),
+            Self::Range(bounds) => Self::Range(bounds.iter().map(Self::fold_case).collect()),
         }
     }
 }
@@ -124,6 +131,11 @@ impl FilterCondition {
 
 impl fmt::Display for FilterCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Predicate::Range(bounds) = &self.predicate {
+            let condition = |bound: &Predicate| FilterExpr::condition(&self.field, bound.clone());
+            let all = FilterExpr::all(bounds.iter().map(condition));
+            return if self.is_negated { write!(f, "not ({all})") } else { write!(f, "{all}") };
+        }
         let (field, (operator, values)) = (&self.field, self.predicate.parts());
         let (values, not) = (values.iter().join(", "), if self.is_negated { "not " } else { "" });
         match operator {

@@ -8,6 +8,7 @@ mod field;
 mod filter;
 mod freshness;
 mod language;
+mod list_ranges;
 mod number;
 mod partial;
 mod source;

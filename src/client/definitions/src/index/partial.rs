@@ -26,10 +26,11 @@ impl PartialFilter {
         )?;
         let fields =
             filter.conditions().iter().map(|one| field(spec, &one.field)).collect::<Result<Vec<_>>>()?;
-        let filter = filter.resolve(&spec.name, &|name| {
+        let find = |name: &str| {
             let found = fields.iter().find(|field| field.is_called(name));
             found.ok_or_else(|| Error::invalid(format!("index {} has no field {name:?}", spec.name)))
-        })?;
+        };
+        let filter = filter.resolve(&spec.name, &find)?.join_list_ranges(&find)?;
         Ok(Self { filter, fields })
     }
 

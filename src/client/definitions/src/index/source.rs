@@ -121,6 +121,11 @@ impl FieldPath {
         parts.find(|part| part.is_string() || part.is_number() || part.is_boolean())
     }
 
+    /// Returns the path of the outermost array or object whose elements the path selects: `$.items` for `$.items[*].sku`.
+    pub(super) fn container(&self) -> Option<&JsonPath> {
+        self.containers.first()
+    }
+
     /// Returns the steps of a path such as `$.address.country`, or `None` if the path has any other syntax.
     pub fn names(&self) -> Option<&[String]> {
         self.names.as_deref()
@@ -211,6 +216,14 @@ fn without_quoted_names(text: &str) -> (String, Option<char>) {
 }
 
 impl FieldSource {
+    /// Whether both sources select the same values, even if their paths are written differently.
+    pub fn is_same(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Path(own), Self::Path(other)) => own.compiled == other.compiled,
+            _ => self == other,
+        }
+    }
+
     /// Returns the default name of a field with this source: the last name of a path, `key`, or `key_part_1`.
     pub(super) fn default_name(&self) -> Option<String> {
         match self {

@@ -14,6 +14,7 @@ fn spec(name: &str, on: &str) -> ParsedIndexSpec {
         on: vec![on.parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        prefix_is_tuple: false,
         stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,

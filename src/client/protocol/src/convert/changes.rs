@@ -84,6 +84,7 @@ pub fn to_user_changes(mut changes: Changes) -> Result<Changes> {
 
 fn change_to_proto(change: Change) -> v1::Change {
     use v1::before_image::Image as Proto;
+    let expired = change.is_expiry();
     let before = match change.before {
         BeforeImage::NotRequested => None,
         BeforeImage::Absent => Some(Proto::Absent(true)),
@@ -98,6 +99,7 @@ fn change_to_proto(change: Change) -> v1::Change {
         before: before.map(|before| v1::BeforeImage { image: Some(before) }),
         lease: change.lease,
         expires_unix_ms: change.expiry.unix_ms().unwrap_or_default(),
+        expired,
         original_ts: change.original_ts.unwrap_or_default().0,
         replaced: change.replaced.map(|old| v1::Record {
             value: Bytes::new(),

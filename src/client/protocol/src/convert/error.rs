@@ -312,6 +312,13 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
              transaction",
             conflict(ConflictReason::Changed, None, None, true),
         ),
+        AbortReason::Expired { at } => Error::conflict(
+            format!(
+                "a key that the transaction uses has expired at {at}, before the commit: nothing was written; retry \
+                 with a new transaction"
+            ),
+            conflict(ConflictReason::Changed, None, Some(*at), true),
+        ),
         AbortReason::RolledBack => Error::conflict(
             "the transaction took too long and was rolled back: nothing was written; retry with a new \
              transaction",

@@ -2,7 +2,7 @@
 
 use crate::v1;
 use kvorum_definitions::index::{Field, IndexDefinition, Language, ParsedIndexSpec};
-use kvorum_types::Result;
+use kvorum_types::{KeyPrefix, KeyRange, Result};
 
 /// Converts and validates an index definition.
 ///
@@ -14,6 +14,7 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
     let spec = ParsedIndexSpec {
         name: spec.name,
         prefix: spec.prefix,
+        prefix_is_tuple: spec.prefix_is_tuple,
         kind: spec.kind.parse()?,
         on: fields(spec.on)?,
         measure: parse_if_set(&spec.measure)?,
@@ -26,6 +27,11 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
     // `IndexDefinition::new` validates the definition. The two zeros are placeholders for the id and the
     // version.
     Ok(IndexDefinition::new(0, 0, spec)?.spec().clone())
+}
+
+/// Returns the user keys that an index covers.
+pub fn indexed_keys(spec: &v1::IndexSpec) -> KeyRange {
+    KeyPrefix { bytes: spec.prefix.clone(), is_tuple: spec.prefix_is_tuple }.range()
 }
 
 fn parse_if_set<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
@@ -51,6 +57,7 @@ pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {
     v1::IndexSpec {
         name: spec.name.clone(),
         prefix: spec.prefix.clone(),
+        prefix_is_tuple: spec.prefix_is_tuple,
         kind: spec.kind.name().to_owned(),
         on: texts(&spec.on),
         measure: spec.measure.as_ref().map(Field::to_string).unwrap_or_default(),
@@ -76,6 +83,7 @@ mod tests {
             on: vec!["$.team".into(), "key-part:1(-) desc".into()],
             measure: "score=$.result.score:number".into(),
             covering: vec!["$['e mail']".replace("$['e mail']", "mail=$['e mail']")],
+            prefix_is_tuple: false,
             stemming: String::new(),
             filter: "not(gone=true or $.a.b<1)".into(),
             missing: String::new(),

@@ -22,7 +22,7 @@ pub use error::{
     error_to_status, printable_internal, refusal_to_error,
 };
 pub use expiry::{checked_expiry, expiry_from_proto, expiry_to_proto};
-pub use index::{index_spec_from_proto, index_spec_to_proto, is_same_index};
+pub use index::{index_spec_from_proto, index_spec_to_proto, indexed_keys, is_same_index};
 pub use kvorum_types::printable;
 pub use reply::{
     backup_row, commit_reply, get_many_reply, get_reply, outcome_from_reply, read_info_from_proto,

@@ -78,6 +78,7 @@ pub struct ScanQuery {
     pub direction: Direction,
     pub keys_only: bool,
     pub count_only: bool,
+    pub with_expired: bool,
     /// The owner for whom the scan locks its keys. The keys that others have locked are then skipped.
     pub lock_owner: Option<u128>,
     /// The maximum number of rows, at least 1.
@@ -159,9 +160,11 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             ValidatedRequest::Write(Operation::Delete { key: checked_key(&delete.key)? })
         }
         Request::CompareAndSwap(swap) => ValidatedRequest::Write(compare_and_swap(swap)?),
-        Request::Add(add) => {
-            ValidatedRequest::Write(Operation::Add { key: checked_key(&add.key)?, delta: add.delta })
-        }
+        Request::Add(add) => ValidatedRequest::Write(Operation::Add {
+            key: checked_key(&add.key)?,
+            delta: add.delta,
+            expiry: expiry_from_proto(add.expiry)?,
+        }),
         Request::Batch(batch) => ValidatedRequest::Write(batch_from_proto(batch)?),
         Request::Get(get) => ValidatedRequest::Get {
             key: checked_key(&get.key)?,
@@ -196,7 +199,13 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
 fn compare_and_swap(swap: v1::CompareAndSwapRequest) -> Result<Operation> {
     validate::entry(&swap.key, swap.value.as_deref().unwrap_or_default())?;
     let expect = expect_from_proto(&swap.key, swap.expect)?;
-    Ok(Operation::CompareAndSwap { key: user_key(&swap.key), expect, value: swap.value })
+    let expiry = expiry_from_proto(swap.expiry)?;
+    if swap.value.is_none() && swap.expiry.is_some() {
+        return Err(Error::invalid(
+            "a deletion can't have an expiry. Nothing was written: give a value, or no expiry",
+        ));
+    }
+    Ok(Operation::CompareAndSwap { key: user_key(&swap.key), expect, value: swap.value, expiry })
 }
 
 /// Converts and validates a batch.
@@ -229,7 +238,12 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
             limits::MAX_TXN_LOCKS
         )));
     }
-    Ok(ScanQuery { count_only: page.count_only, lock_owner, ..scan_from_proto(scan)? })
+    Ok(ScanQuery {
+        count_only: page.count_only,
+        with_expired: page.with_expired,
+        lock_owner,
+        ..scan_from_proto(scan)?
+    })
 }
 
 fn lock_owner(owner: &[u8]) -> Result<u128> {
@@ -280,7 +294,11 @@ fn step_from_proto(step: v1::Step) -> Result<BatchStep> {
             expiry: expiry_from_proto(put.expiry)?,
         }),
         Some(Proto::Delete(key)) => Ok(BatchStep::Delete { key: user_key(&key) }),
-        Some(Proto::Add(add)) => Ok(BatchStep::Add { key: user_key(&add.key), delta: add.delta }),
+        Some(Proto::Add(add)) => Ok(BatchStep::Add {
+            key: user_key(&add.key),
+            delta: add.delta,
+            expiry: expiry_from_proto(add.expiry)?,
+        }),
         Some(Proto::Get(key)) => Ok(BatchStep::Get { key: user_key(&key) }),
         None => Err(Error::invalid("a step of the batch is empty: set one of put, delete, add, get")),
     }
@@ -326,6 +344,7 @@ pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
         direction: if scan.reverse { Direction::Reverse } else { Direction::Forward },
         keys_only: scan.keys_only,
         count_only: false,
+        with_expired: false,
         lock_owner: None,
         limit_rows: scan.limit_rows,
         limit_bytes: scan.limit_bytes,
@@ -373,9 +392,15 @@ fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
             Ok(TxnWrite::put(user_key(&put.key), put.value, expiry_from_proto(put.expiry)?))
         }
         Some(Write::Delete(key)) => Ok(TxnWrite::Delete { key: user_key(&key) }),
-        Some(Write::Add(add)) => Ok(TxnWrite::Add { key: user_key(&add.key), delta: add.delta }),
-        Some(Write::LeasedPut(v1::LeasedPut { key, value, lease })) => {
-            Ok(TxnWrite::LeasedPut { key: user_key(&key), value, lease })
+        Some(Write::Add(add)) => Ok(TxnWrite::Add {
+            key: user_key(&add.key),
+            delta: add.delta,
+            expiry: expiry_from_proto(add.expiry)?,
+        }),
+        Some(Write::LeasedPut(v1::LeasedPut { key, value, lease, lease_ts })) => {
+            let lease_ts =
+                Some(validate::timestamp("lease_ts", lease_ts)?).filter(|ts| *ts != Timestamp::ZERO);
+            Ok(TxnWrite::LeasedPut { key: user_key(&key), value, lease, lease_ts })
         }
         None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::expect_to_proto;
+use super::{expect_to_proto, expiry_to_proto};
 use crate::v1;
 use crate::v1::session_request::Request;
 use kvorum_types::codec::keyspace::strip_user;
@@ -20,13 +20,22 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
             expiry: super::expiry_to_proto(expiry),
         }),
         Operation::Delete { key } => Request::Delete(v1::DeleteRequest { header, key: to_user_key(&key)? }),
-        Operation::CompareAndSwap { key, expect, value } => {
+        Operation::CompareAndSwap { key, expect, value, expiry } => {
             let (key, expect) = (to_user_key(&key)?, Some(expect_to_proto(expect)));
-            Request::CompareAndSwap(v1::CompareAndSwapRequest { header, key, expect, value })
+            Request::CompareAndSwap(v1::CompareAndSwapRequest {
+                header,
+                key,
+                expect,
+                value,
+                expiry: expiry_to_proto(expiry),
+            })
         }
-        Operation::Add { key, delta } => {
-            Request::Add(v1::AddRequest { header, key: to_user_key(&key)?, delta })
-        }
+        Operation::Add { key, delta, expiry } => Request::Add(v1::AddRequest {
+            header,
+            key: to_user_key(&key)?,
+            delta,
+            expiry: expiry_to_proto(expiry),
+        }),
         Operation::Batch { conditions, then, otherwise } => {
             let condition = |Condition { key, expect }| {
                 Ok(v1::Condition { key: to_user_key(&key)?, expect: Some(expect_to_proto(expect)) })
@@ -60,7 +69,9 @@ fn step_to_proto(step: BatchStep) -> Result<v1::Step> {
             Proto::Put(v1::PutStep { key: to_user_key(&key)?, value, expiry: super::expiry_to_proto(expiry) })
         }
         BatchStep::Delete { key } => Proto::Delete(to_user_key(&key)?),
-        BatchStep::Add { key, delta } => Proto::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
+        BatchStep::Add { key, delta, expiry } => {
+            Proto::Add(v1::AddStep { key: to_user_key(&key)?, delta, expiry: expiry_to_proto(expiry) })
+        }
         BatchStep::Get { key } => Proto::Get(to_user_key(&key)?),
     };
     Ok(v1::Step { step: Some(step) })
@@ -95,12 +106,14 @@ pub fn commit_to_proto(
                 expiry: super::expiry_to_proto(expiry),
             }),
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
-            TxnWrite::Add { key, delta } => Write::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
+            TxnWrite::Add { key, delta, expiry } => {
+                Write::Add(v1::AddStep { key: to_user_key(&key)?, delta, expiry: expiry_to_proto(expiry) })
+            }
             TxnWrite::RestoredPut { .. } => {
                 return Err(Error::invalid("only a restore can write restored values"));
             }
-            TxnWrite::LeasedPut { key, value, lease } => {
-                Write::LeasedPut(v1::LeasedPut { key: to_user_key(&key)?, value, lease })
+            TxnWrite::LeasedPut { key, value, lease, .. } => {
+                Write::LeasedPut(v1::LeasedPut { key: to_user_key(&key)?, value, lease, lease_ts: 0 })
             }
         };
         Ok(v1::Write { write: Some(write) })

@@ -41,7 +41,7 @@ fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Delete { key }),
-        (key(), any::<i64>()).prop_map(|(key, delta)| BatchStep::Add { key, delta }),
+        (key(), any::<i64>()).prop_map(|(key, delta)| BatchStep::Add { key, delta, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Get { key }),
     ]
 }
@@ -55,9 +55,10 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| Operation::Delete { key }),
-        (key(), expect(), proptest::option::of(value()))
-            .prop_map(|(key, expect, value)| Operation::CompareAndSwap { key, expect, value }),
-        (key(), any::<i64>()).prop_map(|(key, delta)| Operation::Add { key, delta }),
+        (key(), expect(), proptest::option::of(value())).prop_map(|(key, expect, value)| {
+            Operation::CompareAndSwap { key, expect, value, expiry: Expiry::Never }
+        }),
+        (key(), any::<i64>()).prop_map(|(key, delta)| Operation::Add { key, delta, expiry: Expiry::Never }),
         (conditions, steps(), steps()).prop_map(|(conditions, then, otherwise)| Operation::Batch {
             conditions,
             then,
@@ -91,7 +92,12 @@ fn empty_put() -> Operation {
 }
 
 fn empty_swap() -> Operation {
-    Operation::CompareAndSwap { key: Bytes::new(), expect: Expect::Absent, value: None }
+    Operation::CompareAndSwap {
+        key: Bytes::new(),
+        expect: Expect::Absent,
+        value: None,
+        expiry: Expiry::Never,
+    }
 }
 
 fn outcome() -> impl Strategy<Value = (Operation, Outcome)> {
@@ -113,7 +119,7 @@ fn outcome() -> impl Strategy<Value = (Operation, Outcome)> {
         (ts(), proptest::option::of(record()))
             .prop_map(|(commit_ts, current)| (empty_swap(), Outcome::NotMatched { commit_ts, current })),
         (ts(), any::<i64>()).prop_map(|(commit_ts, value)| (
-            Operation::Add { key: Bytes::new(), delta: 1 },
+            Operation::Add { key: Bytes::new(), delta: 1, expiry: Expiry::Never },
             Outcome::Added { commit_ts, value }
         )),
         (ts(), any::<bool>(), proptest::collection::vec(result(), 0..4)).prop_map(
@@ -133,7 +139,11 @@ fn part() -> impl Strategy<Value = TxnPart> {
                 move |value| TxnWrite::Put { key: key.clone(), value }
             }),
             Just(TxnWrite::Delete { key: key.clone() }),
-            any::<i64>().prop_map(move |delta| TxnWrite::Add { key: key.clone(), delta }),
+            any::<i64>().prop_map(move |delta| TxnWrite::Add {
+                key: key.clone(),
+                delta,
+                expiry: Expiry::Never
+            }),
         ]
     };
     let writes = proptest::collection::btree_set(key(), 1..5)

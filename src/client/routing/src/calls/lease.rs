@@ -13,7 +13,7 @@ use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{lease, v1};
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, RequestId, Result, Timestamp};
 
 /// New ids are below this limit, so that JSON represents them exactly.
 const ID_LIMIT: u64 = 1 << 53;
@@ -24,6 +24,18 @@ impl Connection {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let granted = self.lease_request(0, What::GrantTtlMs(ttl_ms)).await?.leases.pop();
         granted.ok_or_else(|| Error::unavailable("the random id of the new lease is already in use: retry"))
+    }
+
+    /// Like [`grant_lease`](Self::grant_lease), but all calls with the same request id return the same lease.
+    pub async fn grant_lease_once(&self, ttl_ms: u64, request_id: RequestId) -> Result<Lease> {
+        let id = 1 + (request_id.unique % u128::from(ID_LIMIT - 1)) as u64;
+        let request = v1::LeaseRequest { id, what: Some(What::GrantTtlMs(ttl_ms)), ..Default::default() };
+        let reply =
+            self.send(SendMode::WriteAs(request_id), Destination::System, &Request::Lease(request)).await?;
+        let granted = expect_reply!(reply, Reply::Lease)?.leases.pop();
+        granted.ok_or_else(|| {
+            Error::invalid("the request id was used for another lease. Nothing was done: use a new random id")
+        })
     }
 
     /// Restarts the time to live of a lease. Returns `None` if the lease doesn't exist or has expired.

@@ -163,6 +163,8 @@ impl Connection {
         for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
             item.value = record.map(|record| record.value);
         }
+        // A row that the index still lists is missing only if it has expired.
+        page.items.retain(|item| item.key.is_none() || item.value.is_some());
         Ok(page)
     }
 }

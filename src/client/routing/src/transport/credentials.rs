@@ -106,7 +106,7 @@ impl TokenSource {
             return Ok(token.clone());
         }
         let reply = AccessClient::new(channel.clone())
-            .login(v1::LoginRequest { user, password, lifetime_s: 0 })
+            .login(v1::LoginRequest { user, password, ..Default::default() })
             .await;
         let reply = reply.map_err(|status| read_error(&status))?.into_inner();
         // Renew early, so that requests on the old session can finish before its token expires.

@@ -187,9 +187,12 @@ fn commit_request(
         let write = match kv {
             None => Write::Delete(key),
             Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep { key, value: kv.value, expiry: None }),
-            Some(kv) => {
-                Write::LeasedPut(v1::LeasedPut { key, value: kv.value, lease: kv.lease.cast_unsigned() })
-            }
+            Some(kv) => Write::LeasedPut(v1::LeasedPut {
+                key,
+                value: kv.value,
+                lease: kv.lease.cast_unsigned(),
+                lease_ts: 0,
+            }),
         };
         v1::Write { write: Some(write) }
     };

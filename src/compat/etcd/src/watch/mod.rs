@@ -22,5 +22,6 @@ mod watchers;
 mod progress;
 
 mod stream;
+mod unchanged;
 
 pub use stream::{frames, watch};

@@ -15,6 +15,7 @@ use super::catch_up::{self, ReservedRevisions};
 use super::group::WatcherGroup;
 use super::large::{self, WatchOutput};
 use super::progress::RequestedProgress;
+use super::unchanged::{self, UnchangedKey};
 use super::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
 use super::watchers::StreamWatchers;
 use crate::call::EtcdCall;
@@ -113,6 +114,11 @@ enum PendingResponse {
     Unsent(i64, i64, UnsentEvents),
     /// A watcher's responses for a revision that is too large for the memory.
     Large(i64, MessageStream<WatchOutput>),
+    /// A watcher that needs changes up to `oldest`, which are no longer in the changelog.
+    Truncated {
+        id: i64,
+        oldest: i64,
+    },
     /// Follows the events of a step, and keeps its revisions until they have been sent.
     EndOfStep(FeedId, BTreeSet<i64>, ReservedRevisions),
 }
@@ -185,6 +191,7 @@ impl WatchStream {
                 Some(PendingResponse::EndOfStep(feed, ids, step)) => {
                     self.end_step(feed, &ids, step.found.through)
                 }
+                Some(PendingResponse::Truncated { id, oldest }) => self.skip_truncated(id, oldest).await?,
                 None => self.work().await?,
             }
         }
@@ -472,7 +479,7 @@ impl WatchStream {
                 let oldest = oldest.map_or(0, |oldest| oldest.0.cast_signed()).max(step.after + 1);
                 for id in step.watchers {
                     if self.watchers.get(id).is_some_and(|watcher| watcher.after < oldest) {
-                        self.cancel_compacted(id, oldest + 1);
+                        self.outbox.push_back(PendingResponse::Truncated { id, oldest });
                     }
                 }
             }
@@ -485,6 +492,32 @@ impl WatchStream {
             Err(error) if failing_since.elapsed() >= MAX_SILENCE => return Err(interrupted(&error.message)),
             Err(_) => self.failing_since = Some(failing_since),
         }
+        Ok(())
+    }
+
+    /// Lets a watcher continue if it has missed nothing, and otherwise cancels it as compacted.
+    async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get(id) else { return Ok(()) };
+        if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
+            self.cancel_because(id, cancel_reason);
+            return Ok(());
+        }
+        let mark = self.call.memory.mark();
+        let found = unchanged::find(&self.call, watcher, oldest).await;
+        self.call.memory.release_to(mark);
+        let Some(UnchangedKey { events, through }) = found.map_err(|error| interrupted(&error.message))?
+        else {
+            self.cancel_compacted(id, oldest + 1);
+            return Ok(());
+        };
+
+        if !events.is_empty() {
+            let revision = watcher.after + 1;
+            self.call.wait_for_response_memory(events.iter().map(event_bytes).sum()).await?;
+            let unsent = UnsentEvents::new(events.into(), self.call.take_response_memory());
+            self.outbox.push_front(PendingResponse::Unsent(id, revision, unsent));
+        }
+        self.watchers.advance(id, through);
         Ok(())
     }
 

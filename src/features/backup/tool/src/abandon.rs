@@ -1,6 +1,5 @@
 //! Abandons an unfinished restore. Its target was empty, so deleting everything in the target undoes it.
 
-use bytes::Bytes;
 use prost::Message;
 
 use crate::progress::ReportProgress;
@@ -9,14 +8,14 @@ use crate::target::{key_range, next_rows, plain_row};
 use kvorum_client::Client;
 use kvorum_protocol::convert::printable;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, KeyPrefix, Result};
 
 /// Returns the id of the backup whose restore with this prefix is unfinished.
 ///
 /// # Errors
 ///
 /// `Invalid` if there is no such restore. The message names any other unfinished restore.
-pub async fn unfinished_restore(client: &Client, prefix: Option<&Bytes>) -> Result<String> {
+pub async fn unfinished_restore(client: &Client, prefix: Option<&KeyPrefix>) -> Result<String> {
     Ok(find(&RestoreWriter::open(client, prefix).await?).await?.backup)
 }
 
@@ -30,7 +29,7 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
         Some(None) => "the unfinished restore has no prefix. Nothing was deleted: omit --prefix".to_owned(),
         Some(Some(prefix)) => format!(
             "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
-            printable(&prefix)
+            printable(&prefix.bytes)
         ),
     }))
 }
@@ -44,13 +43,13 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
 /// - `Unavailable` or `Undetermined` if the cluster fails. The call can then be repeated.
 pub async fn abandon_restore(
     client: &Client,
-    prefix: Option<&Bytes>,
+    prefix: Option<&KeyPrefix>,
     progress: ReportProgress<'_>,
 ) -> Result<()> {
     let mut writer = RestoreWriter::open(client, prefix).await?;
     let state = RestoreProgress { is_abandoned: true, ..find(&writer).await? };
     writer.store(&state).await?;
-    let mut ranges = vec![key_range(prefix)];
+    let mut ranges = vec![key_range(state.options.prefix.as_ref())];
     if prefix.is_none() {
         ranges.extend([
             keyspace::saga_range(),

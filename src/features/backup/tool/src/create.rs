@@ -264,12 +264,13 @@ impl BackupWriter<'_> {
             };
             let commit_ts = transaction.commit_ts;
             for change in transaction.changes {
+                let expiry = if change.is_expiry() { None } else { change.expiry.unix_ms() };
                 let row = BackupRow {
                     key: keyspace::user_key(&change.key),
                     value: change.value,
                     commit_ts: commit_ts.0,
                     lease: change.lease,
-                    expires_unix_ms: change.expiry.unix_ms().unwrap_or_default(),
+                    expires_unix_ms: expiry.unwrap_or_default(),
                     original_ts: change.original_ts.unwrap_or(commit_ts).0,
                     create_ts: change.create_ts.0,
                     version: change.version,

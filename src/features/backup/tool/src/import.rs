@@ -15,13 +15,13 @@ use kvorum_client::Client;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1::{BackupReply, BackupRow};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyPrefix, KeyRange, Result, Timestamp};
 
 /// Writes imported rows under a prefix. The keys in all arguments are those of the source.
 pub struct ImportTarget<'a> {
     writer: RestoreWriter<'a>,
     state: RestoreProgress,
-    prefix: Bytes,
+    prefix: KeyPrefix,
 }
 
 impl<'a> ImportTarget<'a> {
@@ -34,6 +34,7 @@ impl<'a> ImportTarget<'a> {
         revision: u64,
         replaces: bool,
     ) -> Result<Self> {
+        let prefix = KeyPrefix::plain(prefix);
         let options = RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() };
         let state = RestoreProgress::new(client, source, IMPORT.into(), options);
         let checked_ts = client.timestamp().await?;
@@ -130,7 +131,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     fn stored_key(&self, key: &[u8]) -> Bytes {
-        keyspace::user_key(&[&self.prefix[..], key].concat())
+        keyspace::user_key(&[&self.prefix.bytes[..], key].concat())
     }
 
     fn stored_rows(&self, rows: Vec<BackupRow>) -> BTreeMap<Bytes, BackupRow> {

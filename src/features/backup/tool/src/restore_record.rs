@@ -14,7 +14,7 @@ use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyPrefix, KeyRange, Result, Timestamp};
 
 /// The `backup` in the record of an import. Its `cluster_id` describes the source.
 pub(crate) const IMPORT: &str = "etcd-import";
@@ -28,7 +28,7 @@ pub struct RestoreOptions {
     /// The timestamp whose state is restored. `None` stands for the newest backup.
     pub at: Option<Timestamp>,
     /// Restores only the keys with this prefix, and no indexes, sagas or users. The cluster may contain other keys.
-    pub prefix: Option<Bytes>,
+    pub prefix: Option<KeyPrefix>,
     /// Omits sagas and their schedules, but not their definitions.
     pub without_sagas: bool,
 }
@@ -103,8 +103,8 @@ pub(crate) struct RestoreWriter<'a> {
 
 impl<'a> RestoreWriter<'a> {
     /// Reads the record. Restores of a prefix have their own records, so that they don't stop the cluster's sagas.
-    pub async fn open(client: &'a Client, prefix: Option<&Bytes>) -> Result<Self> {
-        let suffix = prefix.map_or(String::new(), |prefix| format!("/{}", checksum(prefix)));
+    pub async fn open(client: &'a Client, prefix: Option<&KeyPrefix>) -> Result<Self> {
+        let suffix = prefix.map_or(String::new(), |prefix| format!("/{}", checksum(&prefix.bytes)));
         let key = Bytes::from([keyspace::RESTORE_PROGRESS, suffix.as_bytes()].concat());
         let value = read_value(client, &key, Timestamp::ZERO).await?;
         Ok(Self { client, record: plain_row(key, value), command_id: rand::random() })

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
 
 /// How many times a transaction is retried after a conflict.
 const CONFLICT_RETRIES: usize = 5;
@@ -24,8 +24,8 @@ pub(crate) fn last_of_each_key(rows: impl IntoIterator<Item = BackupRow>) -> BTr
     last
 }
 
-pub(crate) fn key_range(prefix: Option<&Bytes>) -> KeyRange {
-    keyspace::user_range(&KeyRange::prefix(prefix.cloned().unwrap_or_default()))
+pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
+    keyspace::user_range(&prefix.map_or_else(KeyRange::all, KeyPrefix::range))
 }
 
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
@@ -55,7 +55,7 @@ pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> R
 }
 
 /// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
-pub(crate) async fn has_keys_outside(client: &Client, prefix: &Bytes) -> Result<bool> {
+pub(crate) async fn has_keys_outside(client: &Client, prefix: &KeyPrefix) -> Result<bool> {
     has_rows(client, key_range(None).without([&key_range(Some(prefix))])).await
 }
 

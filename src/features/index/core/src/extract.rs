@@ -100,7 +100,7 @@ pub(super) fn contribution(
     value: &[u8],
 ) -> Result<RowContribution, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::Nothing) };
+    let Some(key_suffix) = spec.strip_prefix(key) else { return Ok(RowContribution::Nothing) };
     let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
     if !row.is_selected()? {
         return Ok(RowContribution::Nothing);
@@ -142,7 +142,7 @@ pub(super) fn unique_fields(
     value: &[u8],
 ) -> Result<Vec<Vec<Datum>>, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(Vec::new()) };
+    let Some(key_suffix) = spec.strip_prefix(key) else { return Ok(Vec::new()) };
     let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
     if !row.is_selected()? {
         return Ok(Vec::new());

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use itertools::Itertools;
 
+use super::coverage;
 use super::layout;
 use super::lists;
 use super::page_token::{PageToken, query_digest};
@@ -176,42 +177,33 @@ impl QueryPlan {
 }
 
 /// Resolves the filter of a query. It may repeat conditions of a partial index, even on fields that are not stored. It
-/// must not ask for a value that the index leaves out.
+/// must not ask for rows that the index leaves out.
 fn resolve_filter(
     definition: &IndexDefinition,
     columns: &Columns<'_>,
     filter: &FilterExpr,
 ) -> Result<FilterExpr> {
     filter.check_size()?;
-    let (index, partial) = (definition.name(), definition.partial());
-    let resolve = |part: &FilterExpr| {
-        part.resolve(index, &|name| Ok(columns.find(name)?.1)).or_else(|error| {
-            let repeated = part.resolve(index, &|name| partial.field(name).ok_or_else(|| error.clone()))?;
-            if partial.filter.conjuncts().contains(&repeated) {
-                Ok(FilterExpr::default())
-            } else {
-                Err(error)
-            }
-        })
+    let partial = definition.partial();
+    let find = |name: &str| match columns.find(name) {
+        Ok((_, stored)) => Ok(stored),
+        Err(error) => partial.field(name).ok_or(error),
     };
-    let filter = FilterExpr::all(filter.conjuncts().iter().map(resolve).collect::<Result<Vec<_>>>()?);
-    for condition in filter.conditions() {
-        let name = &condition.field;
-        let is_left_out =
-            |value: &&Datum| !partial.filter.matches(|one| one.field != *name || one.matches(value));
-        if partial.field(name).is_some_and(|field| !field.is_list())
-            && let Some(value) = condition.listed_values().unwrap_or_default().iter().find(is_left_out)
-        {
-            return Err(Error::invalid(format!(
-                "index {index} only contains rows with {}, so it can't find those whose {name} is {}: create an index \
-                 on {} without this filter",
-                partial.filter,
-                value.describe(),
-                definition.spec().on.iter().join(", ")
-            )));
+    let filter = filter.resolve(definition.name(), &find)?.join_list_ranges(&find)?;
+
+    // The reader can't check fields that are not stored, but every row of the index meets the index's own conditions.
+    let mut checked = Vec::new();
+    for part in filter.conjuncts() {
+        let unstored = part.conditions().iter().find_map(|one| columns.find(&one.field).err());
+        match unstored {
+            None => checked.push(part.clone()),
+            Some(_) if partial.filter.conjuncts().contains(part) => {}
+            Some(error) => return Err(error),
         }
     }
-    Ok(filter)
+
+    coverage::check(definition, &filter, &find)?;
+    Ok(FilterExpr::all(checked))
 }
 
 /// Returns the direction in which to read the index: `required` if it is set, and otherwise the direction in

@@ -184,7 +184,7 @@ fn extend(bases: &[BytesMut], values: &[&Datum], order: SortOrder) -> Result<Vec
 
 /// Returns the range of all keys that start with `base`, followed by a value that meets the comparison.
 /// Returns `None` if the range is empty.
-fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<KeyRange> {
+pub(super) fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<KeyRange> {
     let (bound, upwards, inclusive) = match predicate {
         Predicate::Prefix(prefix) => return Some(string_prefix_range(base, order, prefix)),
         Predicate::Less(bound) => (bound, false, false),
@@ -192,6 +192,10 @@ fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<K
         Predicate::Greater(bound) => (bound, true, false),
         Predicate::GreaterOrEqual(bound) => (bound, true, true),
         Predicate::In(_) => return Some(KeyRange::prefix(base.to_vec())),
+        Predicate::Range(bounds) => {
+            let narrow = |range: KeyRange, bound| range.intersect(&bound_range(base, order, bound)?);
+            return bounds.iter().try_fold(KeyRange::prefix(base.to_vec()), narrow);
+        }
     };
     let same_type = type_range(base, order, bound.datum_type()?);
     let mut key = BytesMut::from(base);

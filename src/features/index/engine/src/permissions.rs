@@ -3,22 +3,22 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
-use kvorum_access::AccessLevel::{self, Admin, Read};
+use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
 use kvorum_index_core::{IndexKind, IndexVersionId};
 use kvorum_node::access::RequestAuthorizer;
 use kvorum_node::internal_client::InternalClient;
+use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 
 /// Looks names up with the permissions of the node. All methods also return the errors of the client.
 pub struct NameLookup {
     client: Arc<InternalClient>,
-    /// The name and the key prefix of each index version, by id and version. They never change.
-    indexes: Mutex<HashMap<IndexVersionId, (String, Bytes)>>,
+    /// The name and the covered keys of each index version, by id and version. They never change.
+    indexes: Mutex<HashMap<IndexVersionId, (String, KeyRange)>>,
 }
 
 impl NameLookup {
@@ -26,16 +26,16 @@ impl NameLookup {
         Self { client, indexes: Mutex::default() }
     }
 
-    /// Returns the name of an index, and the prefix of the keys that this version of it covers.
-    pub async fn index(&self, version: IndexVersionId) -> Result<(String, Bytes)> {
+    /// Returns the name of an index, and the keys that this version of it covers.
+    pub async fn index(&self, version: IndexVersionId) -> Result<(String, KeyRange)> {
         if let Some(found) = self.indexes.lock().get(&version) {
             return Ok(found.clone());
         }
         let mut all = HashMap::new();
         for index in self.client.get().await?.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
-                let prefix = version.spec.unwrap_or_default().prefix;
-                all.insert((index.id, version.number), (index.name.clone(), prefix));
+                let keys = indexed_keys(&version.spec.unwrap_or_default());
+                all.insert((index.id, version.number), (index.name.clone(), keys));
             }
         }
         let found = all.get(&version).cloned();
@@ -54,8 +54,9 @@ pub fn index_catalogue(
     let administer = |name: &str| check.named(Admin, GrantScope::Index, name);
     // A unique index rejects the writes of other users.
     let may_define = |spec: &v1::IndexSpec| {
-        check.read_prefix(&spec.prefix)?;
-        if spec.kind == IndexKind::Unique.name() { check.write_prefix(&spec.prefix) } else { Ok(()) }
+        let keys = indexed_keys(spec);
+        check.range(Read, &keys)?;
+        if spec.kind == IndexKind::Unique.name() { check.range(Write, &keys) } else { Ok(()) }
     };
     match what {
         Some(What::Create(spec)) => administer(&spec.name).and_then(|()| may_define(spec)),
@@ -110,7 +111,7 @@ async fn version(
     id: IndexVersionId,
 ) -> Result<()> {
     check.any_in(level, GrantScope::Index)?;
-    let (name, prefix) = lookup.index(id).await?;
+    let (name, keys) = lookup.index(id).await?;
     check.named(level, GrantScope::Index, &name)?;
-    check.read_prefix(&prefix)
+    check.range(Read, &keys)
 }

@@ -541,8 +541,7 @@ impl Projector {
             for (key, record) in &page.rows {
                 DeadLetter::decode(&record.value)?;
                 let key = key.slice(prefix_bytes..);
-                let row = self.client.get_at(&key, watermark).await?;
-                let value = row.map(|row| row.value);
+                let value = self.client.value_after_changes(&key, watermark).await?;
                 let size_bytes = value.as_ref().map_or(0, Bytes::len);
                 self.store.parse(size_bytes, || batch.retry_dead_letter(&key, value.as_ref())).await;
                 if batch.is_full() {

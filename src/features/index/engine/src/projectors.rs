@@ -28,7 +28,7 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp};
+use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
 /// The interval at which this node checks which projectors it must start or stop.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -250,7 +250,7 @@ impl Projectors {
         }
         let client = self.node.client.get().await?.with_deadline(LAG_TIMEOUT);
         let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
-        let rows = [KeyRange::prefix(definition.spec().prefix.clone())];
+        let rows = [definition.spec().keys()];
         // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
         let counted = client.connection().count_changes_after(&rows, watermark).await;
         let entries = counted.map_or(f64::NAN, |count| count as f64);

@@ -5,10 +5,14 @@ use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
 
-use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting, required};
+use kvorum_gateway::{
+    CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting, refuse_request_id, required,
+};
 use kvorum_index_core::Freshness;
 use kvorum_protocol::v1;
 use kvorum_types::{Error, Result, Timestamp, limits};
+
+const CHECK_BEFORE_RETRY: &str = "call `GetIndex` before you repeat the request";
 
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Index", CallRoute::DATA, ())
@@ -31,6 +35,7 @@ pub fn methods() -> Vec<GrpcMethod> {
             Ok(v1::DropIndexReply { existed })
         })
         .unary("RebuildIndex", |call, request: v1::RebuildIndexRequest| async move {
+            refuse_request_id(request.header.as_ref(), CHECK_BEFORE_RETRY)?;
             let v1::RebuildIndex { name, spec, hold, .. } = required(request.rebuild, "rebuild")?;
             call.client_for(request.header).await?.connection().rebuild_index(&name, spec, hold).await
         })
@@ -41,6 +46,7 @@ pub fn methods() -> Vec<GrpcMethod> {
             call.client_for(request.header).await?.connection().cancel_index_build(&request.name).await
         })
         .unary("ResumeIndex", |call, request: v1::ResumeIndexRequest| async move {
+            refuse_request_id(request.header.as_ref(), CHECK_BEFORE_RETRY)?;
             let client = call.client_for(request.header).await?;
             client.connection().resume_index(&request.name, request.skip_row).await
         })

@@ -9,17 +9,16 @@ use bytes::Bytes;
 use super::event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, TransitionError};
 use super::result::check_result;
 use super::state::{
-    AfterCompensation, ParentSaga, PauseCause, SagaPhase, SagaState, Signal, StepState, task_definition,
+    AfterCompensation, ParentSaga, PauseCause, SagaPhase, SagaState, StepState, task_definition,
 };
 use super::task::backoff_ms;
 use super::{
     Definition, Failure, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus,
     TaskToken,
 };
-use kvorum_types::limits;
 
 /// The number of idempotency keys that a saga remembers.
-const MAX_SEEN_REQUESTS: usize = 100;
+const MAX_SEEN_REQUESTS: usize = 1_000;
 
 /// The options of a new saga, besides its definition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -32,6 +31,8 @@ pub struct StartOptions {
     pub parent: Option<ParentSaga>,
     pub input_hash: u64,
     pub input_bytes: u64,
+    /// All fencing tokens of the saga are larger. It must be at least the last token of any earlier saga with this id.
+    pub fence_base: u64,
 }
 
 /// Starts a saga. Returns its initial state, and the change to store with it.
@@ -47,6 +48,7 @@ pub fn start(definition: &Definition, options: StartOptions, now_ms: u64) -> (Sa
         deadline_ms: definition.timeout_ms().map(|timeout_ms| now_ms.saturating_add(timeout_ms)),
         steps: vec![StepState::default(); definition.steps().len()],
         input_bytes: options.input_bytes,
+        fence: options.fence_base,
         ..SagaState::default()
     };
     let mut machine = SagaMachine { state, definition, now_ms, change: SagaChange::default() };
@@ -256,13 +258,17 @@ impl<'d> SagaMachine<'d> {
         let is_halted = self.is_halted(at);
         let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
         let now_ms = self.now_ms;
+        let paused_since_ms = self.state.pause.as_ref().map(|_| self.state.paused_ms);
         let Some(task) = self.state.task_mut(at) else { return };
         // A transaction that was not committed had no effect, whatever its worker reports.
         task.outcome_unknown |= at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
         let attempt_since_retry = task.attempts.saturating_sub(task.attempts_before_retry).max(1);
         let backoff_ms = backoff_ms(&task_def.retry, attempt_since_retry, salt);
         let due_ms = now_ms.saturating_add(backoff_ms);
-        let is_late = task.close_by_ms(&task_def.timeouts).is_some_and(|close_by| close_by <= due_ms);
+        let paused_for_ms = paused_since_ms.map_or(0, |since_ms| task.paused_for_ms(since_ms, now_ms));
+        let close_by_ms =
+            task.close_by_ms(&task_def.timeouts).map(|at_ms| at_ms.saturating_add(paused_for_ms));
+        let is_late = close_by_ms.is_some_and(|close_by_ms| close_by_ms <= due_ms);
         let is_final = failure.is_final
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
@@ -350,39 +356,6 @@ impl<'d> SagaMachine<'d> {
             let attempts = task.attempts;
             self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts, failure });
         }
-    }
-
-    fn signal(&mut self, signal: Signal) -> Result<(), TransitionError> {
-        self.check_open()?;
-        self.check_signal_fits(&signal)?;
-        self.record(None, HistoryEntryKind::Signalled { name: signal.name.clone() });
-        self.state.signals.push(signal);
-        self.advance();
-        Ok(())
-    }
-
-    fn check_signal_fits(&self, signal: &Signal) -> Result<(), TransitionError> {
-        let bytes: usize = self.state.signals.iter().map(|signal| signal.payload.len()).sum();
-        if self.state.signals.len() >= limits::MAX_SAGA_SIGNALS
-            || bytes + signal.payload.len() > limits::MAX_SAGA_PAYLOAD_BYTES
-        {
-            return Err(TransitionError::invalid_state(format!(
-                "the saga has {} signals with {bytes} bytes that no step has consumed yet; the limits are {} \
-                 and {}: send the signal again once some are consumed",
-                self.state.signals.len(),
-                limits::MAX_SAGA_SIGNALS,
-                limits::MAX_SAGA_PAYLOAD_BYTES
-            )));
-        }
-        let total = self.state.carried_bytes().saturating_add(signal.payload.len() as u64);
-        if total > limits::MAX_SAGA_BYTES as u64 {
-            return Err(TransitionError::invalid_state(format!(
-                "with this signal, the saga's input, outputs and signals would have {total} bytes, over the \
-                 limit of {}: store large values under their own keys, and send the keys",
-                limits::MAX_SAGA_BYTES
-            )));
-        }
-        Ok(())
     }
 
     fn taken_over(&mut self) -> Result<(), TransitionError> {

@@ -44,9 +44,17 @@ impl SagaMachine<'_> {
         // acknowledged. Remove the message. Otherwise, it would start the child again once the child's id is
         // free.
         self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
-        if outcome == SagaOutcome::Completed {
-            let output = self.limit_child_output(token.task.step, output);
+        let total_bytes = self.state.carried_bytes().saturating_add(output.len() as u64);
+        if outcome == SagaOutcome::Completed && total_bytes <= limits::MAX_SAGA_BYTES as u64 {
             self.complete_task(token.task, output);
+        } else if outcome == SagaOutcome::Completed {
+            // The child has taken effect, so the step's compensation must run.
+            self.task_mut(token.task)?.outcome_unknown = true;
+            let why = format!(
+                "with the output of the child saga, the saga would have {total_bytes} bytes, over the limit of {}",
+                limits::MAX_SAGA_BYTES
+            );
+            self.fail_task(token.task, Failure::invalid_result(why));
         } else {
             let did_nothing = outcome != SagaOutcome::Terminated;
             self.task_mut(token.task)?.outcome_unknown |= !did_nothing;
@@ -56,16 +64,6 @@ impl SagaMachine<'_> {
         }
         self.advance();
         Ok(())
-    }
-
-    /// Returns a child saga's output, or an empty one if the output would exceed the parent's size limit.
-    fn limit_child_output(&mut self, step: usize, output: Bytes) -> Bytes {
-        let size_bytes = output.len() as u64;
-        if self.state.carried_bytes().saturating_add(size_bytes) <= limits::MAX_SAGA_BYTES as u64 {
-            return output;
-        }
-        self.record(Some(step), HistoryEntryKind::OutputOmitted { size_bytes });
-        Bytes::new()
     }
 
     pub(super) fn message_delivered(&mut self, id: u64) -> Result<(), TransitionError> {

@@ -90,13 +90,27 @@ impl SagaMachine<'_> {
         }
     }
 
-    /// Ends a pause, and extends the saga's deadline by the duration of the pause.
+    /// Ends a pause. Its duration doesn't count towards the time limits of the saga, its tasks and its signal steps.
     fn end_pause(&mut self) {
-        if self.state.pause.take().is_some() {
-            let paused_for_ms = self.now_ms.saturating_sub(self.state.paused_ms);
-            self.state.deadline_ms =
-                self.state.deadline_ms.map(|deadline_ms| deadline_ms.saturating_add(paused_for_ms));
-            self.change.must_store = true;
+        if self.state.pause.take().is_none() {
+            return;
+        }
+        self.change.must_store = true;
+        let since_ms = self.state.paused_ms;
+        if let Some(deadline_ms) = &mut self.state.deadline_ms {
+            *deadline_ms = deadline_ms.saturating_add(self.now_ms.saturating_sub(since_ms));
+        }
+
+        let open: Vec<_> =
+            self.state.all_tasks().filter(|(_, task)| task.is_open()).map(|(at, _)| at).collect();
+        for at in open {
+            let is_signal = matches!(self.step_kind(at.step), Some(StepKind::Signal { .. }));
+            let Some(task) = self.state.task_mut(at) else { continue };
+            let paused_for_ms = task.paused_for_ms(since_ms, self.now_ms);
+            task.scheduled_ms += paused_for_ms;
+            if is_signal {
+                task.due_ms = task.due_ms.saturating_add(paused_for_ms);
+            }
         }
     }
 

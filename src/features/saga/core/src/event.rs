@@ -234,10 +234,6 @@ pub enum HistoryEntryKind {
     ChildClosed {
         outcome: SagaOutcome,
     },
-    /// The output of a child saga was dropped, because it would exceed the size limit of the parent saga.
-    OutputOmitted {
-        size_bytes: u64,
-    },
     Closed {
         outcome: SagaOutcome,
         /// The names of the steps that may have taken effect and were not compensated. Empty unless the saga

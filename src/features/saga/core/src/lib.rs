@@ -50,6 +50,7 @@ mod reserved_ids;
 mod result;
 mod rows;
 mod schedule;
+mod signals;
 mod state;
 mod task;
 

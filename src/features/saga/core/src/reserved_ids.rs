@@ -6,15 +6,24 @@
 //! | run of a schedule | `nightly@2026-12-27T02:00:00Z` |
 //! | triggered run | `nightly@2026-12-27T09:30:12.345Z` |
 //! | run whose first id was in use | `nightly@2026-12-27T02:00:00Z~` |
-//! | child saga | `trip-17/1a2b3c4d5e6/2/1` |
+//! | child saga | `trip-17/child-2-66351a2b3c4d5` |
 
 use super::{TaskToken, check_id, check_name};
 use kvorum_types::{Error, Result};
 
-/// Returns the id of a child saga. The id contains the parent's start time, because a later saga may have the
-/// same id as the parent. It also contains the fencing token, because the step may be started again.
-pub fn child_id(parent: &str, created_ms: u64, token: TaskToken) -> String {
-    format!("{parent}/{created_ms:011x}/{}/{}", token.task.step, token.fence)
+/// Returns the id of a child saga. It contains the fencing token, because the step may be started again, and because a
+/// later saga may have the same id as the parent.
+pub fn child_id(parent: &str, token: TaskToken) -> String {
+    format!("{parent}/child-{}-{:013x}", token.task.step, token.fence)
+}
+
+/// Returns the id of the parent, if `id` has the form of [`child_id`].
+pub(super) fn parent_id(id: &str) -> Option<&str> {
+    let (parent, suffix) = id.rsplit_once("/child-")?;
+    let (step, fence) = suffix.split_once('-')?;
+    let is_step = (1..=3).contains(&step.len()) && step.bytes().all(|byte| byte.is_ascii_digit());
+    let is_fence = (13..=16).contains(&fence.len()) && fence.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (is_step && is_fence).then_some(parent)
 }
 
 /// Checks that a client may start a saga with this id.
@@ -26,7 +35,7 @@ pub fn check_not_reserved(id: &str) -> Result<()> {
     check_id(id)?;
     let reserved_for = match id {
         _ if is_run_id(id) => "the runs of schedules",
-        _ if is_child_id(id) => "child sagas",
+        _ if parent_id(id).is_some() => "child sagas",
         _ => return Ok(()),
     };
     Err(Error::invalid(format!(
@@ -41,14 +50,6 @@ fn is_run_id(id: &str) -> bool {
         && check_name("the schedule", name).is_ok()
 }
 
-fn is_child_id(id: &str) -> bool {
-    let [fence, step, created, _parent] = id.rsplitn(4, '/').collect::<Vec<_>>()[..] else { return false };
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let is_time =
-        created.len() == 11 && created.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    is_number(fence) && is_number(step) && is_time
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -58,12 +59,7 @@ mod tests {
     fn only_the_ids_that_nodes_choose_are_reserved() {
         let token = TaskToken { task: TaskRef { step: 2, kind: TaskKind::Action }, fence: 7 };
         let run = "nightly@2026-12-27T02:00:00Z";
-        for id in [
-            run,
-            "a@2026-12-27T09:30:12.345Z~~",
-            &child_id("a/b", 1_798_000_000_000, token),
-            &child_id(run, 5, token),
-        ] {
+        for id in [run, "a@2026-12-27T09:30:12.345Z~~", &child_id("a/b", token), &child_id(run, token)] {
             assert!(check_not_reserved(id).is_err_and(|error| error.message.contains("reserved")), "{id}");
         }
         for id in [

@@ -128,8 +128,20 @@ pub fn id_from_key(key: &[u8]) -> Result<String> {
 ///
 /// # Errors
 ///
-/// `Invalid` if it is empty, too long, or contains control characters.
-pub fn check_id(id: &str) -> Result<()> {
+/// `Invalid` if it is empty, too long, or contains control characters. The suffixes of child sagas don't count towards
+/// its length, so a saga with any valid id can have children.
+pub fn check_id(mut id: &str) -> Result<()> {
+    let mut depth = 0;
+    while let Some(parent) = crate::reserved_ids::parent_id(id) {
+        id = parent;
+        depth += 1;
+    }
+    if depth > limits::MAX_SAGA_DEPTH {
+        return Err(Error::invalid(format!(
+            "child sagas are nested {depth} levels deep, over the limit of {}: check that no saga starts itself",
+            limits::MAX_SAGA_DEPTH
+        )));
+    }
     if id.is_empty() || id.len() > limits::MAX_SAGA_ID_BYTES || id.chars().any(char::is_control) {
         return Err(Error::invalid(format!(
             "invalid saga id {:?}: an id has 1 to {} bytes of UTF-8 without control characters",

@@ -119,6 +119,11 @@ impl TaskState {
         timeouts.schedule_to_close_ms.map(|limit_ms| self.scheduled_ms.saturating_add(limit_ms))
     }
 
+    /// Returns how long the task has been scheduled during a pause of its saga that began at `since_ms`.
+    pub(super) fn paused_for_ms(&self, since_ms: u64, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(since_ms.max(self.scheduled_ms))
+    }
+
     pub(super) fn is_exhausted(&self, retry: &RetryPolicy) -> bool {
         retry.max_attempts > 0
             && self.attempts.saturating_sub(self.attempts_before_retry) >= retry.max_attempts

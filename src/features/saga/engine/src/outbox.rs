@@ -132,7 +132,7 @@ impl SagaEngine {
     async fn send_to_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
         let child = sender.children.iter().find(|(step, _, _)| *step == token.task.step);
         let (_, name, version) = child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
-        let id = child_id(&sender.id, sender.created_ms, token);
+        let id = child_id(&sender.id, token);
         check_id(&id)?;
         let start = v1::SagaStart {
             id: id.clone(),

@@ -1,9 +1,10 @@
 //! The public saga service, for callers in any language. Requests are handled by the node's internal client,
 //! which sends them to the right nodes.
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 
-use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, required};
+use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, request_id, required};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_catalogue_request::What as Catalogue;
 use kvorum_protocol::v1::saga_task_report::What as End;
@@ -16,6 +17,16 @@ const MAX_NEWEST: u64 = 10_000;
 pub fn methods() -> Vec<GrpcMethod> {
     let service = || GrpcService::new("kvorum.v1.Saga", CallRoute::DATA, ());
     [catalogue, sagas, schedules, tasks].into_iter().flat_map(|add| add(service()).finish()).collect()
+}
+
+/// Uses the request id of the header if a request has no id of its own.
+fn default_to_header_id(id: &mut Bytes, header: Option<&v1::Header>) -> Result<()> {
+    if id.is_empty()
+        && let Some(of_header) = request_id(header)?
+    {
+        *id = Bytes::copy_from_slice(&of_header.unique.to_be_bytes());
+    }
+    Ok(())
 }
 
 fn catalogue(service: GrpcService<()>) -> GrpcService<()> {
@@ -52,12 +63,14 @@ fn sagas(service: GrpcService<()>) -> GrpcService<()> {
         .stream("History", history)
         .stream("List", list)
         .unary("Signal", |call, request: v1::SignalSagaRequest| async move {
-            let client = call.client_for(request.header).await?;
-            client.connection().send_signal(required(request.signal, "signal")?).await
+            let mut signal = required(request.signal, "signal")?;
+            default_to_header_id(&mut signal.signal_id, request.header.as_ref())?;
+            call.client_for(request.header).await?.connection().send_signal(signal).await
         })
         .unary("Control", |call, request: v1::ControlSagaRequest| async move {
-            let client = call.client_for(request.header).await?;
-            client.connection().send_control(required(request.control, "control")?).await
+            let mut control = required(request.control, "control")?;
+            default_to_header_id(&mut control.request_id, request.header.as_ref())?;
+            call.client_for(request.header).await?.connection().send_control(control).await
         })
         .route(CallRoute::WAITING)
         .unary("Wait", |call, request: v1::WaitSagaRequest| async move {
@@ -81,7 +94,8 @@ fn schedules(service: GrpcService<()>) -> GrpcService<()> {
             Ok(v1::SagaSchedules { existed, ..v1::SagaSchedules::default() })
         })
         .unary("TriggerSchedule", |call, request: v1::TriggerSagaScheduleRequest| async move {
-            let trigger = required(request.trigger, "trigger")?;
+            let mut trigger = required(request.trigger, "trigger")?;
+            default_to_header_id(&mut trigger.request_id, request.header.as_ref())?;
             call.client_for(request.header).await?.connection().trigger_schedule(trigger).await?;
             Ok(v1::SagaSchedules { existed: true, ..v1::SagaSchedules::default() })
         })

@@ -11,6 +11,9 @@ use kvorum_protocol::v1;
 use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};
 use kvorum_types::{Error, Result, limits};
 
+/// More than the attempts that a saga can make in a millisecond. Fencing tokens still fit into a double.
+const FENCES_PER_MS: u64 = 1_000;
+
 impl SagaEngine {
     /// Starts a saga. If an earlier attempt of the same request has started the saga, does nothing and sets
     /// `already_started` in the reply.
@@ -37,7 +40,7 @@ impl SagaEngine {
                 return (ProcessChange::default(), (reply, Vec::new()));
             }
             let now_ms = self.driver.clock.now_ms();
-            let (state, change) = start(&definition, start_options(request, parent.clone()), now_ms);
+            let (state, change) = start(&definition, start_options(request, parent.clone(), now_ms), now_ms);
             let mut transition = Transition { state, change };
             let sync_matches = self.dispatch_ready(&mut transition, &definition, now_ms, None);
             let writes =
@@ -83,13 +86,18 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
     start.attributes.iter().try_for_each(|(name, value)| check_attribute(name, value))
 }
 
-pub(super) fn start_options(start: &v1::SagaStart, parent: Option<ParentSaga>) -> StartOptions {
+pub(super) fn start_options(
+    start: &v1::SagaStart,
+    parent: Option<ParentSaga>,
+    created_ms: u64,
+) -> StartOptions {
     StartOptions {
         priority: start.priority as u8,
         attributes: start.attributes.clone().into_iter().collect(),
         parent,
         input_hash: xxh3_64(&start.input),
         input_bytes: start.input.len() as u64,
+        fence_base: created_ms.saturating_mul(FENCES_PER_MS),
     }
 }
 

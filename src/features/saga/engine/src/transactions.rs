@@ -55,7 +55,8 @@ pub async fn add_to_commit(
         let definition = engines.definitions.get(client, &request.name, request.version).await?;
         let id = request.id.as_str();
         // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
-        let (state, change) = start(&definition, start_options(request, None), start_ts.unix_ms());
+        let created_ms = start_ts.unix_ms();
+        let (state, change) = start(&definition, start_options(request, None, created_ms), created_ms);
         // The commit fails if a saga with this id appears after `start_ts`.
         part.reads.extend([open_key(id), closed_key(id)]);
         part.writes.extend(start_writes(id, &definition, &state, &change, request.input.clone()));

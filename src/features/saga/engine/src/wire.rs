@@ -35,7 +35,8 @@ pub(super) fn task_to_proto(
         outputs: outputs.collect(),
         lease_ms: task.started_ms.saturating_add(call.timeouts.start_to_close_ms).saturating_sub(now_ms),
         heartbeat_ms: call.timeouts.heartbeat_ms.unwrap_or_default(),
-        idempotency_key: format!("{id}/{}/{}", step.name, at.kind.name()),
+        // A later saga can have the same id.
+        idempotency_key: format!("{id}/{:x}/{}/{}", state.created_ms, step.name, at.kind.name()),
         queue: call.queue.clone(),
         lease_ts: dispatched.0,
     })
@@ -202,9 +203,6 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
         }
         HistoryEntryKind::ResetRequested => plain("reset_requested"),
         HistoryEntryKind::ResetCompleted => plain("reset_completed"),
-        HistoryEntryKind::OutputOmitted { size_bytes } => {
-            why("output_omitted", format!("{size_bytes} bytes"))
-        }
         HistoryEntryKind::ChildClosed { outcome } => why("child_closed", outcome.name().to_owned()),
         HistoryEntryKind::Closed { outcome, not_compensated } => {
             let detail = if not_compensated.is_empty() {

@@ -23,6 +23,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// PostgreSQL's messages can quote a whole value.
 const MAX_MESSAGE_CHARS: usize = 300;
+/// Makes the conversion of texts to times independent of the server's settings.
+pub const TIME_FORMAT: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, YMD'";
 /// The first half of the keys of kvorum's advisory locks.
 pub const LOCK_CLASS: i32 = i32::from_be_bytes(*b"kvrm");
 
@@ -132,6 +134,8 @@ impl Connection {
              SET LOCAL lock_timeout = '10s';
              SET LOCAL idle_in_transaction_session_timeout = '120s';
              SET LOCAL client_min_messages = warning;
+             SET LOCAL jit = off;
+             {TIME_FORMAT};
              SET CONSTRAINTS ALL DEFERRED;
              SELECT pg_advisory_xact_lock({LOCK_CLASS}, {})",
             self.lock

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use itertools::Itertools;
 use kvorum_types::{Error, KeyRange, Result, printable, quoted_key};
 
+use super::columns::EXACT_VALUE;
 use crate::Options;
 
 /// PostgreSQL silently truncates longer names.
@@ -30,7 +31,7 @@ impl Table {
     }
 }
 
-/// A column that PostgreSQL computes from the value. It is parsed from `[TABLE.]NAME:TYPE[=PATH]`, such as
+/// A column that the sink computes from the value. It is parsed from `[TABLE.]NAME:TYPE[=PATH]`, such as
 /// `orders.city:text=$.address.city`. The default path is the field with the column's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Column {
@@ -50,7 +51,7 @@ impl FromStr for Column {
         let (table, name) =
             name.split_once('.').map_or((None, name), |(table, name)| (Some(table.to_owned()), name));
         check_name(name)?;
-        if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name) {
+        if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name) || name == EXACT_VALUE {
             return Err(Error::invalid(format!(
                 "every table already has a column {name}: choose another name"
             )));

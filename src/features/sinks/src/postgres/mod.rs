@@ -4,15 +4,16 @@
 //! BEGIN;
 //! SELECT pg_advisory_xact_lock(…);          -- one writer for each sink
 //! SELECT checkpoint FROM kvorum_sinks …;    -- must be the one before this batch
-//! DELETE FROM orders WHERE key = ANY(…);    -- all changed keys
-//! COPY orders FROM STDIN;                   -- their last values
+//! DELETE FROM orders WHERE key = ANY(…);    -- the keys that the source has deleted
+//! UPDATE orders …; INSERT INTO orders …;    -- the last values of the other keys
 //! UPDATE kvorum_sinks SET checkpoint = …;
 //! COMMIT;
 //! ```
 //!
-//! An upsert would fail if two rows exchange the values of a unique column. After any error, the connection is closed,
-//! which rolls the transaction back.
+//! No statement truncates or rewrites a table, because a reader's older snapshot would then find it empty. After any
+//! error, the connection is closed, which rolls the transaction back.
 
+mod columns;
 mod connection;
 mod layout;
 mod rows;

@@ -3,15 +3,15 @@
 use kvorum_client::sink::{SinkInfo, TargetState};
 use kvorum_types::{Error, Result};
 
+use super::columns;
 use super::connection::{Connection, LOCK_CLASS, TABLE_TIMEOUT, get, within};
-use super::layout::{Column, FIXED_COLUMNS, Layout, Table};
+use super::layout::{FIXED_COLUMNS, Layout, Table};
 use crate::errors;
 
 /// `layout` is null if the tables don't match the checkpoint, until a rebuild has cleared them.
 const SINK_COLUMNS: &str =
     "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
-const ROW_COLUMNS: &str =
-    r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea"#;
+const ROW_COLUMNS: &str = r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea, value_bytes bytea"#;
 
 /// Prepares the database in the current transaction, and returns its state.
 pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) -> Result<TargetState> {
@@ -67,15 +67,17 @@ pub async fn clear(connection: &Connection, layout: &Layout) -> Result<()> {
             get::<String>(key, 0)?
         )));
     }
-    let statement = format!("TRUNCATE {}", tables.join(", "));
-    connection.run(&statement).await?;
+    // After TRUNCATE, an older snapshot would find the tables empty. A table can't be altered while checks are deferred.
+    let deletions = tables.iter().map(|table| format!("DELETE FROM {table};")).collect::<String>();
+    let statements = deletions + "SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED";
+    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await?;
     add_columns(connection, layout).await
 }
 
 async fn add_columns(connection: &Connection, layout: &Layout) -> Result<()> {
     for table in &layout.tables {
         for column in layout.columns_of(table) {
-            add_column(connection, &table.quoted(), column).await?;
+            columns::add(connection, &table.quoted(), column).await?;
         }
     }
     Ok(())
@@ -121,6 +123,22 @@ async fn create_table(connection: &Connection, table: &str, columns: &str) -> Re
     Ok(is_missing)
 }
 
+/// Fails if deleting a row of the table would also change a row that belongs to a sink.
+pub async fn check_no_cascade(connection: &Connection, table: &str) -> Result<()> {
+    const CASCADES: &str = "
+        WITH RECURSIVE reached (id, name) AS (
+            SELECT conrelid, conname FROM pg_constraint WHERE confrelid = to_regclass($1) AND confdeltype IN ('c', 'n', 'd')
+            UNION SELECT conrelid, name FROM pg_constraint, reached WHERE confrelid = id AND confdeltype IN ('c', 'n', 'd')
+        ) SELECT format('the foreign key %s would also change the table %s', name, id::regclass) FROM reached
+           WHERE id IN (SELECT to_regclass(quote_ident(owned)) FROM kvorum_sinks, unnest(tables) AS owned)";
+    let Some(cascade) = connection.query(CASCADES, &[&table]).await?.pop() else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "the source has deleted a row of the table {table}, but {}, whose rows come from a sink. Nothing was skipped: \
+         make this key DEFERRABLE, without an action ON DELETE, and run the sink again",
+        get::<String>(&cascade, 0)?
+    )))
+}
+
 /// Rejects tables that belong to someone else, or that could lose rows unnoticed.
 async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) -> Result<()> {
     const PROBLEMS: &str = "
@@ -128,9 +146,6 @@ async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) ->
           FROM kvorum_sinks WHERE $2 = ANY(tables) AND name <> $3
         UNION ALL SELECT 'is unlogged, so a crash would empty it: make it logged'
           FROM pg_class WHERE oid = to_regclass($1) AND relpersistence <> 'p'
-        UNION ALL SELECT format('is referenced by the foreign key %s, but the sink deletes rows to replace them: '
-                                'make this key DEFERRABLE, without an action ON DELETE', conname)
-          FROM pg_constraint WHERE confrelid = to_regclass($1) AND NOT (condeferrable AND confdeltype = 'a')
         UNION ALL SELECT format('has no column %s of the type %s: add it', name, kind)
           FROM unnest($4::text[], $5::text[]) AS wanted (name, kind) WHERE NOT EXISTS (
             SELECT FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = name AND atttypid = to_regtype(kind))";
@@ -139,52 +154,4 @@ async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) ->
     let problems = connection.query(PROBLEMS, &[&name, &table.name, &sink.name, &columns, &kinds]).await?;
     let Some(problem) = problems.first() else { return Ok(()) };
     Err(Error::invalid(format!("the table {name} {}, or use another --table", get::<String>(problem, 0)?)))
-}
-
-/// Adds a generated column, unless it exists. Its comment records its definition.
-async fn add_column(connection: &Connection, table: &str, column: &Column) -> Result<()> {
-    let Column { name, kind, path, .. } = column;
-    let definition = format!("kvorum: {kind}={path}");
-    let query = "SELECT col_description(attrelid, attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2";
-    if let Some(existing) = connection.query(query, &[&table, name]).await?.first() {
-        if get::<Option<String>>(existing, 0)? == Some(definition) {
-            return Ok(());
-        }
-        return Err(Error::invalid(format!(
-            "the column {name} of the table {table} has another definition. To replace it, run `ALTER TABLE {table} \
-             DROP COLUMN \"{name}\"`, and start the sink again"
-        )));
-    }
-    let field = format!("jsonb_path_query_first(value, {})", literal(path));
-    let expression = match *kind {
-        "jsonb" => field,
-        "date" | "timestamptz" => format!("{}({field} #>> '{{}}')", create_parser(connection, kind).await?),
-        _ => format!("({field} #>> '{{}}')::{kind}"),
-    };
-    let statements = format!(
-        r#"ALTER TABLE {table} ADD COLUMN "{name}" {kind} GENERATED ALWAYS AS ({expression}) STORED;
-           COMMENT ON COLUMN {table}."{name}" IS {}"#,
-        literal(&definition)
-    );
-    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await.map_err(|error| {
-        Error::new(error.kind, format!("can't add the column {name} to the table {table}: {}", error.message))
-    })
-}
-
-/// Creates a function that parses a time, and returns its name. Generated columns can't use the cast, because it depends
-/// on the session's settings.
-async fn create_parser(connection: &Connection, kind: &str) -> Result<String> {
-    let name = format!("kvorum_{kind}");
-    if connection.value("SELECT to_regproc($1) IS NULL", &[&name]).await? {
-        let statement = format!(
-            "CREATE FUNCTION {name}(text) RETURNS {kind} LANGUAGE sql IMMUTABLE STRICT
-             SET TimeZone = 'UTC' SET DateStyle = 'ISO, YMD' AS 'SELECT $1::{kind}'"
-        );
-        connection.run(&statement).await?;
-    }
-    Ok(name)
-}
-
-fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

@@ -1,4 +1,4 @@
-//! Compares the tables with the source. Typed columns need no comparison, because PostgreSQL computes them.
+//! Compares the tables with the source.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -10,7 +10,8 @@ use kvorum_types::{Error, Result};
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::connection::{Connection, TABLE_TIMEOUT, get, within};
+use super::columns::{TableColumns, expression, storable};
+use super::connection::{Connection, TABLE_TIMEOUT, TIME_FORMAT, get, within};
 use super::layout::Layout;
 use super::schema;
 use crate::key_text;
@@ -21,31 +22,39 @@ pub async fn compare(
     sink: &SinkInfo,
     comparison: &mut Comparison,
 ) -> Result<()> {
-    connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
+    connection.run(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {TIME_FORMAT}")).await?;
     let stored = schema::read_sink(connection, sink).await?;
     if let Some(reason) = stored.as_ref().and_then(|stored| stored.mismatch(layout)) {
         return Err(Error::invalid(reason));
     }
     comparison.start(stored.map(|stored| stored.checkpoint).as_deref()).await?;
-    let query = all_rows(layout);
+    let query = all_rows(connection, layout).await?;
     let mut rows = pin!(within(TABLE_TIMEOUT, connection.client.query_raw(&query, [0_i32; 0])).await?);
     while let Some(row) = within(TABLE_TIMEOUT, rows.try_next()).await? {
         let (key, text, table): (Vec<u8>, String, i32) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let is_in_place = text == key_text(&key) && layout.table_of(&key) == Some(table as usize);
         let value = get::<Option<String>>(&row, 3)?.unwrap_or_default();
-        comparison.row(&key, |source| is_in_place && is_same_json(source, &value)).await?;
+        let has_right_columns: bool = get(&row, 4)?;
+        let matches = |source: &[u8]| is_same_json(storable(source).as_deref().unwrap_or(source), &value);
+        comparison.row(&key, |source| is_in_place && has_right_columns && matches(source)).await?;
     }
     Ok(())
 }
 
-fn all_rows(layout: &Layout) -> String {
-    let mut queries = layout.tables.iter().enumerate().map(|(index, table)| {
-        format!(
-            "SELECT coalesce(key_bytes, convert_to(key, 'UTF8')), key, {index}, value::text FROM {}",
-            table.quoted()
-        )
-    });
-    queries.join(" UNION ALL ") + " ORDER BY 1"
+async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
+    let mut queries = Vec::new();
+    for (index, table) in layout.tables.iter().enumerate() {
+        let table = table.quoted();
+        let typed = TableColumns::read(connection, &table).await?.typed;
+        let checks = typed
+            .iter()
+            .map(|column| format!(" AND \"{}\" IS NOT DISTINCT FROM {}", column.name, expression(column)));
+        queries.push(format!(
+            "SELECT coalesce(key_bytes, convert_to(key, 'UTF8')), key, {index}, value::text, true{} FROM {table}",
+            checks.collect::<String>()
+        ));
+    }
+    Ok(queries.join(" UNION ALL ") + " ORDER BY 1")
 }
 
 /// Compares two documents as `jsonb` does. `serde_json::Value` would round numbers, and reject deep nesting.

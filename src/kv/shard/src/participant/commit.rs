@@ -9,7 +9,7 @@ use super::validate::{self, ValidationResult};
 use crate::context::CommandContext;
 use crate::outcome;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Outcome, PreparedShards, Result, TxnOutcome, TxnPart, TxnWrite};
+use kvorum_types::{AbortReason, Outcome, PreparedShards, Result, TxnOutcome, TxnPart, TxnWrite};
 
 /// Commits at the timestamp of the command. `others` are the shards in which the transaction holds locks, or
 /// `None` if it touches only this shard.
@@ -28,8 +28,12 @@ pub fn commit(
     if let Some(known) = record::find_result(context, first_written, [primary])? {
         return Ok(Outcome::Txn(known));
     }
-    let staged = match validate::check(context, part, others.is_none())? {
-        ValidationResult::Valid(staged) => staged,
+    let validated = match others.and_then(|others| others.expires_at) {
+        Some(at) if at <= context.timestamp => ValidationResult::Aborted(AbortReason::Expired { at }),
+        _ => validate::check(context, part, others.is_none())?,
+    };
+    let staged = match validated {
+        ValidationResult::Valid { staged, .. } => staged,
         ValidationResult::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
         ValidationResult::Aborted(reason) => {
             // This replaces no decision, because `find_result` has found none.

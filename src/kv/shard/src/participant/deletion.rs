@@ -20,7 +20,7 @@ use super::record;
 use crate::context::CommandContext;
 use kvorum_storage::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
-    AbortReason, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
+    AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
 };
 
 /// A `ResolveLocks` command writes about this much for deleted ranges, so that it delays other commands only briefly.
@@ -65,9 +65,12 @@ pub(super) fn prepare(
     let (txn, prepare_ts) = (context.id, context.timestamp);
     for KeyRange { start: key, end } in missing {
         let (primary, kind) = (primary.clone(), LockKind::Deletion { end });
-        lock::insert(context, StoredLock { key, txn, primary, prepare_ts, kind, others: None });
+        lock::insert(
+            context,
+            StoredLock { key, txn, primary, prepare_ts, expires_at: None, kind, others: None },
+        );
     }
-    Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts }))
+    Ok(Outcome::Txn(TxnOutcome::Prepared(CommitWindow::since(prepare_ts))))
 }
 
 fn own_locks(context: &CommandContext<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {

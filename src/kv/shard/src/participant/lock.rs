@@ -296,14 +296,14 @@ pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLoc
 
 fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
     let row = row_of(&held);
-    let StoredLock { txn, primary, prepare_ts, kind, others, .. } = held;
+    let StoredLock { txn, primary, prepare_ts, expires_at, kind, others, .. } = held;
     let (staged, metadata) = match kind {
         LockKind::Read | LockKind::Range { .. } | LockKind::Deletion { .. } => {
             (None, StagedMetadata::default())
         }
         LockKind::Write { value, metadata } => (value, metadata),
     };
-    let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, staged, others });
+    let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, expires_at, staged, others });
     if metadata != StagedMetadata::default() {
         value.extend(codec::encode(&metadata));
     }

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::TxnCounts;
 use kvorum_storage::mvcc::{Version, VersionRow};
 use kvorum_types::codec::ordered;
-use kvorum_types::{Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
+use kvorum_types::{
+    CommitWindow, Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec,
+};
 
 pub(super) const WRITE_LOCK: u8 = 1;
 pub(super) const READ_LOCK: u8 = 2;
@@ -75,6 +77,8 @@ pub struct StoredLock {
     /// The transaction's primary key, where its record is stored.
     pub primary: Bytes,
     pub prepare_ts: Timestamp,
+    /// See [`CommitWindow::expires_at`].
+    pub expires_at: Option<Timestamp>,
     pub kind: LockKind,
     /// The row keys of all other locks that the same command acquired. With this list, a `ResolveLocks` command
     /// finds the locks without a search. Only the first lock of the command has this list, and only if it is
@@ -87,6 +91,10 @@ impl StoredLock {
     pub fn into_lock(self) -> Lock {
         let Self { key, txn, primary, prepare_ts, .. } = self;
         Lock { key, txn, primary, prepare_ts }
+    }
+
+    pub fn window(&self) -> CommitWindow {
+        CommitWindow { prepare_ts: self.prepare_ts, expires_at: self.expires_at }
     }
 
     pub fn is_write(&self) -> bool {
@@ -141,7 +149,7 @@ pub fn is_range_row(mut row: &[u8]) -> bool {
 }
 
 pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
-    let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
+    let (LockValue { txn, primary, prepare_ts, expires_at, staged, others }, used) =
         codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
     let metadata = match &value[used..] {
@@ -166,7 +174,7 @@ pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
         DELETION_LOCK => LockKind::Deletion { end: end()? },
         _ => return Err(malformed()),
     };
-    Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
+    Ok(StoredLock { key, txn, primary, prepare_ts, expires_at, kind, others })
 }
 
 /// Returns the staged value in the value of a lock's row, or `None` if it has none or is malformed.
@@ -181,6 +189,7 @@ pub(super) struct LockValue {
     pub txn: TxnId,
     pub primary: Bytes,
     pub prepare_ts: Timestamp,
+    pub expires_at: Option<Timestamp>,
     /// The staged value of a write lock; `None` for deletions and for other kinds of locks.
     pub staged: Option<Bytes>,
     pub others: Option<Vec<Bytes>>,

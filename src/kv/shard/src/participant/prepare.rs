@@ -11,7 +11,7 @@ use super::{deletion, lock};
 use crate::context::CommandContext;
 use kvorum_storage::engine::View;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnPart, TxnWrite};
+use kvorum_types::{CommitWindow, Outcome, Result, TxnId, TxnOutcome, TxnPart, TxnWrite};
 
 /// Prepares the shard's part of a transaction.
 ///
@@ -23,6 +23,7 @@ use kvorum_types::{Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnPart, TxnWr
 /// - Data that the transaction read has changed, or will change if the holder of a lock commits.
 /// - A younger transaction holds a conflicting lock. Transactions wait only for older ones, so that they
 ///   never wait for each other in a cycle.
+/// - A key that the transaction read has expired.
 /// - An addition to a counter fails.
 ///
 /// Otherwise, if an older transaction holds a conflicting lock, nothing is recorded, and the command is
@@ -38,9 +39,9 @@ pub fn prepare(
         return deletion::prepare(context, primary, &part.deletions);
     }
     if context.state.counts.locks > 0
-        && let Some(prepare_ts) = prepare_ts_of_locks(context.view(), part, context.id)?
+        && let Some(window) = window_of_locks(context.view(), part, context.id)?
     {
-        return Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts }));
+        return Ok(Outcome::Txn(TxnOutcome::Prepared(window)));
     }
     let first_written = part.writes.first().map(TxnWrite::key);
     // A rollback marker may be stored at any key of the part, and at the start of each range.
@@ -48,8 +49,8 @@ pub fn prepare(
     if let Some(known) = record::find_result(context, first_written, keys.iter().copied())? {
         return Ok(Outcome::Txn(known));
     }
-    let staged = match validate::check(context, part, false)? {
-        ValidationResult::Valid(staged) => staged,
+    let (staged, expires_at) = match validate::check(context, part, false)? {
+        ValidationResult::Valid { staged, expires_at } => (staged, expires_at),
         ValidationResult::Refused(refusal) => return Ok(Outcome::Refused(refusal)),
         ValidationResult::Aborted(reason) => {
             // Record the abort for retries. Prefer the primary key, where status queries find it, too.
@@ -61,23 +62,24 @@ pub fn prepare(
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
     };
-    lock_all(context, primary, part, staged)?;
+    let window = CommitWindow { prepare_ts: context.timestamp, expires_at };
+    lock_all(context, primary, part, staged, window)?;
     if let Some(listed) = listed {
         record::put(context, primary, &TxnRow::Staging { listed: listed.to_vec() });
     }
-    Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts: context.timestamp }))
+    Ok(Outcome::Txn(TxnOutcome::Prepared(window)))
 }
 
-/// Returns the prepare timestamp if all locks of the part are held.
-fn prepare_ts_of_locks(view: &dyn View, part: &TxnPart, id: TxnId) -> Result<Option<Timestamp>> {
+/// Returns the window of the part's locks, if all of them are held.
+fn window_of_locks(view: &dyn View, part: &TxnPart, id: TxnId) -> Result<Option<CommitWindow>> {
     let keys = part.reads.iter().chain(part.writes.iter().map(TxnWrite::key));
     let on_ranges = part.ranges.iter().map(|range| lock::own_range_lock(view, range, id));
-    let mut prepared = None;
+    let mut window: Option<CommitWindow> = None;
     for held in keys.map(|key| lock::own_lock(view, key, id)).chain(on_ranges) {
         let Some(held) = held? else { return Ok(None) };
-        prepared = prepared.max(Some(held.prepare_ts));
+        window = Some(window.map_or(held.window(), |so_far| so_far.intersect(held.window())));
     }
-    Ok(prepared)
+    Ok(window)
 }
 
 /// Acquires all locks of the part. A key that is both read and written receives only a write lock.
@@ -86,6 +88,7 @@ fn lock_all(
     primary: &Bytes,
     part: &TxnPart,
     staged: StagedWrites,
+    CommitWindow { prepare_ts, expires_at }: CommitWindow,
 ) -> Result<()> {
     let written: BTreeSet<&Bytes> = part.writes.iter().map(TxnWrite::key).collect();
     let only_read = part.reads.iter().filter(|key| !written.contains(key));
@@ -93,10 +96,10 @@ fn lock_all(
     let writes = staged.into_iter().map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
     let ranges =
         part.ranges.iter().map(|range| (range.start.clone(), LockKind::Range { end: range.end.clone() }));
-    let (txn, prepare_ts) = (context.id, context.timestamp);
+    let txn = context.id;
     let locks = reads.chain(writes).chain(ranges).map(|(key, kind)| {
         let primary = primary.clone();
-        StoredLock { key, txn, primary, prepare_ts, kind, others: None }
+        StoredLock { key, txn, primary, prepare_ts, expires_at, kind, others: None }
     });
     lock::acquire_all(context, locks.collect())
 }

@@ -14,7 +14,7 @@ use kvorum_types::{AbortReason, Outcome, Result, TxnOutcome};
 /// was already committed or aborted. Repeating the command has no further effect.
 pub fn write(context: &mut CommandContext<'_, '_>, key: &Bytes) -> Result<Outcome> {
     if let Some(held) = lock::own_lock(context.view(), key, context.id)? {
-        return Ok(Outcome::Txn(TxnOutcome::StillLocked { prepare_ts: held.prepare_ts }));
+        return Ok(Outcome::Txn(TxnOutcome::StillLocked(held.window())));
     }
     Ok(Outcome::Txn(match record::find_result(context, Some(key), [key])? {
         Some(TxnOutcome::Aborted { reason: AbortReason::RolledBack }) => TxnOutcome::RollbackMarkerWritten,

@@ -9,7 +9,7 @@ use crate::ShardState;
 use kvorum_storage::engine::{Family, View};
 use kvorum_storage::mvcc;
 use kvorum_types::{
-    Direction, Error, KeyRange, Lock, Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnStatus,
+    CommitWindow, Direction, Error, KeyRange, Lock, Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnStatus,
 };
 
 /// Returns the status of a transaction at its primary key. If there is no transaction record, a version that
@@ -50,17 +50,17 @@ pub fn resolved_ts(view: &dyn View, state: &ShardState, closed: Timestamp) -> Re
     Ok(oldest.map_or(closed, |oldest| closed.min(oldest.prepare_ts.prev())))
 }
 
-/// Returns the prepare timestamp if the transaction holds a lock on the key or on a range that starts at the
+/// Returns the lock's window if the transaction holds a lock on the key or on a range that starts at the
 /// key.
 ///
 /// # Errors
 ///
 /// Errors of the storage engine; `Corrupt` if a lock cannot be decoded.
-pub fn locked_at(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<Timestamp>> {
+pub fn locked_at(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<CommitWindow>> {
     if let Some(held) = lock::own_lock(view, key, id)? {
-        return Ok(Some(held.prepare_ts));
+        return Ok(Some(held.window()));
     }
-    Ok(lock::find(lock::range_locks_from(view, key), |held| held.txn == id)?.map(|held| held.prepare_ts))
+    Ok(lock::find(lock::range_locks_from(view, key), |held| held.txn == id)?.map(|held| held.window()))
 }
 
 /// Returns the locks in `range` that were acquired before the timestamp `before`, sorted by key. `range`

@@ -21,17 +21,23 @@ use super::lock_row::StagedMetadata;
 use crate::budget::Interruption;
 use crate::context::CommandContext;
 use crate::counter::stored_sum;
+use crate::expiry::{after_start, of_row};
 use crate::range_validation::{ValidationProgress, validate_rows};
 use crate::single;
+use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::counter;
-use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, TxnPart, TxnWrite};
+use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite};
 
 /// Keys with their new values and metadata. A key without a new value is deleted.
 pub type StagedWrites = Vec<(Bytes, Option<Bytes>, StagedMetadata)>;
 
 pub enum ValidationResult {
-    Valid(StagedWrites),
+    Valid {
+        staged: StagedWrites,
+        /// The result is no longer valid from this timestamp on, because a key expires (rule R18).
+        expires_at: Option<Timestamp>,
+    },
     /// The command is too old, or must wait for a lock. This is not recorded.
     Refused(Refusal),
     /// The caller must record the abort.
@@ -44,7 +50,8 @@ pub fn check(context: &CommandContext<'_, '_>, part: &TxnPart, is_whole: bool) -
         return Ok(ValidationResult::Refused(refusal));
     }
     // Check for changes before locks: if the data has changed, waiting for a lock would not help.
-    if let Some(reason) = find_abort_reason(context, part)? {
+    let mut expires_at = None;
+    if let Some(reason) = find_abort_reason(context, part, &mut expires_at)? {
         return Ok(ValidationResult::Aborted(reason));
     }
     let reads = part.reads.iter().map(|key| Access::Read(key));
@@ -56,14 +63,21 @@ pub fn check(context: &CommandContext<'_, '_>, part: &TxnPart, is_whole: bool) -
         }
         return Ok(ValidationResult::Aborted(AbortReason::Locked(lock)));
     }
-    stage_writes(context, part)
+    if let Some(at) = expires_at.filter(|at| *at <= context.timestamp) {
+        return Ok(ValidationResult::Aborted(AbortReason::Expired { at }));
+    }
+    stage_writes(context, part, expires_at)
 }
 
 /// Returns why the transaction must be aborted regardless of locks: it has exceeded its budget, or a key that it has
 /// read has changed since its start timestamp. Deletions are found as well. Their tombstones have not been
 /// garbage-collected, because the safe point is not newer than the start timestamp: older transactions have already
-/// been refused (rule R7).
-fn find_abort_reason(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result<Option<AbortReason>> {
+/// been refused (rule R7). Sets `expires_at` to the first expiry of the keys that the transaction has found.
+fn find_abort_reason(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+    expires_at: &mut Option<Timestamp>,
+) -> Result<Option<AbortReason>> {
     if let Some(excess) = context.excess {
         return Ok(Some(AbortReason::OverBudget(excess)));
     }
@@ -72,25 +86,38 @@ fn find_abort_reason(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result
         return Ok(Some(AbortReason::ConstraintChanged));
     }
     for key in &part.reads {
-        if let Some(row) = context.current(key)?
-            && row.version.commit_ts > start_ts
-        {
+        let Some(row) = context.current(key)? else { continue };
+        if row.version.commit_ts > start_ts && !has_only_a_condition(part, key) {
             return Ok(Some(AbortReason::Changed { key: key.clone(), commit_ts: row.version.commit_ts }));
         }
+        *expires_at = Timestamp::earlier(*expires_at, after_start(row.version.expiry(), start_ts));
     }
     if part.ranges.is_empty() {
         return Ok(None);
     }
     let (view, meter) = (context.view(), context.meter);
     let step = match context.validation {
-        Some(validation) => validation.progress(),
-        None => validate_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows)?,
+        Some(validation) => {
+            // Once the progress is complete, so is the expiry.
+            let progress = validation.progress();
+            *expires_at = Timestamp::earlier(*expires_at, validation.expires_at());
+            progress
+        }
+        None => {
+            validate_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows, expires_at)?
+        }
     };
     match step {
         ValidationProgress::Changed(change) => Ok(Some(change)),
         ValidationProgress::Unchanged => Ok(None),
         ValidationProgress::Paused(_) => Err(meter.interrupt(Interruption::NeedsRangeValidation)),
     }
+}
+
+/// Returns whether a key is listed as read only in order to lock it for its condition.
+fn has_only_a_condition(part: &TxnPart, key: &Bytes) -> bool {
+    part.conditions.iter().any(|condition| condition.key == key)
+        && part.writes.iter().all(|write| write.key() != key)
 }
 
 /// Returns whether a transaction may wait for a lock while it holds locks in other shards.
@@ -112,10 +139,20 @@ fn may_wait(context: &CommandContext<'_, '_>, access: Access<'_>, lock: &Lock) -
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become
 /// outdated, because the same command also locks or writes the key. If an addition or a condition fails, returns
 /// the reason. The keys must not be locked, because a lock may hide a committed value (rule R9).
-fn stage_writes(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result<ValidationResult> {
+fn stage_writes(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+    mut expires_at: Option<Timestamp>,
+) -> Result<ValidationResult> {
+    // An expiry counts from the start timestamp, so that all attempts of a prepare find the same one.
+    let mut depend_on = |row: Option<&VersionRow>| {
+        expires_at = Timestamp::earlier(expires_at, after_start(of_row(row), context.id.seen_ts));
+    };
     for Condition { key, expect } in &part.conditions {
         let row = context.current(key)?;
-        if !single::matches(context.view(), key, row.as_ref(), expect)? && !bugs::on(Bug::LockingReadTrusted)
+        depend_on(row.as_ref());
+        if !single::matches(context.view(), key, context.existing(row.as_ref())?, expect)?
+            && !bugs::on(Bug::LockingReadTrusted)
         {
             let commit_ts = row.map_or(context.timestamp, |row| row.version.commit_ts);
             return Ok(ValidationResult::Aborted(AbortReason::Changed { key: key.clone(), commit_ts }));
@@ -124,10 +161,12 @@ fn stage_writes(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result<Vali
     let mut staged = Vec::with_capacity(part.writes.len());
     for write in &part.writes {
         let (mut value, mut metadata) = (write.value().cloned(), StagedMetadata::of(write));
-        if let TxnWrite::Add { key, delta } = write {
+        if let TxnWrite::Add { key, delta, expiry } = write {
             let current = context.current(key)?;
-            metadata.expiry = crate::expiry::of_row(current.as_ref());
-            match stored_sum(key, current.as_ref(), *delta) {
+            depend_on(current.as_ref());
+            let existing = context.existing(current.as_ref())?;
+            metadata.expiry = of_row(existing).or(*expiry);
+            match stored_sum(key, existing, *delta) {
                 Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {
                     return Ok(ValidationResult::Aborted(AbortReason::Counter(Box::new(refusal))));
@@ -136,5 +175,5 @@ fn stage_writes(context: &CommandContext<'_, '_>, part: &TxnPart) -> Result<Vali
         }
         staged.push((write.key().clone(), value, metadata));
     }
-    Ok(ValidationResult::Valid(staged))
+    Ok(ValidationResult::Valid { staged, expires_at })
 }

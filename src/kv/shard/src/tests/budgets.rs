@@ -88,7 +88,7 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
 }
 
 fn add(key: &'static str) -> Operation {
-    Operation::Add { key: key.into(), delta: 1 }
+    Operation::Add { key: key.into(), delta: 1, expiry: Expiry::Never }
 }
 
 fn commit(ranges: Vec<KeyRange>, writes: Vec<TxnWrite>) -> Operation {
@@ -106,9 +106,13 @@ fn large() -> Bytes {
 
 #[test]
 fn commands_and_retries_read_as_many_rows_however_often_their_key_was_written() {
-    let swap =
-        Operation::CompareAndSwap { key: "hot".into(), expect: Expect::Present, value: Some("1".into()) };
-    let txn = commit(Vec::new(), vec![TxnWrite::Add { key: "hot".into(), delta: 1 }]);
+    let swap = Operation::CompareAndSwap {
+        key: "hot".into(),
+        expect: Expect::Present,
+        value: Some("1".into()),
+        expiry: Expiry::Never,
+    };
+    let txn = commit(Vec::new(), vec![TxnWrite::Add { key: "hot".into(), delta: 1, expiry: Expiry::Never }]);
     for operation in [put("hot", "1"), add("hot"), swap, txn] {
         let read_rows = |writes: usize| {
             let mut leader = TestLeader::new();
@@ -163,9 +167,15 @@ fn large_values_are_not_read_or_copied_when_they_are_deleted_and_are_collected_l
 fn a_recorded_outcome_has_no_values_but_a_retry_returns_them() {
     let then = vec![BatchStep::Get { key: "large".into() }, BatchStep::Delete { key: "other".into() }];
     let batch = Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() };
-    for operation in
-        [batch, Operation::CompareAndSwap { key: "large".into(), expect: Expect::Absent, value: None }]
-    {
+    for operation in [
+        batch,
+        Operation::CompareAndSwap {
+            key: "large".into(),
+            expect: Expect::Absent,
+            value: None,
+            expiry: Expiry::Never,
+        },
+    ] {
         let mut leader = TestLeader::new();
         leader.run(put("large", large()));
         let command = leader.command(operation);
@@ -203,7 +213,7 @@ fn a_transaction_over_the_largest_budget_is_aborted_for_all_attempts() {
 #[test]
 fn a_failed_command_is_undone_and_the_others_of_its_batch_are_not() {
     let mut leader = TestLeader::new();
-    let writes = vec![TxnWrite::Add { key: "n".into(), delta: 100 }];
+    let writes = vec![TxnWrite::Add { key: "n".into(), delta: 100, expiry: Expiry::Never }];
     let part = TxnPart { writes, ranges: vec![KeyRange::new("m", None)], ..TxnPart::default() };
     let prepare = Operation::Txn(TxnCommand::Prepare { primary: "n".into(), part, listed: None });
     let freeze = Operation::Freeze { into: ShardId(9) };

@@ -8,7 +8,7 @@ use super::*;
 use crate::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest};
 use kvorum_storage::engine::{Durability, Family, View};
 use kvorum_storage::mvcc::{GcWatermarks, ShardRows};
-use kvorum_types::{BeforeImage, Change, Changes, Direction, Expect, Expiry, codec};
+use kvorum_types::{BeforeImage, Change, Changes, CommitWindow, Direction, Expect, Expiry, codec};
 
 const KEYS: [&str; 5] = ["\x01a", "\x01b", "\x01c\0", "\x01c\0x", "\x01z"];
 
@@ -160,7 +160,12 @@ impl ChangelogModel {
             ChangelogStep::CompareAndSwap(at, byte) => {
                 let (key, value) = (key(at), Some(value(byte)));
                 let expect = if byte % 2 == 0 { Expect::Present } else { Expect::Absent };
-                let swap = Operation::CompareAndSwap { key: key.clone(), expect, value: value.clone() };
+                let swap = Operation::CompareAndSwap {
+                    key: key.clone(),
+                    expect,
+                    value: value.clone(),
+                    expiry: Expiry::Never,
+                };
                 if let (_, Outcome::Put { commit_ts, .. }) = self.apply(None, swap) {
                     self.note(commit_ts, key, value);
                 }
@@ -232,7 +237,7 @@ impl ChangelogModel {
         let part = TxnPart { writes: writes.iter().map(write).collect(), ..TxnPart::default() };
         let id = RequestId { seen_ts: self.state.closed, unique: u128::from(self.state.closed.0) << 64 };
         let prepare = TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None };
-        if let (_, Outcome::Txn(TxnOutcome::Prepared { prepare_ts })) =
+        if let (_, Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. }))) =
             self.apply(Some(id), Operation::Txn(prepare))
         {
             self.open.push(PreparedTxn { id, prepare_ts, writes });

@@ -32,11 +32,16 @@ fn run<const N: usize>(commands: [(u64, Operation); N]) -> Vec<Outcome> {
 
 #[test]
 fn a_command_keeps_its_outcome_when_a_constraint_begins_or_ends() {
-    let then = vec![BatchStep::Add { key: KEY, delta: 1 }];
+    let then = vec![BatchStep::Add { key: KEY, delta: 1, expiry: Expiry::Never }];
     for write in [
         Operation::Put { key: KEY, value: "1".into(), expiry: Expiry::Never },
-        Operation::CompareAndSwap { key: KEY, expect: Expect::Absent, value: Some("1".into()) },
-        Operation::Add { key: KEY, delta: 1 },
+        Operation::CompareAndSwap {
+            key: KEY,
+            expect: Expect::Absent,
+            value: Some("1".into()),
+            expiry: Expiry::Never,
+        },
+        Operation::Add { key: KEY, delta: 1, expiry: Expiry::Never },
         Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() },
     ] {
         let outcomes = run([

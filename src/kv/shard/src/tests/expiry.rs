@@ -3,6 +3,7 @@
 use super::*;
 use kvorum_storage::{expiry_queue, mvcc};
 use kvorum_types::Expect;
+use kvorum_types::Expiry;
 
 const KEY: Bytes = Bytes::from_static(b"\x01k");
 const ONE: Bytes = Bytes::from_static(b"1");
@@ -54,15 +55,16 @@ fn a_key_is_deleted_only_when_its_latest_version_has_expired() {
 fn additions_keep_the_expiry_and_other_writes_replace_it() {
     let batch = |step| Operation::Batch { conditions: Vec::new(), then: vec![step], otherwise: Vec::new() };
     let commit = |write| Operation::Txn(TxnCommand::Commit { primary: KEY, part: part(write) });
-    let swap = |expect| Operation::CompareAndSwap { key: KEY, expect, value: Some(ONE) };
+    let swap =
+        |expect| Operation::CompareAndSwap { key: KEY, expect, value: Some(ONE), expiry: Expiry::Never };
     let expiry = Expiry::After { ttl_ms: 5 };
     for (write, expected) in [
-        (Operation::Add { key: KEY, delta: 1 }, Some(10)),
-        (batch(BatchStep::Add { key: KEY, delta: 1 }), Some(10)),
-        (commit(TxnWrite::Add { key: KEY, delta: 1 }), Some(10)),
+        (Operation::Add { key: KEY, delta: 1, expiry: Expiry::Never }, Some(10)),
+        (batch(BatchStep::Add { key: KEY, delta: 1, expiry: Expiry::Never }), Some(10)),
+        (commit(TxnWrite::Add { key: KEY, delta: 1, expiry: Expiry::Never }), Some(10)),
         (batch(BatchStep::Put { key: KEY, value: ONE, expiry }), Some(7)),
         (commit(TxnWrite::put(KEY, ONE, expiry)), Some(7)),
-        (commit(TxnWrite::LeasedPut { key: KEY, value: ONE, lease: 7 }), None),
+        (commit(TxnWrite::LeasedPut { key: KEY, value: ONE, lease: 7, lease_ts: None }), None),
         (Operation::Put { key: KEY, value: ONE, expiry: Expiry::Never }, None),
         (Operation::Delete { key: KEY }, None),
         (swap(Expect::Value(ONE)), None),
@@ -85,5 +87,35 @@ fn a_prepared_write_delays_the_expiry_and_counts_from_its_commit() {
             run([(1, put(9)), (2, prepare.clone()), (20, expire()), (21, resolve), (22, expire())]),
             expected
         );
+    }
+}
+
+/// Rule R18: from its expiry on, each command treats a key exactly like one that was deleted.
+#[test]
+fn every_command_treats_an_expired_key_as_absent() {
+    let expiry = Expiry::After { ttl_ms: 5 };
+    let expects = [Expect::Absent, Expect::Present, Expect::Version(1), Expect::Value(ONE)];
+    let mut commands = vec![put(5), Operation::Delete { key: KEY }];
+    for expiry in [Expiry::Never, expiry] {
+        let add = TxnWrite::Add { key: KEY, delta: 1, expiry };
+        let then = vec![BatchStep::Get { key: KEY }, BatchStep::Add { key: KEY, delta: 1, expiry }];
+        commands.push(Operation::Add { key: KEY, delta: 1, expiry });
+        commands.push(Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() });
+        commands.push(Operation::Txn(TxnCommand::Commit { primary: KEY, part: part(add) }));
+    }
+    for expect in expects {
+        let conditions = vec![kvorum_types::Condition { key: KEY, expect: expect.clone() }];
+        let then = vec![BatchStep::Put { key: KEY, value: ONE, expiry }];
+        let part = TxnPart { conditions: conditions.clone(), ..part(TxnWrite::put(KEY, ONE, expiry)) };
+        commands.push(Operation::CompareAndSwap { key: KEY, expect, value: Some(ONE), expiry });
+        commands.push(Operation::Batch { conditions, then, otherwise: Vec::new() });
+        commands.push(Operation::Txn(TxnCommand::Commit { primary: KEY, part }));
+    }
+
+    for command in commands {
+        let after_sweep = run([(1, put(9)), (10, expire()), (11, command.clone())]);
+        // A command that writes nothing leaves the expired row to the sweep.
+        let (outcome, expires_ms) = run([(1, put(9)), (11, command.clone())]);
+        assert_eq!((outcome, expires_ms.filter(|ms| *ms != 10)), after_sweep, "{command:?}");
     }
 }

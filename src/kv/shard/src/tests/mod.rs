@@ -23,9 +23,9 @@ use super::{
 };
 use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
-    BatchStep, BudgetExceeded, BudgetKind, Decision, Epoch, Expiry, KeyRange, Operation, Outcome, Refusal,
-    RequestId, Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnPart, TxnWrite,
-    limits,
+    BatchStep, BudgetExceeded, BudgetKind, CommitWindow, Decision, Epoch, Expiry, KeyRange, Operation,
+    Outcome, Refusal, RequestId, Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
+    TxnPart, TxnWrite, limits,
 };
 
 fn new_state() -> ShardState {
@@ -188,7 +188,7 @@ fn resolving_the_locks_of_another_commit_with_the_same_id_writes_nothing() {
     let writes = vec![TxnWrite::Put { key: key.clone(), value: "lost".into() }];
     let part = TxnPart { writes, ..TxnPart::default() };
     let prepare = TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None };
-    let prepared = TxnOutcome::Prepared { prepare_ts: Timestamp(30) };
+    let prepared = TxnOutcome::Prepared(CommitWindow::since(Timestamp(30)));
     assert_eq!(run(2, Operation::Txn(prepare), 30), Outcome::Txn(prepared));
     let decision = Decision::Committed { commit_ts: Timestamp(10) };
     run(2, Operation::Txn(TxnCommand::ResolveLocks { span: KeyRange::all(), decision }), 40);

@@ -73,7 +73,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
             Outcome::Put { commit_ts, version, create_ts }
         }
         Operation::Delete { key } => Outcome::Deleted { commit_ts, existed: keys.remove(key).is_some() },
-        Operation::CompareAndSwap { key, expect, value } => {
+        Operation::CompareAndSwap { key, expect, value, .. } => {
             if !is_met(keys, key, expect) {
                 return Ok(Outcome::NotMatched { commit_ts, current: keys.get(key).cloned() });
             }
@@ -86,7 +86,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
                 None => run(keys, commit_ts, &Operation::Delete { key: key.clone() }),
             };
         }
-        Operation::Add { key, delta } => {
+        Operation::Add { key, delta, .. } => {
             Outcome::Added { commit_ts, value: add(keys, commit_ts, key, *delta)? }
         }
         Operation::Batch { conditions, then, otherwise } => {
@@ -107,7 +107,7 @@ fn run_step(keys: &mut ModelKeys, commit_ts: Timestamp, step: &BatchStep) -> Res
             BatchResult::Put { version, create_ts }
         }
         BatchStep::Delete { key } => BatchResult::Delete { existed: keys.remove(key).is_some() },
-        BatchStep::Add { key, delta } => BatchResult::Add { value: add(keys, commit_ts, key, *delta)? },
+        BatchStep::Add { key, delta, .. } => BatchResult::Add { value: add(keys, commit_ts, key, *delta)? },
         BatchStep::Get { key } => BatchResult::Get { record: keys.get(key).cloned() },
     })
 }
@@ -177,7 +177,7 @@ fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Delete { key }),
-        (key(), delta()).prop_map(|(key, delta)| BatchStep::Add { key, delta }),
+        (key(), delta()).prop_map(|(key, delta)| BatchStep::Add { key, delta, expiry: Expiry::Never }),
         key().prop_map(|key| BatchStep::Get { key }),
     ]
 }
@@ -188,15 +188,17 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
         key().prop_map(|key| Operation::Delete { key }),
-        (key(), expect(), proptest::option::weighted(0.8, value()))
-            .prop_map(|(key, expect, value)| Operation::CompareAndSwap { key, expect, value }),
-        (key(), delta()).prop_map(|(key, delta)| Operation::Add { key, delta }),
+        (key(), expect(), proptest::option::weighted(0.8, value())).prop_map(|(key, expect, value)| {
+            Operation::CompareAndSwap { key, expect, value, expiry: Expiry::Never }
+        }),
+        (key(), delta()).prop_map(|(key, delta)| Operation::Add { key, delta, expiry: Expiry::Never }),
         (proptest::collection::vec(condition, 0..3), steps(), steps())
             .prop_map(|(conditions, then, otherwise)| Operation::Batch { conditions, then, otherwise }),
     ]
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a test")]
 enum CommandSource {
     /// A new command from a client that has not seen the last `behind` timestamps.
     New { operation: Operation, behind: u64 },
@@ -290,6 +292,7 @@ fn scan_all(
         at,
         max_rows,
         max_bytes: usize::MAX,
+        with_expired: false,
     };
     let mut rows = Vec::new();
     loop {

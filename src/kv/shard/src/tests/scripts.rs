@@ -95,6 +95,7 @@ impl ShardScript {
             max_rows: testing::optional(args, "rows")?.unwrap_or(usize::MAX),
             max_bytes: testing::optional(args, "bytes")?.unwrap_or(usize::MAX),
             range: KeyRange::all(),
+            with_expired: false,
         };
         let examine = testing::optional(args, "examine")?.unwrap_or(shard::MAX_EXAMINED_ROWS);
         let all = testing::optional(args, "all")?.unwrap_or(false);
@@ -130,11 +131,13 @@ pub(super) fn operation(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptRe
             Operation::Put { key, value: bytes(args.next_pos().ok_or("no value")?), expiry: Expiry::Never }
         }
         "delete" => Operation::Delete { key },
-        "add" => Operation::Add { key, delta: args.next_pos().ok_or("no delta")?.parse()? },
+        "add" => {
+            Operation::Add { key, delta: args.next_pos().ok_or("no delta")?.parse()?, expiry: Expiry::Never }
+        }
         "cas" => {
             let value = args.next_pos().map(bytes);
             let (expect, with) = args.next_key().ok_or("nothing expected")?;
-            Operation::CompareAndSwap { key, expect: expected(expect, with)?, value }
+            Operation::CompareAndSwap { key, expect: expected(expect, with)?, value, expiry: Expiry::Never }
         }
         name => return Err(format!("unknown command {name}").into()),
     })
@@ -175,7 +178,9 @@ fn step(text: &str) -> ScriptResult<BatchStep> {
     Ok(match words[..] {
         ["put", key, value] => BatchStep::Put { key: bytes(key), value: bytes(value), expiry: Expiry::Never },
         ["delete", key] => BatchStep::Delete { key: bytes(key) },
-        ["add", key, delta] => BatchStep::Add { key: bytes(key), delta: delta.parse()? },
+        ["add", key, delta] => {
+            BatchStep::Add { key: bytes(key), delta: delta.parse()?, expiry: Expiry::Never }
+        }
         ["get", key] => BatchStep::Get { key: bytes(key) },
         _ => return Err(format!("unknown step {text:?}").into()),
     })

@@ -22,8 +22,8 @@ use kvorum_storage::engine::{Family, GcPolicy, View, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::{
-    Decision, Direction, Lock, PreparedShards, Result, TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus,
-    TxnWrite, codec,
+    CommitWindow, Decision, Direction, Expiry, Lock, PreparedShards, Result, TxnCommand, TxnId, TxnOutcome,
+    TxnPart, TxnStatus, TxnWrite, codec,
 };
 
 /// Several shards in one storage engine, as on a node.
@@ -141,7 +141,7 @@ impl TxnScript {
         let id = self.txn(txn)?.id;
         let outcome = self.apply(shard, ShardCommand::new(id, timestamp, Operation::Txn(command)))?;
         match &outcome {
-            Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) => {
+            Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. })) => {
                 let prepared = &mut self.txn(txn)?.prepared;
                 *prepared = (*prepared).max(Some(*prepare_ts));
             }
@@ -208,7 +208,7 @@ impl TxnScript {
         let mut refused = None;
         for shard in &shards[usize::from(!parallel)..] {
             match self.prepare(name, *shard, parallel, args)? {
-                Outcome::Txn(TxnOutcome::Prepared { .. }) => {}
+                Outcome::Txn(TxnOutcome::Prepared(_)) => {}
                 outcome => refused = refused.or(Some(outcome)),
             }
         }
@@ -242,7 +242,7 @@ impl TxnScript {
         let (primary, spans) = (self.txn(name)?.primary()?, self.spans(name)?.split_off(1));
         let home = self.states[self.shard_of(&primary)].descriptor.range.clone();
         let (part, prepare_ts) = (self.txn(name)?.part.within(&home), self.txn(name)?.prepared);
-        let prepared = PreparedShards { after: prepare_ts.ok_or("not prepared")?, spans };
+        let prepared = PreparedShards { after: prepare_ts.ok_or("not prepared")?, spans, expires_at: None };
         Ok(TxnCommand::CommitPrimary { primary, part, prepared })
     }
 
@@ -320,8 +320,15 @@ impl TxnScript {
         }
         for state in states {
             let Some(range) = state.descriptor.range.intersect(range) else { continue };
-            let mut request =
-                PageRequest { range, direction, keys_only: false, at, max_rows: rows, max_bytes: usize::MAX };
+            let mut request = PageRequest {
+                range,
+                direction,
+                keys_only: false,
+                at,
+                max_rows: rows,
+                max_bytes: usize::MAX,
+                with_expired: false,
+            };
             loop {
                 let read = self.engines.on_each(|engine| {
                     shard::scan_page(engine.view().as_ref(), state.counts, &request, &self.resolved)
@@ -373,14 +380,14 @@ impl TxnScript {
             "put" => {
                 let value = bytes(args.next_pos().ok_or("no value")?);
                 self.txn(name)?.write(match args.take_key("lease") {
-                    Some(lease) => TxnWrite::LeasedPut { key, value, lease: lease.parse()? },
+                    Some(lease) => TxnWrite::LeasedPut { key, value, lease: lease.parse()?, lease_ts: None },
                     None => TxnWrite::Put { key, value },
                 });
             }
             "delete" => self.txn(name)?.write(TxnWrite::Delete { key }),
             "add" => {
                 let delta = args.next_pos().ok_or("no delta")?.parse()?;
-                self.txn(name)?.write(TxnWrite::Add { key, delta });
+                self.txn(name)?.write(TxnWrite::Add { key, delta, expiry: Expiry::Never });
             }
             line => return Err(format!("unknown command {line}").into()),
         }

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 
 use crate::{CallId, Coordinator, LockResolver, Recovery, TxnAction, TxnCommit, TxnEvent, TxnResult};
 use kvorum_types::{
-    AbortReason, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome, TxnPart,
-    TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome,
+    TxnPart, TxnStatus, TxnWrite,
 };
 
 fn shards(at: &[&'static str]) -> Vec<KeyRange> {
@@ -51,7 +51,7 @@ fn sent_before_acknowledgement(commit: TxnCommit, shards: &[KeyRange]) -> Vec<Tx
             time += 1;
             let ts = Timestamp(time);
             let outcome = match command {
-                TxnCommand::Prepare { .. } => TxnOutcome::Prepared { prepare_ts: ts },
+                TxnCommand::Prepare { .. } => TxnOutcome::Prepared(CommitWindow::since(ts)),
                 _ => TxnOutcome::Committed { commit_ts: ts },
             };
             coordinator.handle(TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) }, &mut actions);
@@ -98,11 +98,11 @@ fn ts() -> impl Strategy<Value = Timestamp> {
 fn outcome() -> impl Strategy<Value = Outcome> {
     let listed = || vec!["a".into(), "j".into()];
     let done = prop_oneof![
-        4 => ts().prop_map(|prepare_ts| TxnOutcome::Prepared { prepare_ts }),
+        4 => ts().prop_map(|prepare_ts| TxnOutcome::Prepared(CommitWindow::since(prepare_ts))),
         2 => ts().prop_map(|commit_ts| TxnOutcome::Committed { commit_ts }),
         2 => (ts(), prop::sample::select(shards(&["c", "h"])))
             .prop_map(|(commit_ts, covered)| TxnOutcome::Decided { commit_ts, covered }),
-        2 => ts().prop_map(|prepare_ts| TxnOutcome::StillLocked { prepare_ts }),
+        2 => ts().prop_map(|prepare_ts| TxnOutcome::StillLocked(CommitWindow::since(prepare_ts))),
         2 => prop::sample::select(shards(&["c", "h", "p"]))
             .prop_map(|covered| TxnOutcome::LocksResolved { covered }),
         5 => prop::sample::select(vec![
@@ -142,7 +142,7 @@ fn event() -> impl Strategy<Value = TxnEvent> {
         10 => (call(), outcome()).prop_map(|(call, outcome)| TxnEvent::Outcome { call, outcome }),
         3 => (call(), status).prop_map(|(call, status)| TxnEvent::Status { call, status }),
         3 => (call(), prop::option::of(ts()))
-            .prop_map(|(call, prepare_ts)| TxnEvent::LockStatus { call, prepare_ts }),
+            .prop_map(|(call, prepare_ts)| TxnEvent::LockStatus { call, window: prepare_ts.map(kvorum_types::CommitWindow::since) }),
         1 => call().prop_map(|call| TxnEvent::Failed { call }),
         1 => (call(), prop::sample::select(vec![vec![], vec!["c", "h", "p"], vec!["j"]]))
             .prop_map(|(call, at)| TxnEvent::Moved { call, shards: shards(&at) }),

@@ -9,8 +9,8 @@ use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use crate::{Coordinator, LockResolver, Recovery, TxnAction, TxnCommit, TxnEvent, TxnResult};
 use kvorum_test_support::{self as testing, ScriptResult};
 use kvorum_types::{
-    AbortReason, Decision, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome,
-    TxnPart, TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, Decision, Expiry, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand,
+    TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
 
 const TXN: TxnId = TxnId { seen_ts: Timestamp(10), unique: 7 };
@@ -170,7 +170,11 @@ impl ScriptDriver {
     fn commit(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Vec<TxnAction>> {
         let put = |key: Bytes| TxnWrite::Put { key, value: "v".into() };
         let writes = keys(args.take_key("write")).into_iter().map(put);
-        let added = keys(args.take_key("add")).into_iter().map(|key| TxnWrite::Add { key, delta: 1 });
+        let added = keys(args.take_key("add")).into_iter().map(|key| TxnWrite::Add {
+            key,
+            delta: 1,
+            expiry: Expiry::Never,
+        });
         let part = TxnPart {
             reads: keys(args.take_key("read")),
             ranges: ranges(args.take_key("range"))?,
@@ -238,13 +242,13 @@ impl ScriptDriver {
 fn outcome(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome> {
     let ts = |args: &mut ArgumentConsumer<'_>| testing::timestamp(args.next_pos().ok_or("no timestamp")?);
     Ok(Outcome::Txn(match name {
-        "prepared" => TxnOutcome::Prepared { prepare_ts: ts(args)? },
+        "prepared" => TxnOutcome::Prepared(CommitWindow::since(ts(args)?)),
         "committed" => TxnOutcome::Committed { commit_ts: ts(args)? },
         "decided" => TxnOutcome::Decided {
             commit_ts: ts(args)?,
             covered: ranges(args.next_pos())?.pop().ok_or("no range")?,
         },
-        "locked" => TxnOutcome::StillLocked { prepare_ts: ts(args)? },
+        "locked" => TxnOutcome::StillLocked(CommitWindow::since(ts(args)?)),
         "aborted" => TxnOutcome::Aborted {
             reason: match (args.take_key("locked"), args.take_key("changed")) {
                 (Some(key), _) => AbortReason::Locked(foreign_lock(key)),
@@ -303,7 +307,11 @@ impl Runner for ScriptDriver {
                     "status" => TxnEvent::Status { call, status: status(args)? },
                     "lock_status" => TxnEvent::LockStatus {
                         call,
-                        prepare_ts: args.next_pos().map(testing::timestamp).transpose()?,
+                        window: args
+                            .next_pos()
+                            .map(testing::timestamp)
+                            .transpose()?
+                            .map(kvorum_types::CommitWindow::since),
                     },
                     name => TxnEvent::Outcome { call, outcome: outcome(name, args)? },
                 };

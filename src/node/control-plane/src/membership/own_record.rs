@@ -111,7 +111,9 @@ async fn delete_merged(member: &Arc<Member>) -> Result<()> {
         // Delete the entry only if it is unchanged: a new shard can begin at the same key.
         let expect = Expect::Value(codec::encode(&merged).into());
         let key = keyspace::shard_record(&merged.range.start);
-        member.write_system(Operation::CompareAndSwap { key, expect, value: None }).await?;
+        member
+            .write_system(Operation::CompareAndSwap { key, expect, value: None, expiry: Expiry::Never })
+            .await?;
     }
     Ok(())
 }

@@ -12,8 +12,8 @@ use kvorum_protocol::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, Expect, NodeId, NodeRecord, Operation, Outcome, Result, ShardId,
-    StoreId,
+    ClusterVersion, Error, ErrorKind, Expect, Expiry, NodeId, NodeRecord, Operation, Outcome, Result,
+    ShardId, StoreId,
 };
 
 /// The time limit for each node to which a request is passed on.
@@ -142,6 +142,7 @@ async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: Sto
         key: keyspace::store_record(store),
         expect: Expect::Absent,
         value: Some(codec::encode(&id).into()),
+        expiry: Expiry::Never,
     };
     match member.write_system(bind).await? {
         Outcome::Put { .. } => Ok(id),

@@ -23,7 +23,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_shard as shard;
 use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, Expect, Operation, Outcome, Result, ShardId};
+use kvorum_types::{Error, Expect, Expiry, Operation, Outcome, Result, ShardId};
 
 /// The ID of a new shard is this number plus the value of the counter [`keyspace::SPLIT_COUNTER`]. The
 /// initial shards of a cluster have lower IDs.
@@ -65,8 +65,9 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
     // Add the new shard to the catalogue, unless its leader has already done so. If this fails, that leader does it
     // within a second.
     let (key, value) = (keyspace::shard_record(&new.range.start), Some(codec::encode(&new).into()));
-    if let Err(error) =
-        member.write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value }).await
+    if let Err(error) = member
+        .write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never })
+        .await
     {
         tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");
     }

@@ -52,7 +52,7 @@ impl AccessService {
     }
 
     pub async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
-        let v1::LoginRequest { user: name, password, lifetime_s } = request;
+        let v1::LoginRequest { user: name, password, lifetime_s, renew_on_use } = request;
         let (Some(addr), true) = (caller.addr, self.core.security.uses_tls()) else {
             return Err(Error::invalid("this node doesn't use TLS, and needs no login"));
         };
@@ -75,7 +75,8 @@ impl AccessService {
         if user.permissions.grants().is_empty() {
             return Err(denied(no_grants(&user)));
         }
-        let token = access::issue_token(&user.name, user.record.token_key, lifetime_s);
+        let lifetime = access::TokenLifetime { seconds: lifetime_s, renew_on_use };
+        let token = access::issue_token(&user.name, user.record.token_key, lifetime);
         audit.record(&caller, ("login", ""), async { Ok(v1::LoginReply { token, lifetime_s }) }).await
     }
 

@@ -14,7 +14,7 @@ use crate::LeaderId;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
-use kvorum_platform::task;
+use kvorum_platform::task::SharedTask;
 use kvorum_types::{NodeId, Result, ShardId, codec};
 
 /// The limit for the unanswered messages to one node. Further callers share the next message.
@@ -31,13 +31,18 @@ pub struct VoteQueries(Mutex<BTreeMap<NodeId, Arc<PeerQueries>>>);
 
 struct PeerQueries {
     in_flight: Semaphore,
-    /// If this has a shard, a task is waiting to send it.
+    /// If this has a shard, a sender is waiting to send it.
     next: Mutex<Query>,
+    senders: SharedTask,
 }
 
 impl Default for PeerQueries {
     fn default() -> Self {
-        Self { in_flight: Semaphore::new(MAX_IN_FLIGHT), next: Mutex::default() }
+        Self {
+            in_flight: Semaphore::new(MAX_IN_FLIGHT),
+            next: Mutex::default(),
+            senders: SharedTask::default(),
+        }
     }
 }
 
@@ -57,7 +62,7 @@ fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<
     let peer = Arc::clone(env.vote_queries.0.lock().entry(node).or_default());
     let mut query = peer.next.lock();
     if query.shards.is_empty() {
-        task::spawn(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
+        peer.senders.run(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
     }
     query.shards.insert(shard);
     Arc::clone(&query.reply)

@@ -193,7 +193,7 @@ impl FrameReader {
         let send_queue = self.send_queue.clone();
         let class =
             if kind == FrameKind::Call { CallId::decode(frame.group)?.class } else { PeerCallClass::Raft };
-        let runner = &mut self.calls[class as usize];
+        let runner = &self.calls[class as usize];
         let Some(permit) = runner.admit() else {
             let busy = Error::unavailable(format!(
                 "already processing {CALLS_AT_A_TIME} calls for {} from node {}: retry later",

@@ -17,11 +17,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::record::read_rules;
-use super::tokens::{unix_now_s, verify_token};
+use super::tokens::{RenewedTokens, unix_now_s, verify_token};
 use crate::member::Member;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_access::{AccessRules, UserRecord};
@@ -68,6 +68,7 @@ pub struct RulesCache {
     refreshing: Arc<tokio::sync::Mutex<()>>,
     /// The last known rules, and when a request fell back to them.
     fallback: RwLock<Option<(Arc<RulesSnapshot>, Instant)>>,
+    renewed: Mutex<RenewedTokens>,
 }
 
 impl RulesCache {
@@ -77,6 +78,7 @@ impl RulesCache {
             current: RwLock::default(),
             refreshing: Arc::default(),
             fallback: RwLock::default(),
+            renewed: Mutex::default(),
         })
     }
 
@@ -89,12 +91,17 @@ impl RulesCache {
         let verify = |snapshot: &RulesSnapshot| {
             verify_token(token, |user| snapshot.users.get(user).map(|rights| rights.record.token_key))
         };
-        let verified = match verify(&*self.snapshot(age).await?) {
-            Some(verified) => verified,
+        let mut claim = match verify(&*self.snapshot(age).await?) {
+            Some(claim) => claim,
             // Another node may have issued the token after a change that this node doesn't know yet.
             None => verify(&*self.latest().await?).ok_or_else(invalid_token)?,
         };
-        let principal = Principal::User { name: verified.0.into(), token: Some(verified.1) };
+        if let Some(lifetime_s) = claim.renewal_s {
+            let signed_unix_s = claim.token.expires_unix_s;
+            claim.token.expires_unix_s =
+                self.renewed.lock().renew(token, signed_unix_s, lifetime_s, unix_now_s());
+        }
+        let principal = Principal::User { name: claim.user.into(), token: Some(claim.token) };
         self.rights(&principal, age).await?;
         Ok(principal)
     }

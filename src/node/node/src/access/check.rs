@@ -2,8 +2,6 @@
 //!
 //! The requests have not been validated yet. If a required field is missing, the check assumes the worst case.
 
-use bytes::Bytes;
-
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
 use kvorum_gateway::{UserPermissions, lacks};
@@ -73,7 +71,7 @@ impl RequestAuthorizer<'_> {
         })
     }
 
-    fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
+    pub fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
         self.require(self.user.permissions.allows_range(level, range), level, || match &range.end {
             None if range.start.is_empty() => "all keys".into(),
             None => format!("all keys from {}", printable(&range.start)),
@@ -89,14 +87,6 @@ impl RequestAuthorizer<'_> {
     pub(super) fn read_subscribed(self, ranges: &[v1::KeyRange]) -> Result<()> {
         self.read_range(ranges.first())?;
         ranges.iter().try_for_each(|range| self.read_range(Some(range)))
-    }
-
-    pub fn read_prefix(self, prefix: &Bytes) -> Result<()> {
-        self.range(Read, &KeyRange::prefix(prefix.clone()))
-    }
-
-    pub fn write_prefix(self, prefix: &Bytes) -> Result<()> {
-        self.range(Write, &KeyRange::prefix(prefix.clone()))
     }
 
     fn scan(self, page: &v1::ScanPageRequest) -> Result<()> {

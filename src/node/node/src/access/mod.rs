@@ -29,4 +29,4 @@ pub use kvorum_gateway::{UserPermissions, lacks};
 pub use login::PasswordAuthenticator;
 pub use quotas::Quotas;
 pub use record::{CHANGE_RULES, GET_RULES, answer_change, answer_get, change_rules};
-pub use tokens::{issue_token, new_token_key};
+pub use tokens::{TokenLifetime, issue_token, new_token_key};

@@ -1,10 +1,17 @@
 //! Tokens have the form `USER.EXPIRY.SIGNATURE`. The expiry is in Unix seconds. The signature is an HMAC-SHA256 of the
 //! first two parts, in hexadecimal. Each user has a separate key, so every node can verify a token without storing it.
+//!
+//! A token that is renewed when it is used has `r` and its lifetime after the expiry. Each node keeps its own renewals.
+
+use std::collections::HashMap;
 
 use ring::hmac;
 
 use kvorum_access::TokenKey;
 use kvorum_gateway::VerifiedToken;
+
+/// The maximum number of tokens that a node renews. Others expire, and their clients must log in again.
+const MAX_RENEWED_TOKENS: usize = 16 * 1024;
 
 pub fn new_token_key() -> TokenKey {
     // This generator is cryptographically secure, and is seeded by the operating system.
@@ -15,21 +22,66 @@ pub fn unix_now_s() -> u64 {
     kvorum_platform::unix_time().as_secs()
 }
 
-/// Returns a token that is valid for `lifetime_s` seconds.
-pub fn issue_token(user: &str, key: TokenKey, lifetime_s: u32) -> String {
-    let claim = format!("{user}.{}", unix_now_s() + u64::from(lifetime_s));
+/// How long a token is valid.
+#[derive(Clone, Copy)]
+pub struct TokenLifetime {
+    pub seconds: u32,
+    /// Whether each use of the token restarts this time, as in etcd.
+    pub renew_on_use: bool,
+}
+
+pub fn issue_token(user: &str, key: TokenKey, lifetime: TokenLifetime) -> String {
+    let mut claim = format!("{user}.{}", unix_now_s() + u64::from(lifetime.seconds));
+    if lifetime.renew_on_use {
+        claim += &format!("r{}", lifetime.seconds);
+    }
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes());
     format!("{claim}.{}", hex::encode(signature))
 }
 
-/// Checks the signature of a token, but not its expiry. `key_of` returns the key of a user. Returns the user's name.
-pub fn verify_token(token: &str, key_of: impl Fn(&str) -> Option<TokenKey>) -> Option<(&str, VerifiedToken)> {
+/// The content of a token with a correct signature.
+pub struct TokenClaim<'t> {
+    pub user: &'t str,
+    pub token: VerifiedToken,
+    /// The lifetime that restarts with each use, if the token is renewed.
+    pub renewal_s: Option<u64>,
+}
+
+/// Checks the signature of a token, but not its expiry. `key_of` returns the key of a user.
+pub fn verify_token(token: &str, key_of: impl Fn(&str) -> Option<TokenKey>) -> Option<TokenClaim<'_>> {
     let (claim, signature) = token.rsplit_once('.')?;
-    let (user, expiry) = claim.rsplit_once('.')?;
+    let (user, times) = claim.rsplit_once('.')?;
     let key = key_of(user)?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes(), &hex::decode(signature).ok()?)
         .ok()?;
-    Some((user, VerifiedToken { key, expires_unix_s: expiry.parse().ok()? }))
+    let (expiry, renewal_s) = match times.split_once('r') {
+        Some((expiry, renewal)) => (expiry, Some(renewal.parse().ok()?)),
+        None => (times, None),
+    };
+    Some(TokenClaim { user, token: VerifiedToken { key, expires_unix_s: expiry.parse().ok()? }, renewal_s })
+}
+
+/// The expiries of the tokens that this node has renewed, in Unix seconds.
+#[derive(Default)]
+pub struct RenewedTokens(HashMap<Box<str>, u64>);
+
+impl RenewedTokens {
+    /// Records a use of a token whose own expiry is `signed_unix_s`. Returns its current expiry.
+    pub fn renew(&mut self, token: &str, signed_unix_s: u64, lifetime_s: u64, now_s: u64) -> u64 {
+        let expires_unix_s = self.0.get(token).copied().unwrap_or(signed_unix_s);
+        // Most tokens are used only briefly. They need no entry.
+        if expires_unix_s < now_s || expires_unix_s > now_s + lifetime_s / 2 {
+            return expires_unix_s;
+        }
+        if self.0.len() >= MAX_RENEWED_TOKENS {
+            self.0.retain(|_, expires_unix_s| *expires_unix_s >= now_s);
+        }
+        if self.0.len() >= MAX_RENEWED_TOKENS && !self.0.contains_key(token) {
+            return expires_unix_s;
+        }
+        self.0.insert(token.into(), now_s + lifetime_s);
+        now_s + lifetime_s
+    }
 }
 
 #[cfg(test)]
@@ -37,10 +89,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_token_is_renewed_until_it_is_unused_for_its_lifetime() {
+        let mut renewed = RenewedTokens::default();
+        let mut is_valid = |now_s| renewed.renew("token", 3_600, 3_600, now_s) >= now_s;
+        assert!((0..=7 * 86_400).step_by(120).all(&mut is_valid), "a call every two minutes, for a week");
+        assert!(!is_valid(7 * 86_400 + 3_601));
+        assert!(!is_valid(7 * 86_400 + 3_602), "an expired token stays invalid");
+    }
+
+    #[test]
     fn every_part_of_a_token_is_signed() {
         let key = new_token_key();
-        let token = issue_token("ada", key, 60);
-        let (user, verified) = verify_token(&token, |_| Some(key)).expect("valid");
+        let token = issue_token("ada", key, TokenLifetime { seconds: 60, renew_on_use: false });
+        let TokenClaim { user, token: verified, .. } = verify_token(&token, |_| Some(key)).expect("valid");
         assert_eq!(user, "ada");
         let later = token.replacen(&verified.expires_unix_s.to_string(), "99999999999", 1);
         let unsigned = format!("ada.{}.", verified.expires_unix_s);

@@ -80,6 +80,7 @@ pub struct ClosedTimestampReply {
 /// Requests closed-timestamp updates for all replicas of this node until the node stops.
 pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut every = AlignedTimer::new(REQUEST_INTERVAL);
+    let requests = task::SharedTask::default();
     while let Some(member) = next_tick(&mut every, &member, &stopping).await {
         // Nothing is read from frozen shards.
         let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
@@ -106,7 +107,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         for (leader, shards) in shards_by_leader {
             let Some(guard) = member.closed_timestamps.requests.try_lock(leader) else { continue };
             let member = Arc::clone(&member);
-            task::spawn(async move {
+            requests.run(async move {
                 if let Err(error) = request_update(&member, leader, shards).await {
                     tracing::debug!(%leader, %error, "can't get closed timestamps from a leader; retrying");
                 }

@@ -125,11 +125,13 @@ impl ReplicaReader<'_> {
         if at == ReadAt::Latest {
             // Determine the timestamp before the read, so that the result includes all writes up to it.
             let at = self.replica.closed_ts();
-            if let (ReadAttempt::Read(value), ready) = self.replica.get_latest(key, self.deadline).await? {
+            if let (ReadAttempt::Read(value), ready) = self.replica.get_latest(key, self.deadline).await?
+                && !self.may_have_expired(value.as_ref()).await?
+            {
                 return Ok(ReadPlan::new(at, ReadLevel::Linearizable, None).response(value, ready));
             }
             // Read again at a new timestamp. If the transaction that holds the lock commits after this
-            // timestamp, the read can ignore its writes (rule R3).
+            // timestamp, the read can ignore its writes (rule R3). An expired key may have been written again.
         }
         let ReadResponse { value: mut records, at, ready, level, staleness_ms } =
             Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
@@ -143,7 +145,52 @@ impl ReplicaReader<'_> {
     ///
     /// The errors of [`get`](Self::get); `TooOld` for a timestamp below the safe point.
     pub async fn get_many(&self, keys: &[Bytes], at: ReadAt) -> Result<ReadResponse<Vec<Option<Record>>>> {
-        self.read(at, |at, resolved| self.replica.get_at(keys, at, resolved)).await
+        let plan = self.plan(at).await?;
+        self.get_as_planned(plan, keys).await
+    }
+
+    async fn get_as_planned(
+        &self,
+        plan: ReadPlan,
+        keys: &[Bytes],
+    ) -> Result<ReadResponse<Vec<Option<Record>>>> {
+        let mut response =
+            self.read_as_planned(plan, |at, resolved| self.replica.get_at(keys, at, resolved)).await?;
+        let mut last_expiry = None;
+        for record in &mut response.value {
+            if let Some(expired) = record.take_if(|record| record.expiry.has_passed(response.at)) {
+                last_expiry = last_expiry.max(expired.expiry.timestamp());
+            }
+        }
+        self.wait_for_expiry(last_expiry, response.at).await?;
+        Ok(response)
+    }
+
+    /// Compares the expiry of a record that was read without a timestamp with a new one (rule R18).
+    async fn may_have_expired(&self, record: Option<&Record>) -> Result<bool> {
+        let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else { return Ok(false) };
+        let now = Box::pin(self.replica.read_timestamp(Timestamp::ZERO)).await?;
+        Ok(expires_at <= now)
+    }
+
+    /// Waits until the clock has reached an expiry that is not after the timestamp `at`, so that no client sees a key
+    /// disappear early. Only the first seconds of a new oracle need this (rule R18).
+    async fn wait_for_expiry(&self, expires_at: Option<Timestamp>, at: Timestamp) -> Result<()> {
+        let Some(expires_at) = expires_at else { return Ok(()) };
+        let clock_ms = at.ms() - self.replica.context.timestamps.lead_ms(at);
+        let wait = Duration::from_millis(expires_at.ms().saturating_sub(clock_ms));
+        if wait.is_zero() {
+            return Ok(());
+        }
+        if Instant::now() + wait >= self.deadline {
+            return Err(Error::unavailable(format!(
+                "a key expires in {} ms, and can't be read until then, because the timestamp oracle has just moved to \
+                 another node: retry",
+                wait.as_millis()
+            )));
+        }
+        Box::pin(tokio::time::sleep(wait)).await;
+        Ok(())
     }
 
     /// Reads one page of rows. `request.at` is ignored: `at` determines the timestamp.
@@ -153,7 +200,9 @@ impl ReplicaReader<'_> {
     /// The errors of [`get_many`](Self::get_many).
     pub async fn page(&self, request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
         let scan = |at, resolved| self.replica.scan_page(PageRequest { at, ..request.clone() }, resolved);
-        self.read(at, scan).await
+        let response = self.read(at, scan).await?;
+        self.wait_for_expiry(response.value.last_expiry, response.at).await?;
+        Ok(response)
     }
 
     /// Counts the user keys in the first part of a range.
@@ -166,7 +215,9 @@ impl ReplicaReader<'_> {
             let page = self.replica.count_page(range.clone(), at, resolved).await?;
             Ok(if page.locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(page.locks) })
         };
-        self.read(at, count).await
+        let response = self.read(at, count).await?;
+        self.wait_for_expiry(response.value.last_expiry, response.at).await?;
+        Ok(response)
     }
 
     /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.

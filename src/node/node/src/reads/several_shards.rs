@@ -64,7 +64,7 @@ pub async fn get_latest(
         let reader = ReplicaReader { replica, router, deadline };
         let read = async {
             let plan = ReadPlan::linearizable(at, ready?);
-            reader.read_as_planned(plan, |at, resolved| replica.get_at(keys, at, resolved)).await
+            reader.get_as_planned(plan, keys).await
         };
         let response = match read.await {
             Ok(response) => response,

@@ -165,7 +165,7 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         return Ok(if lease == 0 {
             TxnWrite::put(key, value, expiry)
         } else {
-            TxnWrite::LeasedPut { key, value, lease }
+            TxnWrite::LeasedPut { key, value, lease, lease_ts: None }
         });
     }
     if ![1, create_ts, original_ts, start_ts.0].is_sorted() || version > Timestamp::MAX.0 {

@@ -24,7 +24,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::batch::{BatchAsTxn, set_commit_ts};
 use kvorum_types::{
-    BatchResult, BatchStep, Error, ErrorKind, Expiry, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
+    BatchResult, BatchStep, Error, ErrorKind, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
     RequestId, Result, Timestamp, TxnPart,
 };
 
@@ -162,10 +162,10 @@ impl ConstrainedWrites {
 fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
     match operation.clone() {
         Operation::Put { key, value, expiry } => vec![BatchStep::Put { key, value, expiry }],
-        Operation::CompareAndSwap { key, value: Some(value), .. } => {
-            vec![BatchStep::Put { key, value, expiry: Expiry::Never }]
+        Operation::CompareAndSwap { key, value: Some(value), expiry, .. } => {
+            vec![BatchStep::Put { key, value, expiry }]
         }
-        Operation::Add { key, delta } => vec![BatchStep::Add { key, delta }],
+        Operation::Add { key, delta, expiry } => vec![BatchStep::Add { key, delta, expiry }],
         Operation::Batch { then, .. } if succeeded => then,
         Operation::Batch { otherwise, .. } => otherwise,
         // The client has reused the id of another command. A transaction without writes is rejected.

@@ -325,6 +325,7 @@ impl Dispatcher {
             range: here.clone(),
             direction: scan.direction,
             keys_only: scan.keys_only,
+            with_expired: scan.with_expired,
             at: Timestamp::ZERO,
             max_rows: limit(scan.limit_rows, limits::MAX_PAGE_ROWS),
             max_bytes: limit(scan.limit_bytes, limits::MAX_PAGE_BYTES),

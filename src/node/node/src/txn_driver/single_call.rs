@@ -36,7 +36,7 @@ pub(super) fn execute(
             }
             Ok(TxnReply::Outcome(outcome)) => TxnEvent::Outcome { call, outcome },
             Ok(TxnReply::Status(status)) => TxnEvent::Status { call, status },
-            Ok(TxnReply::LockStatus(locked)) => TxnEvent::LockStatus { call, prepare_ts: locked },
+            Ok(TxnReply::LockStatus(window)) => TxnEvent::LockStatus { call, window },
             // The owner of the unreplicated lock may be waiting for the locks of this transaction in another shard.
             Ok(TxnReply::LockedByOther(_)) => TxnEvent::GiveUp,
             Ok(

@@ -22,8 +22,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::sequencer::AcquireResult;
 use kvorum_shard::WriteConstraints;
 use kvorum_types::{
-    Decision, Error, KeyRange, Moved, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
-    TxnListItem, TxnStatus, WriteConstraint, limits,
+    CommitWindow, Decision, Error, KeyRange, Moved, Operation, Outcome, Result, ShardId, Timestamp,
+    TxnCommand, TxnId, TxnListItem, TxnStatus, WriteConstraint, limits,
 };
 
 /// A message with the `traceparent` of its trace, if any.
@@ -102,8 +102,8 @@ pub enum TxnReply {
     Constraints(WriteConstraints),
     Outcome(Outcome),
     Status(TxnStatus),
-    /// The prepare timestamp of the lock. `None` if the transaction has not locked the key.
-    LockStatus(Option<Timestamp>),
+    /// The window of the lock. `None` if the transaction has not locked the key.
+    LockStatus(Option<CommitWindow>),
     /// The unreplicated lock was acquired or released, the wait was recorded, or the transaction was expedited.
     Done,
     /// The unreplicated lock of another transaction is still in the way. A command was not executed. A lock

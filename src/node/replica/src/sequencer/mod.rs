@@ -208,6 +208,7 @@ impl Sequencer {
         let command = ShardCommand {
             id,
             timestamp: Timestamp::ZERO,
+            lead_ms: 0,
             operation: operation.clone(),
             budget,
             validation,

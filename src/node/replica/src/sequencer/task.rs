@@ -49,6 +49,8 @@ pub struct SequencerTask {
     pub pipeline: watch::Sender<Pipeline>,
     /// The newest batch that was evaluated since the evaluator was reset, and the time at which it began.
     previous: Option<(BatchValidity, Instant)>,
+    /// Runs the batches in flight.
+    completions: task::SharedTask,
 }
 
 /// A batch with its results, and its encoded entry if it has one.
@@ -74,6 +76,7 @@ impl SequencerTask {
             pipeline,
             cold_batches: 0,
             previous: None,
+            completions: task::SharedTask::default(),
         }
     }
 
@@ -181,8 +184,10 @@ impl SequencerTask {
         kvorum_platform::count_work("commands", commands.len() as u64);
         metrics::counter!("kvorum_commands_total").increment(commands.len() as u64);
         guard.set_timestamp(first);
+        let lead_ms = self.timestamps.lead_ms(first);
         for (command, position) in commands.iter_mut().zip(0..) {
             command.timestamp = first.plus(position);
+            command.lead_ms = lead_ms;
         }
         let Evaluation { commands, batch, payload } = match self.evaluate(token, commands, newest_read).await
         {
@@ -204,9 +209,9 @@ impl SequencerTask {
             guard.mark_proposed();
             let proposal = self.group.propose(token, payload).await;
             kvorum_platform::reached("batch_proposed");
-            task::spawn(in_flight.complete_write(proposal, guard));
+            self.completions.run(in_flight.complete_write(proposal, guard));
         } else {
-            task::spawn(in_flight.complete_read(previous));
+            self.completions.run(in_flight.complete_read(previous));
         }
     }
 

@@ -34,8 +34,8 @@ use tokio_util::sync::CancellationToken;
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::{
-    Condition, Decision, Expect, KeyRange, Operation, Outcome, RequestId, TxnCommand, TxnOutcome, TxnWrite,
-    limits,
+    Condition, Decision, Expect, Expiry, KeyRange, Operation, Outcome, RequestId, TxnCommand, TxnOutcome,
+    TxnWrite, limits,
 };
 
 /// The maximum memory for the locks of a shard.
@@ -522,7 +522,7 @@ fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
             Some(value.clone())
         }
         (TxnWrite::Delete { .. }, _) => None,
-        (TxnWrite::Add { delta, .. }, Expect::PermanentValue(old)) => {
+        (TxnWrite::Add { delta, expiry: Expiry::Never, .. }, Expect::PermanentValue(old)) => {
             Some(counter::text(counter::sum(key, Some(&old[..]), *delta).ok()?))
         }
         _ => return None,

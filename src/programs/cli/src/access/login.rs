@@ -35,7 +35,12 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         tls.ok_or_else(|| Error::invalid("passwords are sent only over TLS: set --tls-ca or KVORUM_TLS_CA"))?;
     let context = &context.without_credentials(Some(tls));
     let lifetime_s = u32::try_from(args.lifetime.as_secs().max(1)).unwrap_or(u32::MAX);
-    let request = v1::LoginRequest { password: password_of(&args.name)?, user: args.name, lifetime_s };
+    let request = v1::LoginRequest {
+        password: password_of(&args.name)?,
+        user: args.name,
+        lifetime_s,
+        renew_on_use: false,
+    };
     let reply = admin::try_in_turn(&context.endpoints, async |address| {
         let reply = super::connect(context, address).await?.login(request.clone()).await;
         admin::read_reply(context, address, reply).await

@@ -85,7 +85,11 @@ impl TargetArgs {
                     "{prefix:?} is a key prefix, so it needs no wildcard: omit the *. If the keys really contain a *, use --hex"
                 )));
             }
-            (GrantScope::Keys, Some(prefix)) => crate::input::bound(prefix.as_ref(), context.hex)?.to_vec(),
+            (GrantScope::Keys | GrantScope::Tuple, Some(prefix)) => {
+                let prefix = crate::input::prefix(prefix.as_ref(), context.hex)?;
+                let scope = if prefix.is_tuple { GrantScope::Tuple.name().to_owned() } else { self.scope };
+                return Ok(v1::Grant { level, scope, target: prefix.bytes });
+            }
             (GrantScope::Range | GrantScope::WriteOnlyRange, Some(text)) => match tuple_range(&text)? {
                 Some(range) => Grant::range_target(&range).to_vec(),
                 None => text.into_bytes(),

@@ -169,7 +169,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
         Command::Restore { location, at, prefix, without_sagas } => {
             let prefix =
-                prefix.map(|prefix| crate::input::bound(prefix.as_ref(), context.hex)).transpose()?;
+                prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
             let (location, client) = (location.open(false)?, context.client().await?);
             let options = RestoreOptions { at, prefix, without_sagas };
             let report = kvorum_backup::restore(&client, &location, options, &progress_bars()).await?;
@@ -196,7 +196,7 @@ async fn abandon_restore(
         prefix.as_ref().map_or("all keys, sagas, workflows, indexes and leases".to_owned(), |prefix| {
             format!("all keys with the prefix {prefix}")
         });
-    let prefix = prefix.map(|prefix| crate::input::bound(prefix.as_ref(), context.hex)).transpose()?;
+    let prefix = prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
     let client = context.client().await?;
     let backup = kvorum_backup::unfinished_restore(&client, prefix.as_ref()).await?;
     if !is_confirmed && !crate::confirm::deletion(&which)? {

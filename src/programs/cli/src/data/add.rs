@@ -7,11 +7,13 @@ use serde_json::json;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
+use kvorum_client::Expiry;
 
 const EXAMPLES: &str = "\
 Examples:
   kvorum add visits                            add 1
   kvorum add stock/apples -3
+  kvorum add requests/ada --ttl 1m             count the requests of one minute
   kvorum add -- -key 1                         a key that begins with -
 
 A counter is a signed 64-bit integer, stored as decimal text. A key that does not exist counts as 0. If the \
@@ -25,10 +27,14 @@ pub struct Args {
     /// The number to add; may be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     delta: i64,
+    /// Let the counter expire after this time, unless it already has an expiry.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    ttl: Option<std::time::Duration>,
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
-    let added = context.client().await?.add(key, args.delta).await?;
+    let expiry = args.ttl.map_or(Expiry::Never, Expiry::from);
+    let added = context.client().await?.add_with_expiry(key, args.delta, expiry).await?;
     context.finish(added.value, json!({ "value": added.value, "commit_ts": added.commit_ts.0 }))
 }

@@ -14,6 +14,7 @@ use kvorum_types::{Expect, Result, Timestamp};
 const EXAMPLES: &str = "\
 Examples:
   kvorum cas lock/printer me --absent          write only if the key does not exist
+  kvorum cas lock/printer me --absent --ttl 1m the same, for one minute
   kvorum cas greeting hi --value hello         write only if the value is `hello`
   kvorum cas greeting hi --version 3           write only if the key has version 3
   kvorum cas lock/printer --delete --value me  delete only if the value is `me`
@@ -31,6 +32,9 @@ pub struct Args {
     /// Delete the key instead of writing a value.
     #[arg(long)]
     delete: bool,
+    /// Let the new value expire after this time, from 1ms to 100 years.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "delete")]
+    ttl: Option<std::time::Duration>,
     #[command(flatten)]
     expect: ExpectArgs,
 }
@@ -72,7 +76,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
     let expect = args.expect.expect(context.hex)?;
     let new = args.new.as_deref().map(|new| input::value(new, context.hex)).transpose()?;
-    let result = context.client().await?.compare_and_swap(key, expect, new).await?;
+    let client = context.client().await?;
+    let result = match (new, args.ttl) {
+        (Some(new), Some(ttl)) => client.compare_and_swap_with_expiry(key, expect, new, ttl).await?,
+        (new, _) => client.compare_and_swap(key, expect, new).await?,
+    };
     let (text, json) = describe(&result, context.hex);
     context.answer(result.swapped(), text, json.with("swapped", result.swapped()))
 }

@@ -8,8 +8,11 @@ use crate::admin;
 use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
+use kvorum_client::checks::{
+    self, ApplicationFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
+};
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_protocol::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Node, NodeProblem, NodeState};
+use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
 use kvorum_types::{Error, ErrorKind, Result};
 
 pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis> {
@@ -24,12 +27,14 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     status::confirm_leaders(&mut map, &statuses);
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
     problems.extend(of_shards(&map));
-    match placement::get_once(context).await {
-        Ok(placement) => problems.extend(of_placement(&placement)),
+    let placement = match placement::get_once(context).await {
+        Ok(placement) => Some(placement),
         Err(error) if problems.is_empty() => return Err(error),
         // The other problems explain the error.
-        Err(_) => {}
-    }
+        Err(_) => None,
+    };
+    let backup_age_ms = statuses.iter().flatten().filter_map(|status| status.backup_age_ms).min();
+    problems.extend(checks::of_cluster(placement.as_ref(), backup_age_ms).into_iter().map(reported));
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
     // While shards are unavailable, further requests would only wait for their deadlines.
     if problems.iter().all(|(problem, _)| problem.is_warning) {
@@ -41,9 +46,9 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         problems.extend(report.problem);
     }
     if problems.iter().all(|(problem, _)| problem.is_warning) {
-        match of_indexes(context).await {
-            Ok(halted) => problems.extend(halted),
-            Err(error) => checked += &format!(", indexes not checked: {}", error.kind),
+        match application_facts(context).await {
+            Ok(facts) => problems.extend(checks::of_applications(&facts).into_iter().map(reported)),
+            Err(error) => checked += &format!(", consumers, indexes and sagas not checked: {}", error.kind),
         }
     }
     problems.sort_by_key(|(problem, _)| problem.is_warning);
@@ -92,49 +97,40 @@ fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
     Some(problems::own(Problem::new(ProblemKind::NoQuorum, message, fix)))
 }
 
-/// Finds halted indexes. The messages omit the reasons, which contain keys and values.
-async fn of_indexes(context: &CliContext) -> Result<Vec<ReportedProblem>> {
-    let (client, mut problems) = (context.client().await?, Vec::new());
-    for index in client.connection().indexes().await? {
+async fn application_facts(context: &CliContext) -> Result<ApplicationFacts> {
+    let client = context.client().await?;
+    let mut facts = ApplicationFacts { consumers: Vec::new(), indexes: Vec::new(), paused_sagas: None };
+    for consumer in client.consumers().list().all().await? {
+        let lag = lag_of(consumer.lag_ms, consumer.lag_entries, consumer.truncated);
+        facts.consumers.push(ConsumerFacts { name: consumer.name, lag, sink: consumer.sink });
+    }
+    for index in client.connection().indexes().await?.into_iter().filter(|index| !index.dropped) {
         for version in index.active.iter().chain(&index.building) {
-            let progress = client.connection().index_progress(index.id, version.number).await?;
-            let cause = if progress.halted_key.is_empty() {
-                "its rows have duplicates"
-            } else {
-                "a row can't be indexed"
-            };
-            let (name, number) = (&index.name, version.number);
-            let message = format!("version {number} of index {name} has halted, because {cause}");
-            let fix = format!("run `kvorum index status {name}`, which shows the rows and how to continue");
-            problems.extend((progress.state == "halted").then(|| warning("index_halted", message, fix)));
+            let mut progress = client.connection().index_progress(index.id, version.number).await?;
+            progress.version = version.number;
+            let lag = lag_of(progress.lag_ms, progress.lag_entries, false);
+            facts.indexes.push(IndexFacts { name: index.name.clone(), lag, progress });
         }
     }
-    Ok(problems)
+
+    let mut paused =
+        client.connection().sagas(SagaFilter { status: "paused".into(), ..SagaFilter::default() });
+    let mut count = 0;
+    while count <= MAX_PAUSED_SAGAS && paused.next().await?.is_some() {
+        count += 1;
+    }
+    facts.paused_sagas = Some(count);
+    Ok(facts)
 }
 
-/// Finds operations that an operator has begun, but not finished.
-fn of_placement(placement: &GetPlacementReply) -> Vec<ReportedProblem> {
-    let fix = |command: &str| format!("after the maintenance, run `kvorum cluster {command}`");
-    let running = placement.nodes.iter().filter(|placed| placed.down_ms.is_none());
-    let inactive = running.filter_map(|placed| {
-        let id = placed.node.as_ref()?.id;
-        let state = match placed.state() {
-            NodeState::Draining => "drained",
-            NodeState::Lost => "marked as lost",
-            NodeState::Unspecified | NodeState::Active | NodeState::Decommissioning => return None,
-        };
-        let message = format!("node {id} is running, but is {state}");
-        Some(warning("node_inactive", message, fix(&format!("activate {id}"))))
-    });
-    let paused = placement.settings.iter().filter(|settings| settings.max_moves == Some(0)).map(|_| {
-        let message = "changes of replicas are paused, so failed replicas are not replaced";
-        warning("repairs_paused", message.to_owned(), fix("settings --max-moves 2"))
-    });
-    inactive.chain(paused).collect()
+fn lag_of(lag_ms: Option<u64>, changes: Option<u64>, is_truncated: bool) -> Lag {
+    Lag { lag_ms: lag_ms.unwrap_or(0), has_changes: changes.is_some_and(|changes| changes > 0), is_truncated }
 }
 
-fn warning(kind: &str, message: String, fix: String) -> ReportedProblem {
-    (NodeProblem { kind: kind.to_owned(), is_warning: true, shard: None, message, fix }, Vec::new())
+/// Omits the cause, because an archive must contain no keys and no values.
+fn reported(FoundProblem { kind, is_critical, message, command, .. }: FoundProblem) -> ReportedProblem {
+    let fix = format!("run `kvorum {command}`");
+    (NodeProblem { kind: kind.to_owned(), is_warning: !is_critical, shard: None, message, fix }, Vec::new())
 }
 
 pub struct Diagnosis {

@@ -21,6 +21,7 @@ use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::output::{self, OutputFormat};
 use crate::progress::{self, Unit};
+use kvorum_types::KeyPrefix;
 use kvorum_types::{Error, ErrorKind, Result};
 
 use kvorum_client::Client;
@@ -189,8 +190,13 @@ pub struct DefinitionArgs {
 
 impl DefinitionArgs {
     fn apply_to(self, old: IndexSpec, hex: bool) -> Result<IndexSpec> {
+        let prefix = match &self.prefix {
+            Some(argument) => input::prefix(argument, hex)?,
+            None => KeyPrefix { bytes: old.prefix, is_tuple: old.prefix_is_tuple },
+        };
         Ok(IndexSpec {
-            prefix: input::optional_bound(self.prefix.as_deref(), hex)?.unwrap_or(old.prefix),
+            prefix: prefix.bytes,
+            prefix_is_tuple: prefix.is_tuple,
             on: if self.on.is_empty() { old.on } else { self.on },
             filter: self.filter.unwrap_or(old.filter),
             measure: self.measure.unwrap_or(old.measure),

@@ -44,7 +44,7 @@ async fn compute(
     definition: &IndexDefinition,
     stored: &IndexDump,
 ) -> Result<BTreeMap<Bytes, Bytes>> {
-    let scan = ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark);
+    let scan = ScanOptions::within(definition.spec().keys()).at(stored.watermark).with_expired();
     let rows = client.scan(scan).collect_rows().await?;
     let computed = from_scan(definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..])))?;
     Ok(computed.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())

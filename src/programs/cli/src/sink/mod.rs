@@ -47,6 +47,9 @@ pub struct SinkArgs {
     /// Only keys with this prefix. Repeat the option for several prefixes. [default: all keys]
     #[arg(long)]
     prefix: Vec<OsString>,
+    /// Leave this field out of all JSON values, such as `password` or `login.hash`. Repeat the option for several fields.
+    #[arg(long, value_name = "FIELD")]
+    omit: Vec<String>,
     #[command(flatten)]
     target: TargetArgs,
 }
@@ -61,6 +64,9 @@ pub struct RunArgs {
     /// Take over at once, delete the target's rows, and copy them again.
     #[arg(long)]
     rebuild: bool,
+    /// Rebuild even if the source has none of the sink's keys, so that the target is empty afterwards.
+    #[arg(long, requires = "rebuild")]
+    allow_empty_source: bool,
     /// Don't stop at rows that the target refuses, but list them in the source cluster, under this prefix.
     #[arg(long, value_name = "PREFIX")]
     dead_letters: Option<OsString>,
@@ -85,7 +91,7 @@ impl SinkArgs {
         };
         let client = context.client().await?;
         let builder = ranges.into_iter().fold(client.sink(&self.name, target), SinkBuilder::range);
-        Ok((client, builder))
+        Ok((client, self.omit.iter().fold(builder, SinkBuilder::omit)))
     }
 }
 
@@ -129,6 +135,9 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     let (client, mut builder) = args.sink.connect(context).await?;
     if args.rebuild {
         builder = builder.rebuild();
+    }
+    if args.allow_empty_source {
+        builder = builder.allow_empty_source();
     }
     if let Some(prefix) = &args.dead_letters {
         input::check_plain_prefix("--dead-letters", prefix.as_encoded_bytes())?;

@@ -125,7 +125,7 @@ pub fn change_object(change: &Change, hex: bool) -> Value {
             .with("change", "put")
             .with_bytes("value", value, hex)
             .with_some("original_ts", change.original_ts.map(|ts| ts.0)),
-        None => json!({ "change": "delete" }),
+        None => json!({ "change": "delete" }).with_some("expired", change.is_expiry().then_some(true)),
     });
     match &change.before {
         BeforeImage::NotRequested => object,

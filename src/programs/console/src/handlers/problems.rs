@@ -7,33 +7,23 @@ use serde_json::{Value, json};
 
 use crate::cluster::{CachedReport, ClusterSample, ShardsReport};
 use crate::handlers::consumers::{self, RECENT_LAG_S};
-use crate::handlers::indexes::{self, ListedIndex};
+use crate::handlers::indexes;
 use crate::handlers::sagas::NewestSagas;
 use crate::request::ApiRequest;
-use crate::text::non_empty;
 use kvorum_access::{AccessLevel, GrantScope};
-use kvorum_client::sink::{SinkReport, SinkState};
+use kvorum_client::checks::{
+    self, ApplicationFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
+};
+use kvorum_client::sink::SinkReport;
 use kvorum_health::ProblemKind;
 use kvorum_node::measurements::{LagPoint, LagSource, TrafficClass};
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 
-const MAX_CONSUMER_LAG_MS: u64 = 30 * 60 * 1000;
-const MAX_INDEX_LAG_MS: u64 = 5 * 60 * 1000;
-/// The same as in the alert `KvorumBackupTooOld`.
-const MAX_BACKUP_AGE_HOURS: u64 = 26;
-const MAX_PAUSED_SAGAS: usize = 100;
-
 const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
 const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
-const NEW_BACKUP: &str = "docs/runbooks/backup-failed.md#create-a-new-backup";
 const SHARDS: &str = "docs/guides/operations.md#shards";
-const CONSUMERS: &str = "docs/guides/retention.md#consumers";
-const SINKS: &str = "docs/guides/sinks.md#monitoring";
 const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
-const BAD_ROWS: &str = "docs/guides/indexes.md#rows-that-cant-be-indexed";
-const INDEX_LAG: &str = "docs/guides/indexes.md#freshness";
-const SAGA_OPERATIONS: &str = "docs/guides/sagas.md#operations-on-sagas";
 
 #[derive(Serialize, Debug)]
 pub struct ConsoleProblem {
@@ -43,6 +33,18 @@ pub struct ConsoleProblem {
     message: String,
     command: String,
     document: String,
+}
+
+impl From<FoundProblem> for ConsoleProblem {
+    fn from(found: FoundProblem) -> Self {
+        let mut sentence = found.message;
+        if let Some(first) = sentence.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        let cause = found.cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+        let severity = if found.is_critical { critical } else { warning };
+        severity(found.topic, format!("{sentence}{cause}."), &found.command, found.document)
+    }
 }
 
 fn warning(topic: &'static str, message: String, command: &str, document: &str) -> ConsoleProblem {
@@ -62,7 +64,9 @@ fn critical(topic: &'static str, message: String, command: &str, document: &str)
 /// Returns the problems of nodes and shards, the critical ones first.
 pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleProblem> {
     let mut problems = of_nodes(sample);
-    problems.extend(sample.backup_age_ms().and_then(of_backup));
+    let placement = cached.report.as_ref().map(|report| &report.placement);
+    problems
+        .extend(checks::of_cluster(placement, sample.backup_age_ms()).into_iter().map(ConsoleProblem::from));
     if let Some(error) = &cached.error {
         let message = format!("The state of the shards can't be read: {}.", error.message);
         problems.push(critical("shards", message, "status", HEALTH_CHECKS));
@@ -72,12 +76,6 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
     }
     problems.sort_by_key(|problem| problem.severity != "critical");
     problems
-}
-
-fn of_backup(age_ms: u64) -> Option<ConsoleProblem> {
-    let hours = age_ms / 3_600_000;
-    let message = format!("The last backup is {hours} hours old.");
-    (hours >= MAX_BACKUP_AGE_HOURS).then(|| warning("nodes", message, "backup create", NEW_BACKUP))
 }
 
 fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
@@ -141,95 +139,45 @@ fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleP
     found.into_iter().flatten().collect()
 }
 
-fn is_behind(last: Option<&LagPoint>, max_lag_ms: u64) -> bool {
-    last.is_some_and(|point| point.lag_ms > max_lag_ms && point.changes > 0.0)
-}
-
-fn of_consumer(name: &str, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
-    if last?.changes.is_infinite() {
-        let message = format!("Consumer {name} has missed changes that the changelog no longer contains.");
-        return Some(critical("consumers", message, "consumer list", CONSUMERS));
-    }
-    let message = format!("Consumer {name} is more than {} minutes behind.", MAX_CONSUMER_LAG_MS / 60_000);
-    is_behind(last, MAX_CONSUMER_LAG_MS).then(|| warning("consumers", message, "consumer list", CONSUMERS))
-}
-
-fn of_sink(name: &str, sink: &SinkReport) -> Option<ConsoleProblem> {
-    let error = sink.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-    let message = match sink.state {
-        SinkState::Failed => {
-            return Some(critical(
-                "consumers",
-                format!("Sink {name} has failed{error}."),
-                "consumer list",
-                SINKS,
-            ));
-        }
-        SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => {
-            format!("Sink {name} is {}{error}.", sink.state.name())
-        }
-        _ if sink.dead_letters > 0 => format!("Sink {name} has dead letters: {}.", sink.dead_letters),
-        _ => return None,
-    };
-    Some(warning("consumers", message, "consumer list", SINKS))
-}
-
-fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProblem> {
-    let (name, progress) = (&index.spec.name, &index.progress);
-    let status = format!("index status {name}");
-    if progress.state == "halted" {
-        let message = format!("Index {name} has halted: {}.", progress.halted_reason);
-        return Some(critical("indexes", message, &status, BAD_ROWS));
-    }
-    if let Some(reason) = non_empty(&progress.failing) {
-        let message = format!("Index {name} is not making progress: {reason}.");
-        return Some(warning("indexes", message, &status, INDEX_LAG));
-    }
-    if is_behind(last, MAX_INDEX_LAG_MS) {
-        let message = format!("Index {name} is more than {} minutes behind.", MAX_INDEX_LAG_MS / 60_000);
-        return Some(warning("indexes", message, &status, INDEX_LAG));
-    }
-    let rows = if progress.dead_letters == 1 { "row" } else { "rows" };
-    let message = format!("{} {rows} could not be added to index {name}.", progress.dead_letters);
-    (progress.dead_letters > 0)
-        .then(|| warning("indexes", message, &format!("index dead-letters {name}"), BAD_ROWS))
-}
-
-async fn of_sagas(request: &ApiRequest) -> Result<Option<ConsoleProblem>> {
-    let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
-    let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS).await?;
-    let message = match paused.sagas.len() {
-        0 if paused.is_partial => "The search for paused sagas has timed out.".to_owned(),
-        0 => return Ok(None),
-        1 => "1 saga is paused, and needs an operator.".to_owned(),
-        count if paused.has_more => format!("More than {count} sagas are paused, and need an operator."),
-        count => format!("{count} sagas are paused, and need an operator."),
-    };
-    Ok(Some(warning("sagas", message, "saga list --status paused", SAGA_OPERATIONS)))
+fn lag_of(last: Option<&LagPoint>) -> Lag {
+    let Some(point) = last else { return Lag::default() };
+    Lag { lag_ms: point.lag_ms, has_changes: point.changes > 0.0, is_truncated: point.changes.is_infinite() }
 }
 
 /// Returns the problems of the consumers, indexes and sagas that the caller may read.
 pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     let can_read = |scope| request.caller.user.permissions.allows_any(AccessLevel::Read, scope);
-    let (client, lag) = (request.caller.client().await?, request.cluster.lag(RECENT_LAG_S).await?);
-    let last = |source| lag.get(&source).and_then(|points| points.last());
-    let mut problems = Vec::new();
+    let client = request.caller.client().await?;
+    let lags = request.cluster.lag(RECENT_LAG_S).await?;
+    let lag = |source| lag_of(lags.get(&source).and_then(|points| points.last()));
+
+    let mut facts = ApplicationFacts { consumers: Vec::new(), indexes: Vec::new(), paused_sagas: Some(0) };
     if can_read(GrantScope::Consumer) {
         for record in consumers::records(&client).await? {
-            problems.extend(
-                record.sink.as_ref().and_then(|sink| of_sink(&record.name, &SinkReport::from_proto(sink))),
-            );
-            problems.extend(of_consumer(&record.name, last(LagSource::Consumer(record.name.clone()))));
+            let sink = record.sink.as_ref().map(SinkReport::from_proto);
+            facts.consumers.push(ConsumerFacts {
+                lag: lag(LagSource::Consumer(record.name.clone())),
+                name: record.name,
+                sink,
+            });
         }
     }
     if can_read(GrantScope::Index) {
         for index in indexes::versions(&request.caller).await? {
-            problems.extend(of_index(&index, last(index.lag_source())));
+            facts.indexes.push(IndexFacts {
+                lag: lag(index.lag_source()),
+                name: index.spec.name,
+                progress: index.progress,
+            });
         }
     }
     if can_read(GrantScope::Saga) {
-        problems.extend(of_sagas(request).await?);
+        let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
+        let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS + 1).await?;
+        facts.paused_sagas = Some(paused.sagas.len()).filter(|count| *count > 0 || !paused.is_partial);
     }
+    let problems: Vec<ConsoleProblem> =
+        checks::of_applications(&facts).into_iter().map(ConsoleProblem::from).collect();
     Ok(json!({ "problems": problems }))
 }
 
@@ -275,37 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn a_daily_backup_may_be_late_but_not_missing() {
-        assert!(of_backup(25 * 3_600_000).is_none());
-        assert_eq!(of_backup(48 * 3_600_000).unwrap().message, "The last backup is 48 hours old.");
-    }
-
-    #[test]
-    fn an_idle_consumer_is_not_a_problem() {
-        let severity = |changes| {
-            let point = LagPoint { unix_ms: 0, lag_ms: 2 * MAX_CONSUMER_LAG_MS, changes };
-            of_consumer("mail", Some(&point)).map(|problem| problem.severity)
-        };
-        assert_eq!(
-            [0.0, f64::NAN, 1.0, f64::INFINITY].map(severity),
-            [None, None, Some("warning"), Some("critical")]
-        );
-    }
-
-    #[test]
     fn the_documents_have_the_linked_sections() {
-        for link in [
-            HEALTH_CHECKS,
-            REPLACE_NODE,
-            NEW_BACKUP,
-            SHARDS,
-            CONSUMERS,
-            SINKS,
-            OVERLOAD,
-            BAD_ROWS,
-            INDEX_LAG,
-            SAGA_OPERATIONS,
-        ] {
+        for link in [HEALTH_CHECKS, REPLACE_NODE, SHARDS, OVERLOAD].into_iter().chain(checks::DOCUMENTS) {
             let (file, anchor) = link.split_once('#').unwrap();
             let text = std::fs::read_to_string(format!("../../../{file}")).unwrap();
             let mut headings = text.lines().filter_map(|line| line.strip_prefix("## "));

@@ -21,7 +21,7 @@ pub async fn log_in(request: &ApiRequest) -> Result<Value> {
     let reply = request
         .caller
         .node
-        .log_in(&request.caller.caller, v1::LoginRequest { user, password, lifetime_s: 0 })
+        .log_in(&request.caller.caller, v1::LoginRequest { user, password, ..Default::default() })
         .await?;
     Ok(json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
 }
@@ -33,10 +33,9 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         if permissions.allows_range(level, &KeyRange::all()) {
             return vec![String::new()];
         }
-        let grants = permissions
-            .grants()
-            .iter()
-            .filter(|grant| grant.scope == GrantScope::Keys && grant.level >= level);
+        let grants = permissions.grants().iter().filter(|grant| {
+            matches!(grant.scope, GrantScope::Keys | GrantScope::Tuple) && grant.level >= level
+        });
         grants.map(|grant| key_text(&grant.target)).collect()
     };
     Ok(json!({

@@ -43,7 +43,7 @@ class Indexes:
             name: 1 to 64 characters from a-z, 0-9, `_` and `-`.
             kind: `value` finds rows by their fields, `unique` also rejects duplicates, and `text` finds words. The
                 other kinds aggregate the rows that have the same fields.
-            prefix: The prefix of the keys to index.
+            prefix: The prefix of the keys to index. A tuple selects whole elements.
             on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, such as `$.email nocase` or
                 `$.score:number desc`. One of them can be a list of up to 1,000 elements, such as `$.tags[*]`.
             filter: Makes the index partial: it contains only the rows that match, such as `deleted_at = null`. Besides
@@ -70,6 +70,7 @@ class Indexes:
             "name": name,
             "kind": kind,
             "prefix": _convert.key(prefix),
+            "prefix_is_tuple": isinstance(prefix, tuple),
             "on": _convert.strings(on),
             "filter": filter,
             "measure": measure,

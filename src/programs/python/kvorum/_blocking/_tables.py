@@ -159,13 +159,25 @@ class TableTxn(_TableReader[K, V]):
     def update(self, key: K, change: Callable[[V | None], V]) -> V:
         """Locks a row, replaces its value, and returns the new value. The row keeps its lease or its expiry.
 
+        It also keeps the fields that the table's type doesn't have. If these are in the elements of a list, `change`
+        may only append to this list or empty it; otherwise, the call raises `InvalidError`.
+
         Args:
             key: The row's key.
             change: A plain function that takes the old value, or `None` for a missing row, and returns the new one.
         """
         record = self._source.get_for_update(self._table.key(key))
-        value = change(self._table._value(record))
-        self.put(key, value, lease=record.lease if record else None, expiry=record.expiry if record else None)
+        if record is None:
+            value = change(None)
+            self.put(key, value)
+            return value
+
+        old = self._table.decode_value(record.key, record.value)
+        # Encode the old value first, because `change` may modify it.
+        known = self._table.encode_value(old)
+        value = change(old)
+        text = self._table._keep_unknown(record, known, self._table.encode_value(value))
+        self._source.put(record.key, text, lease=record.lease, expiry=record.expiry)
         return value
 
     def add(self: "TableTxn[K, int]", key: K, delta: int) -> None:

@@ -338,12 +338,15 @@ class Client:
         """
         return Written(*await finish(self._native.delete_prefix(_convert.key_range(prefix))))
 
-    async def add(self, key: Key, delta: int) -> Written[int]:
+    async def add(
+        self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> Written[int]:
         """Atomically adds to a counter, and returns the sum.
 
         Args:
             key: The key of a counter: a signed 64-bit integer, stored as decimal text. A missing key counts as 0.
             delta: A signed 64-bit integer.
+            ttl_s, expiry: As for `put`, but they apply only if the counter has no expiry yet.
 
         Raises:
             UndeterminedError: The addition may have taken effect, or may still do so. Repeating it could add twice. If
@@ -352,15 +355,24 @@ class Client:
             InvalidError: The value is not a counter, the sum overflows, or the key is empty or too long.
             OverflowError: `delta` doesn't fit into 64 bits.
         """
-        return Written(*await finish(self._native.add(_convert.key(key), delta)))
+        return Written(*await finish(self._native.add(_convert.key(key), delta, _convert.expiry(None, ttl_s, expiry))))
 
-    async def compare_and_swap(self, key: Key, expected: Value | None, value: Value | None) -> Written[bool]:
+    async def compare_and_swap(
+        self,
+        key: Key,
+        expected: Value | None,
+        value: Value | None,
+        *,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> Written[bool]:
         """Atomically changes a key if it has the expected value, and returns whether it did.
 
         Args:
             key: A string, bytes or a tuple, of 1 to 4,096 bytes when encoded.
             expected: The value that the key must have, or `None` if the key must not exist.
             value: The new value of at most 2 MiB, or `None` to delete the key.
+            ttl_s, expiry: When the new value expires, as for `put`. With `expected=None`, this makes the key a lock.
 
         Raises:
             UndeterminedError: The swap may have taken effect, or may still do so. If a repeated call has no effect,
@@ -370,7 +382,10 @@ class Client:
             InvalidError: The key or a value is outside the limits.
         """
         old, new = (None if data is None else _convert.value(data) for data in (expected, value))
-        return Written(*await finish(self._native.compare_and_swap(_convert.key(key), old, new)))
+        when = _convert.expiry(None, ttl_s, expiry)
+        if new is None and when is not None:
+            raise ValueError("a deletion can't have an expiry")
+        return Written(*await finish(self._native.compare_and_swap(_convert.key(key), old, new, when)))
 
     async def transact(
         self, body: Callable[[Txn], Awaitable[T]], *, read_only: bool = False, max_attempts: int | None = None

@@ -139,7 +139,8 @@ class SagaWorker:
     returns the step's output: `bytes`, `None` or a value for JSON, of at most 256 KiB.
 
     An exception in a handler fails the attempt, and the step's retry policy applies. `InvalidError`, `CorruptError` and
-    a final `StepFailure` are not retried. A timeout doesn't interrupt a handler: check `Task.cancelled`.
+    a final `StepFailure` are not retried. A timeout doesn't interrupt a handler: check `Task.cancelled`. Until the
+    handler returns, this worker doesn't compensate or check its step.
     """
 
     def __init__(self, native: _native.Worker, concurrency: int) -> None:

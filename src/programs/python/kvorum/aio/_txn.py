@@ -225,19 +225,20 @@ class Txn:
         """
         self._native.delete(_convert.key(key))
 
-    def add(self, key: Key, delta: int) -> None:
+    def add(self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None) -> None:
         """Adds to a counter when the transaction commits. It doesn't read the key, so additions don't conflict.
 
         Args:
             key: The key of a counter: a signed 64-bit integer, stored as decimal text. A missing key counts as 0.
             delta: A signed 64-bit integer.
+            ttl_s, expiry: As for `put`, but they apply only if the counter has no expiry yet.
 
         Raises:
             InvalidError: As for `put`. Also, from this call or the commit, if the value is not a counter or the sum
                 overflows.
             OverflowError: `delta` doesn't fit into 64 bits.
         """
-        self._native.add(_convert.key(key), delta)
+        self._native.add(_convert.key(key), delta, _convert.expiry(None, ttl_s, expiry))
 
     def start_saga(
         self, name: str, id: str, input: object = None, *, attributes: Mapping[str, str] | None = None

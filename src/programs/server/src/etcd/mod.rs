@@ -43,6 +43,8 @@ pub fn serve(
     let settings = PortSettings {
         version: HttpVersion::Both,
         stream_window_bytes: window_bytes.min(MAX_WINDOW_BYTES),
+        // As in etcd. Otherwise, a request fails if its client sends it while the node closes the connection.
+        idle_timeout: None,
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });

@@ -83,6 +83,11 @@ impl<V> Version<V> {
         self.expires_unix_ms.map_or(Expiry::Never, Expiry::from_unix_ms)
     }
 
+    /// Returns whether the version is a value that has not expired at the timestamp `at`.
+    pub fn exists_at(&self, at: Timestamp) -> bool {
+        self.value.is_some() && !self.expiry().has_passed(at)
+    }
+
     /// A time to live begins at the version's commit timestamp.
     pub fn with_expiry(self, expiry: Expiry) -> Self {
         Self { expires_unix_ms: expiry.fixed(self.commit_ts).unix_ms(), ..self }
@@ -96,10 +101,10 @@ impl<V> Version<V> {
 }
 
 impl Version {
-    /// Creates the version that follows `previous`. It has number 1 if the key did not exist.
+    /// Creates the version that follows `previous`. It has number 1 if the key did not exist, or had expired.
     pub fn put(previous: Option<&VersionRow>, commit_ts: Timestamp, id: RequestId, value: Bytes) -> Self {
         let (create_ts, number) = match previous.map(|row| &row.version) {
-            Some(version) if version.value.is_some() => (version.create_ts, version.number + 1),
+            Some(version) if version.exists_at(commit_ts) => (version.create_ts, version.number + 1),
             _ => (commit_ts, 1),
         };
         Self {
@@ -345,6 +350,7 @@ pub struct VersionSummary {
     pub value_bytes: usize,
     /// As returned by [`VersionRow::stored_bytes`].
     pub stored_bytes: usize,
+    pub expiry: Expiry,
 }
 
 impl VersionSummary {
@@ -354,11 +360,16 @@ impl VersionSummary {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn of(raw: &[u8]) -> Result<Self> {
-        let RowParts { commit_ts, body, separate_bytes, .. } =
+        let RowParts { flags, commit_ts, fields, body, separate_bytes } =
             RowParts::of(raw).ok_or_else(|| malformed(raw))?;
         let separate_bytes = separate_bytes.map(|size| size as usize);
         let stored_bytes = raw.len() + separate_bytes.unwrap_or(0);
-        Ok(Self { commit_ts, value_bytes: separate_bytes.unwrap_or(body.len()), stored_bytes })
+        let mut expiry = Expiry::Never;
+        if flags & EXPIRES != 0 {
+            let last_field = fields.last_chunk().ok_or_else(|| malformed(raw))?;
+            expiry = Expiry::from_unix_ms(u64::from_be_bytes(*last_field));
+        }
+        Ok(Self { commit_ts, value_bytes: separate_bytes.unwrap_or(body.len()), stored_bytes, expiry })
     }
 }
 

@@ -74,6 +74,7 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
                 on: fields(on),
                 measure: kind.has_measure().then(|| "m=$.m".parse().expect("a field")),
                 covering: if kind.has_entries() { fields(covering) } else { Vec::new() },
+                prefix_is_tuple: false,
                 stemming: None,
                 missing,
                 on_error,

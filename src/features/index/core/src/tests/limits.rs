@@ -32,6 +32,7 @@ pub(super) fn definition(
         on: fields(on),
         measure: measure.map(|text| text.parse().expect("a field")),
         covering: fields(covering),
+        prefix_is_tuple: false,
         stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::strategy::ValueTree;
@@ -12,8 +13,8 @@ use serde_json::Value;
 use super::histories::{definition, row_key, row_value};
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    Aggregate, CombinedDeltas, Datum, EntryItem, FilterExpr, FixedDecimal, GroupItem, IndexDefinition,
-    IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
+    Aggregate, CombinedDeltas, Datum, EntryItem, FilterCondition, FilterExpr, FixedDecimal, GroupItem,
+    IndexDefinition, IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::json::JsonObject;
@@ -50,23 +51,46 @@ fn field(text: &str, key_suffix: &[u8], value: Option<&Value>) -> Result<Option<
     }
 }
 
-/// Extracts the fields of a row; `None` if the row is not in the index.
-fn read(definition: &IndexDefinition, key: &Bytes, value: &Bytes) -> Option<ModelRow> {
+/// Whether a query has a condition on the same value as `field`.
+fn is_asked(definition: &IndexDefinition, query: &Query, field: &crate::Field) -> bool {
     let spec = definition.spec();
+    let conditions = query.filter.conditions();
+    let mut fields = spec.on.iter().chain(&spec.measure).chain(&spec.covering);
+    fields.any(|other| other.source == field.source && conditions.iter().any(|one| one.field == other.name))
+}
+
+/// Extracts the fields of a row. Returns `None` if the row can't be indexed, or if the index leaves it out because of a
+/// field about which the query says nothing. For all other rows, only the query decides.
+fn read(definition: &IndexDefinition, query: &Query, key: &Bytes, value: &Bytes) -> Option<ModelRow> {
+    let spec = definition.spec();
+    let is_asked = |field: &crate::Field| is_asked(definition, query, field);
     let key_suffix = key.strip_prefix(b"p/")?;
     let value: Option<Value> = serde_json::from_slice(value).ok();
     let get = |field: &crate::Field| self::field(&field.to_string(), key_suffix, value.as_ref());
+    let partial = definition.partial();
+    let partial_field = |one: &FilterCondition| partial.field(&one.field).expect("a field of the filter");
+    for required in partial.filter.conjuncts() {
+        let is_met = required.matches(|one| {
+            let datum = get(partial_field(one)).expect("the field is a scalar").unwrap_or(Datum::Null);
+            matches(&one.predicate, &datum) != one.is_negated
+        });
+        if !is_met && !required.conditions().into_iter().map(partial_field).any(is_asked) {
+            return None;
+        }
+    }
     let mut row = ModelRow { key: key.clone(), on: Vec::new(), measure: None, covering: Vec::new() };
     for field in &spec.on {
         row.on.push(match (get(field).ok()?, spec.missing) {
             (Some(datum), _) => datum,
-            (None, MissingFieldPolicy::Null) => Datum::Null,
-            (None, MissingFieldPolicy::Skip) => return None,
+            (None, MissingFieldPolicy::Skip) if !is_asked(field) => return None,
+            (None, _) => Datum::Null,
         });
     }
-    if let Some(measure) = &spec.measure {
-        let measure = get(measure).ok()?.filter(|datum| *datum != Datum::Null)?;
+    if let Some(field) = &spec.measure {
+        let measure = get(field).ok()?.unwrap_or(Datum::Null);
         match &measure {
+            Datum::Null if is_asked(field) => {}
+            Datum::Null => return None,
             Datum::Number(number) if spec.kind == IndexKind::Sum => drop(FixedDecimal::from_number(number)?),
             _ if spec.kind == IndexKind::Sum => return None,
             _ => {}
@@ -100,6 +124,7 @@ fn matches(predicate: &Predicate, datum: &Datum) -> bool {
         Predicate::Prefix(prefix) => {
             matches!(datum, Datum::String(text) if text.starts_with(prefix.as_str()))
         }
+        Predicate::Range(_) => unreachable!("the parser creates no ranges"),
     }
 }
 
@@ -124,7 +149,7 @@ fn expected_results(store: &Store, query: &Query, reversed: bool) -> Vec<ResultI
     let definition = &store.definition;
     let spec = definition.spec();
     let mut rows: Vec<ModelRow> =
-        store.users.iter().filter_map(|(key, value)| read(definition, key, value)).collect();
+        store.users.iter().filter_map(|(key, value)| read(definition, query, key, value)).collect();
     rows.retain(|row| {
         query
             .filter
@@ -265,6 +290,17 @@ fn draft() -> impl Strategy<Value = QueryDraft> {
         })
 }
 
+fn filter(fields: &[String], conditions: &[(Index, Predicate, u8)]) -> FilterExpr {
+    conditions.iter().fold(FilterExpr::default(), |filter, (at, predicate, join)| {
+        let condition = FilterExpr::condition(at.get(fields).clone(), predicate.clone());
+        match join {
+            0 | 1 if !filter.is_empty() => FilterExpr::any([filter, condition]),
+            2 => FilterExpr::all([filter, condition]).negated(),
+            _ => FilterExpr::all([filter, condition]),
+        }
+    })
+}
+
 /// Builds a query that the index may be able to serve. Groups and aggregates are left out if indexes of this
 /// kind don't support them.
 fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
@@ -289,14 +325,7 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
     if spec.kind.has_entries() {
         fields.extend(spec.measure.iter().chain(&spec.covering).map(|field| field.name.clone()));
     }
-    let filter = draft.conditions.iter().fold(FilterExpr::default(), |filter, (at, predicate, join)| {
-        let condition = FilterExpr::condition(at.get(&fields).clone(), predicate.clone());
-        match join {
-            0 | 1 if !filter.is_empty() => FilterExpr::any([filter, condition]),
-            2 => FilterExpr::all([filter, condition]).negated(),
-            _ => FilterExpr::all([filter, condition]),
-        }
-    });
+    let filter = filter(&fields, &draft.conditions);
     let (length, is_reversed, other) = draft.order;
     let ordered = group_by.as_ref().map_or(names.len(), Vec::len).min(length);
     let mut order: Vec<OrderBy> = spec.on[..ordered]
@@ -379,26 +408,67 @@ proptest! {
         rows in proptest::collection::vec((row_key(), row_value()), 0..25),
         draft in draft(),
     ) {
-        let store = filled(definition, rows);
-        let query = query(&store.definition, &draft);
-        let planned = match plan(&store.definition, &query) {
-            Ok(planned) => planned,
-            Err(error) => {
-                prop_assert_eq!(error.kind, ErrorKind::Invalid);
-                return Ok(());
-            }
-        };
-        prop_assert_eq!(&query.filter.to_string().parse::<FilterExpr>().expect("a formatted filter"), &query.filter);
-        let reversed = planned.direction() == kvorum_types::Direction::Reverse;
-        let expected = expected_results(&store, &query, reversed);
-        prop_assert!(is_in_order(&expected, &query), "{:?}", expected);
-        prop_assert_eq!(&all_pages(&store, &query, usize::MAX), &expected);
-        let single_page = Query { limit: 1000, ..query.clone() };
-        prop_assert_eq!(&all_pages(&store, &single_page, usize::MAX), &expected);
-        if planned.explain().iter().all(|line| !line.starts_with("groups")) {
-            prop_assert_eq!(&all_pages(&store, &query, 1 + draft.limit / 2), &expected);
-        }
+        compare_with_model(&filled(definition, rows), &draft)?;
     }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(kvorum_test_support::seeded::cases(600)))]
+
+    /// The rows contain every value that a condition mentions, and values between them.
+    #[test]
+    fn a_partial_index_answers_for_all_rows_or_refuses(
+        definition in partial_definition(),
+        draft in draft(),
+    ) {
+        let values = r#"null false true -1 0 0.5 1 2 2.4 3 "" "\u0000" "a" "aa" "ab" "b" "x" "x/1" "x/2" "y" "z""#;
+        let pairs = values.split(' ').cartesian_product(values.split(' '));
+        let row = |(n, (a, b))| (Bytes::from(format!("p/{n}")), Bytes::from(format!(r#"{{"a":{a},"b":{b}}}"#)));
+        let draft = QueryDraft { limit: 200, ..draft };
+        compare_with_model(&filled(definition, pairs.enumerate().map(row).collect()), &draft)?;
+    }
+}
+
+/// Generates an index on the fields `a` and `b` with a filter on them. `alias` is another name for `a`.
+fn partial_definition() -> impl Strategy<Value = IndexDefinition> {
+    let conditions = proptest::collection::vec((any::<Index>(), predicate(), 0..6_u8), 1..3);
+    (definition(), conditions).prop_filter_map("an invalid filter", |(plain, conditions)| {
+        let field = |text: &str| text.parse().expect("a field");
+        let spec = crate::ParsedIndexSpec {
+            kind: IndexKind::Value,
+            on: vec![field("$.a"), field("$.b desc")],
+            measure: None,
+            covering: vec![field("alias=$.a")],
+            filter: filter(&["a".into(), "b".into()], &conditions).to_string(),
+            ..plain.spec().clone()
+        };
+        IndexDefinition::new(1, 1, spec).ok()
+    })
+}
+
+fn compare_with_model(store: &Store, draft: &QueryDraft) -> Result<(), TestCaseError> {
+    let query = query(&store.definition, draft);
+    let planned = match plan(&store.definition, &query) {
+        Ok(planned) => planned,
+        Err(error) => {
+            prop_assert_eq!(error.kind, ErrorKind::Invalid);
+            return Ok(());
+        }
+    };
+    prop_assert_eq!(
+        &query.filter.to_string().parse::<FilterExpr>().expect("a formatted filter"),
+        &query.filter
+    );
+    let reversed = planned.direction() == kvorum_types::Direction::Reverse;
+    let expected = expected_results(store, &query, reversed);
+    prop_assert!(is_in_order(&expected, &query), "{:?}", expected);
+    prop_assert_eq!(&all_pages(store, &query, usize::MAX), &expected);
+    let single_page = Query { limit: 1000, ..query.clone() };
+    prop_assert_eq!(&all_pages(store, &single_page, usize::MAX), &expected);
+    if planned.explain().iter().all(|line| !line.starts_with("groups")) {
+        prop_assert_eq!(&all_pages(store, &query, 1 + draft.limit / 2), &expected);
+    }
+    Ok(())
 }
 
 /// The test `queries_return_the_results_of_the_model` skips random queries that the index can't serve. This
@@ -426,6 +496,7 @@ fn an_incomplete_group_is_read_again_on_the_next_page() {
         on: vec!["$.a".parse().expect("a field"), "whole=key".parse().expect("a field")],
         measure: None,
         covering: Vec::new(),
+        prefix_is_tuple: false,
         stemming: None,
         missing: MissingFieldPolicy::Skip,
         on_error: RowErrorPolicy::Halt,

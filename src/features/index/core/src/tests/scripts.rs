@@ -41,6 +41,7 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
         on: Vec::new(),
         measure: fields(args.take_key("measure"))?.pop(),
         covering: fields(args.take_key("covering"))?,
+        prefix_is_tuple: false,
         stemming: None,
         missing: args.take_key("missing").map_or(Ok(MissingFieldPolicy::Skip), str::parse)?,
         on_error: args.take_key("on_error").map_or(Ok(RowErrorPolicy::Halt), str::parse)?,

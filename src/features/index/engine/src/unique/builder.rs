@@ -122,7 +122,7 @@ impl UniqueIndexBuilder {
     }
 
     fn indexed_keys(&self) -> KeyRange {
-        keyspace::user_range(&KeyRange::prefix(self.definition.spec().prefix.clone()))
+        keyspace::user_range(&self.definition.spec().keys())
     }
 
     fn new_scan(&self) -> UniqueState {

@@ -52,12 +52,12 @@ impl WriteCheck for UniqueCheck {
 }
 
 async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: bool) -> Result<TxnPart> {
-    let prefix = keyspace::user_key(&snapshot.definition.spec().prefix);
+    let covered = keyspace::user_range(&snapshot.definition.spec().keys());
     let (mut values, mut written, mut reads) = (BTreeMap::new(), ValuesByKey::new(), Vec::new());
     let (is_partial, mut count) = (!snapshot.definition.spec().filter.is_empty(), 0);
     for write in &part.writes {
         let key = write.key();
-        if !key.starts_with(&prefix) {
+        if !covered.contains(key) {
             continue;
         }
         let value = new_value(snapshot, write).await?;
@@ -93,7 +93,7 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
 
 /// Returns `None` for a deletion, and for an addition that the shard will refuse.
 async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Option<Bytes>> {
-    let TxnWrite::Add { key, delta } = write else { return Ok(write.value().cloned()) };
+    let TxnWrite::Add { key, delta, .. } = write else { return Ok(write.value().cloned()) };
     Ok(counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text))
 }
 

@@ -238,9 +238,6 @@ pub(super) fn show_record(definition: &Definition, record: &HistoryEntry) -> Str
         HistoryEntryKind::ResetRequested => format!("{step}reset requested"),
         HistoryEntryKind::ResetCompleted => format!("reset to {step}completed"),
         HistoryEntryKind::ChildClosed { outcome } => format!("{step}child {}", outcome.name()),
-        HistoryEntryKind::OutputOmitted { size_bytes } => {
-            format!("{step}output of {size_bytes} bytes omitted")
-        }
         HistoryEntryKind::Closed { outcome, not_compensated } => {
             format!("closed {}, not compensated {not_compensated:?}", outcome.name())
         }

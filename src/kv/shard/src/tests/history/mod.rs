@@ -22,8 +22,8 @@ use crate::{self as shard, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
 use kvorum_storage::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
-    Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart,
-    TxnStatus, TxnWrite,
+    CommitWindow, Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome,
+    TxnPart, TxnStatus, TxnWrite,
 };
 
 const SPLIT_KEY: &[u8] = b"m";
@@ -140,7 +140,7 @@ impl HistoryModel {
                     TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. } => {
                         self.txns[txn].set_decision(Decision::Committed { commit_ts: *commit_ts });
                     }
-                    TxnOutcome::Prepared { prepare_ts } => {
+                    TxnOutcome::Prepared(CommitWindow { prepare_ts, .. }) => {
                         let earlier = self.txns[txn].prepared[shard].replace(*prepare_ts);
                         assert!(
                             earlier.is_none_or(|earlier| earlier == *prepare_ts),
@@ -169,8 +169,8 @@ impl HistoryModel {
             TxnStatus::Aborted | TxnStatus::Missing => TxnVisibility::NotVisible,
             TxnStatus::Staging { listed } => {
                 let locked = |key: &Bytes| shard::locked_at(view.as_ref(), key, lock.txn).expect("reads");
-                let all: Option<Vec<Timestamp>> = listed.iter().map(locked).collect();
-                let latest = all.and_then(|all| all.into_iter().max());
+                let all: Option<Vec<_>> = listed.iter().map(locked).collect();
+                let latest = all.and_then(|all| all.into_iter().map(|window| window.prepare_ts).max());
                 latest.map_or(TxnVisibility::NotVisible, |commit_ts| TxnVisibility::Committed { commit_ts })
             }
         }
@@ -200,8 +200,15 @@ impl HistoryModel {
         for shard in 0..SHARDS {
             let Some(range) = range_of(shard).intersect(range) else { continue };
             let direction = Direction::Forward;
-            let mut request =
-                PageRequest { range, direction, keys_only: false, at, max_rows: 2, max_bytes: usize::MAX };
+            let mut request = PageRequest {
+                range,
+                direction,
+                keys_only: false,
+                at,
+                max_rows: 2,
+                max_bytes: usize::MAX,
+                with_expired: false,
+            };
             let mut resolved = ResolvedTxns::new();
             loop {
                 let page = |replica: &ModelReplica| {
@@ -290,7 +297,7 @@ impl HistoryModel {
         let staged = self.txns[txn].parallel() && shard_of(&primary) == shard;
         let (listed, part) = (staged.then(|| part.keys()), part.within(&range_of(shard)));
         match self.run(txn, shard, TxnCommand::Prepare { primary, part, listed }) {
-            TxnOutcome::Prepared { .. } if self.txns[txn].parallel() => {
+            TxnOutcome::Prepared(_) if self.txns[txn].parallel() => {
                 if let Some(commit_ts) = self.txns[txn].all_prepared() {
                     self.acknowledge(txn, commit_ts);
                 }
@@ -324,7 +331,11 @@ impl HistoryModel {
             TxnCommand::Decide { primary, commit_ts: latest, spans }
         } else {
             let part = self.txns[txn].part.within(&range_of(shard));
-            TxnCommand::CommitPrimary { primary, part, prepared: PreparedShards { after: latest, spans } }
+            TxnCommand::CommitPrimary {
+                primary,
+                part,
+                prepared: PreparedShards { after: latest, spans, expires_at: None },
+            }
         };
         match self.run(txn, shard, command) {
             TxnOutcome::Committed { commit_ts } => self.acknowledge(txn, commit_ts),
@@ -398,7 +409,7 @@ impl HistoryModel {
                 let mut latest = Some(Timestamp::ZERO);
                 for key in listed {
                     match self.write_marker(txn, key) {
-                        TxnOutcome::StillLocked { prepare_ts } => {
+                        TxnOutcome::StillLocked(CommitWindow { prepare_ts, .. }) => {
                             latest = latest.map(|latest| latest.max(prepare_ts));
                         }
                         _ => latest = None,
@@ -475,8 +486,8 @@ impl HistoryModel {
                 self.plain(Operation::Delete { key: key.clone() }, TxnWrite::Delete { key });
             }
             HistoryStep::Add(key) => {
-                let write = TxnWrite::Add { key: key.clone(), delta: 5 };
-                self.plain(Operation::Add { key, delta: 5 }, write);
+                let write = TxnWrite::Add { key: key.clone(), delta: 5, expiry: Expiry::Never };
+                self.plain(Operation::Add { key, delta: 5, expiry: Expiry::Never }, write);
             }
             HistoryStep::Read(key, back) => {
                 let at = Timestamp(self.now.0 - back);
@@ -571,7 +582,7 @@ impl HistoryModel {
                         keys.insert(key.clone(), value.clone());
                     }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),
-                    TxnWrite::Add { key, delta } => {
+                    TxnWrite::Add { key, delta, .. } => {
                         let held = keys.get(key).map_or("0".into(), |value| String::from_utf8_lossy(value));
                         let sum = held.parse::<i64>().expect("a counter") + delta;
                         keys.insert(key.clone(), sum.to_string().into());

@@ -2,7 +2,7 @@ use futures::FutureExt;
 
 use super::AcquireResult::{BlockedBy, Granted, Provisional};
 use super::*;
-use kvorum_types::{Timestamp, TxnPart};
+use kvorum_types::{Expiry, Timestamp, TxnPart};
 
 fn id(unique: u128) -> RequestId {
     RequestId { seen_ts: Timestamp(1), unique }
@@ -21,7 +21,7 @@ async fn lock(locks: &UnreplicatedLocks, owner: u128, takes_provisional: bool) -
 
 fn increment(from: &'static str) -> Operation {
     let part = TxnPart {
-        writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1 }],
+        writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1, expiry: Expiry::Never }],
         conditions: vec![Condition { key: "a1".into(), expect: Expect::PermanentValue(from.into()) }],
         ..TxnPart::default()
     };

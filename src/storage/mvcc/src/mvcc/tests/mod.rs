@@ -36,7 +36,12 @@ fn rows_round_trip_and_slice_their_value() {
         let (value_bytes, stored_bytes) = (row.value_bytes(), row.stored_bytes());
         assert_eq!(
             VersionSummary::of(&raw),
-            Ok(VersionSummary { commit_ts: Timestamp(7), value_bytes, stored_bytes })
+            Ok(VersionSummary {
+                commit_ts: Timestamp(7),
+                value_bytes,
+                stored_bytes,
+                expiry: row.version.expiry()
+            })
         );
         assert_eq!(row.shard, ShardId(300));
         if let Some(value) = row.inline_value() {

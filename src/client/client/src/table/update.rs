@@ -1,0 +1,148 @@
+//! Changes a stored value without losing the fields that its Rust type doesn't have.
+//!
+//! ```text
+//! stored   {"name": "ada", "banned": true}
+//! known    {"name": "ada"}                    the stored value, decoded and encoded again
+//! changed  {"name": "Ada"}
+//! result   {"name": "Ada", "banned": true}
+//! ```
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::schema::{decode, encode};
+use kvorum_types::json::JsonValue;
+use kvorum_types::{Error, Record, Result, printable};
+
+/// The result of an update.
+pub(super) struct UpdatedValue<V> {
+    pub value: V,
+    /// The JSON to store.
+    pub encoded: Bytes,
+}
+
+/// Applies `change` to the value of a row.
+pub(super) fn apply<V: Serialize + DeserializeOwned>(
+    key: &[u8],
+    old: Option<&Record>,
+    change: impl FnOnce(Option<V>) -> V,
+) -> Result<UpdatedValue<V>> {
+    let Some(old) = old else {
+        let value = change(None);
+        return Ok(UpdatedValue { encoded: encode(key, &value)?, value });
+    };
+    let old_value: V = decode(key, old)?;
+    let known = encode(key, &old_value)?;
+    let value = change(Some(old_value));
+    let changed = encode(key, &value)?;
+    if known == old.value {
+        return Ok(UpdatedValue { value, encoded: changed });
+    }
+
+    let changed = parse(&changed)?;
+    let mut kept = Vec::new();
+    find_unknown(&parse(&old.value)?, &parse(&known)?, &changed, &[], &mut kept).map_err(|list| {
+        Error::invalid(format!(
+            "in the row {}, the list {list} has elements with fields that the type {} lacks, so changing it could lose \
+             them. Nothing was written: add these fields to the type, or replace the value with `put`",
+            printable(key),
+            std::any::type_name::<V>()
+        ))
+    })?;
+
+    // A field that changes the decoded value is not unknown: it is an old name of a known field.
+    let reread = |json: &JsonValue| parse(&encode(key, &json.decode::<V>()?)?).map(sorted);
+    let intended = reread(&changed)?;
+    let mut merged = changed;
+    for part in kept {
+        let mut candidate = merged.clone();
+        part.write_to(&mut candidate);
+        if reread(&candidate).is_ok_and(|read| read == intended) {
+            merged = candidate;
+        }
+    }
+    Ok(UpdatedValue { value, encoded: merged.to_string().into() })
+}
+
+fn parse(json: &[u8]) -> Result<JsonValue> {
+    kvorum_types::value::json(json)
+}
+
+/// Sorts all lists, because the order of a `HashSet` differs each time it is decoded.
+fn sorted(json: JsonValue) -> JsonValue {
+    match json {
+        JsonValue::Array(elements) => {
+            let mut elements: Vec<_> = elements.into_iter().map(sorted).collect();
+            elements.sort_by_cached_key(JsonValue::to_string);
+            JsonValue::Array(elements)
+        }
+        JsonValue::Object(members) => {
+            JsonValue::Object(members.into_iter().map(|(name, value)| (name, sorted(value))).collect())
+        }
+        scalar => scalar,
+    }
+}
+
+/// A part of the stored value that the new value must contain.
+struct KeptPart {
+    /// The names of the members that lead to it.
+    path: Vec<String>,
+    value: JsonValue,
+}
+
+impl KeptPart {
+    fn write_to(self, mut target: &mut JsonValue) {
+        for name in self.path {
+            let JsonValue::Object(members) = target else { return };
+            target = members.entry(name).or_default();
+        }
+        *target = self.value;
+    }
+}
+
+/// Adds the parts of `stored` that are not in `known` to `kept`. Fails with the path of a list whose change is ambiguous.
+fn find_unknown(
+    stored: &JsonValue,
+    known: &JsonValue,
+    changed: &JsonValue,
+    path: &[String],
+    kept: &mut Vec<KeptPart>,
+) -> Result<(), String> {
+    match (stored, known, changed) {
+        (JsonValue::Object(stored), JsonValue::Object(known), JsonValue::Object(changed)) => {
+            for (name, value) in stored {
+                let path = [path, std::slice::from_ref(name)].concat();
+                match (known.get(name), changed.get(name)) {
+                    (None, None) => kept.push(KeptPart { path, value: value.clone() }),
+                    (Some(known), Some(changed)) => find_unknown(value, known, changed, &path, kept)?,
+                    // The change has set or removed the member.
+                    (None, Some(_)) | (Some(_), None) => {}
+                }
+            }
+        }
+        (JsonValue::Array(elements), JsonValue::Array(known_elements), JsonValue::Array(changed))
+            if !changed.is_empty() && has_unknown(stored, known) =>
+        {
+            let Some(appended) = changed.strip_prefix(&known_elements[..]) else {
+                return Err(["$".to_owned()].iter().chain(path).cloned().collect::<Vec<_>>().join("."));
+            };
+            let value = JsonValue::Array([&elements[..], appended].concat());
+            kept.push(KeptPart { path: path.to_vec(), value });
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn has_unknown(stored: &JsonValue, known: &JsonValue) -> bool {
+    match (stored, known) {
+        (JsonValue::Object(stored), JsonValue::Object(known)) => {
+            stored.iter().any(|(name, value)| known.get(name).is_none_or(|known| has_unknown(value, known)))
+        }
+        (JsonValue::Array(stored), JsonValue::Array(known)) => {
+            stored.iter().zip(known).any(|(stored, known)| has_unknown(stored, known))
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,53 @@
+//! Watchers that begin before the oldest change in the changelog.
+//!
+//! By default, etcd keeps all revisions. Clients rely on this when they wait for a lock: they read its key, and watch
+//! from its `mod_revision`, however old that is. If the key still has this revision, no events are missing.
+
+use kvorum_client::Record;
+use kvorum_types::{ErrorKind, Result, Timestamp};
+
+use super::watcher::EtcdWatcher;
+use crate::call::EtcdCall;
+use crate::events::revision::{RevisionEvents, timestamp};
+use crate::keys::{detached, is_single};
+use crate::pb::Event;
+
+/// The history of a key that has not been written after the first revision of its watcher.
+pub struct UnchangedKey {
+    /// The event of the last write, if the watcher needs it. As after a compaction, it has no previous value.
+    pub events: Vec<Event>,
+    /// There are no other events up to this revision.
+    pub through: i64,
+}
+
+/// Returns `None` unless the watcher is for a single key that was unchanged until the changelog begins, after `oldest`.
+///
+/// The watcher must begin at the key's revision, or directly after it. A client that begins later may have seen a
+/// write that a restore has undone.
+pub async fn find(call: &EtcdCall, watcher: &EtcdWatcher, oldest: i64) -> Result<Option<UnchangedKey>> {
+    if !is_single(&watcher.range) {
+        return Ok(None);
+    }
+    let key = call.prefix().stored(&watcher.range.start);
+    let is_start = |record: &Record| {
+        let revision = record.commit_ts.0.cast_signed();
+        revision == watcher.after || revision == watcher.after + 1
+    };
+
+    // The key may have changed since the changelog's beginning, but that revision can be collected at any moment.
+    let now: Timestamp = call.client.timestamp().await?;
+    for at in [now, timestamp(oldest)] {
+        let record = match call.client.get_at(&key, at).await {
+            Err(error) if error.kind == ErrorKind::TooOld => None,
+            read => read?,
+        };
+        let Some(record) = record.filter(is_start) else { continue };
+
+        let kv = detached(&call.prefix().key_value(&key, record));
+        let written = RevisionEvents::new(kv.mod_revision, vec![Event { kv: Some(kv), ..Event::default() }]);
+        let events =
+            if written.revision > watcher.after { watcher.events(&written).collect() } else { Vec::new() };
+        return Ok(Some(UnchangedKey { events, through: at.0.cast_signed() }));
+    }
+    Ok(None)
+}

@@ -1,0 +1,180 @@
+//! Whether an index contains all rows that a query asks for.
+//!
+//! An index on `total` with the filter `total > 100 and state = "open"` is a view of some rows:
+//!
+//! | Query | Result |
+//! | --- | --- |
+//! | `total > 150` | The open rows above 150. The query says nothing about `state`, so the view decides. |
+//! | `total > 50` | An error: the query asks for a total of 60, which the index leaves out. |
+//!
+//! So a query must imply each condition of the index on whose fields it has a condition itself. To decide this, the module
+//! searches for a row that matches the query but not the index's condition. In doubt, it assumes that there is one.
+
+use bytes::BytesMut;
+
+use super::ranges::bound_range;
+use super::{
+    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, MissingFieldPolicy, Predicate,
+    SortOrder,
+};
+use kvorum_types::{Error, KeyRange, Result, prefix_end};
+
+/// The maximum number of conditions and values that the search for one query looks at.
+const MAX_SEARCH_STEPS: usize = 200_000;
+
+/// Fails with `Invalid` if the resolved filter of a query may match a row that the index leaves out.
+pub(super) fn check<'d>(
+    definition: &'d IndexDefinition,
+    query: &FilterExpr,
+    find: &dyn Fn(&str) -> Result<&'d Field>,
+) -> Result<()> {
+    let index = definition.name();
+    let asked = query.conditions().iter().map(|one| find(&one.field)).collect::<Result<Vec<_>>>()?;
+    let is_asked = |field: &Field| asked.iter().any(|other| other.source.is_same(&field.source));
+    let mut search = RowSearch { find, steps_left: MAX_SEARCH_STEPS };
+
+    let partial = definition.partial();
+    for required in partial.filter.conjuncts() {
+        let concerns_query =
+            required.conditions().iter().filter_map(|one| partial.field(&one.field)).any(is_asked);
+        if !concerns_query || query.conjuncts().contains(required) {
+            continue;
+        }
+        if search.may_match(vec![query, &required.clone().negated()], Vec::new())? {
+            return Err(Error::invalid(format!(
+                "index {index} only contains rows with {required}, but the query may match others too: add this \
+                 condition to the query, or create an index without it"
+            )));
+        }
+    }
+
+    for field in required_fields(definition).filter(|field| is_asked(field)) {
+        // A missing field counts as null, so all conditions on it are known.
+        let without_field = |one: &FilterCondition| match find(&one.field) {
+            Ok(other) if other.source.is_same(&field.source) => one.matches(&Datum::Null),
+            _ => true,
+        };
+        if query.matches(without_field) {
+            let name = &field.name;
+            return Err(Error::invalid(format!(
+                "index {index} leaves out rows without {name}, but the query may match them: add `{name} != null` to \
+                 the query, or use an index that contains such rows"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the fields that a row must have to be in the index.
+fn required_fields(definition: &IndexDefinition) -> impl Iterator<Item = &Field> {
+    let spec = definition.spec();
+    let skips = spec.missing == MissingFieldPolicy::Skip && spec.kind != IndexKind::Text;
+    spec.on.iter().filter(move |_| skips).chain(&spec.measure)
+}
+
+/// A backtracking search for a row that matches several filters.
+struct RowSearch<'c, 'd> {
+    find: &'c dyn Fn(&str) -> Result<&'d Field>,
+    steps_left: usize,
+}
+
+impl RowSearch<'_, '_> {
+    /// Returns `false` if no row can match all filters in `open` and all conditions in `chosen`.
+    fn may_match<'f>(
+        &mut self,
+        mut open: Vec<&'f FilterExpr>,
+        mut chosen: Vec<&'f FilterCondition>,
+    ) -> Result<bool> {
+        // Take everything that is certain, so that a contradiction ends the search before it branches.
+        let mut choices = Vec::new();
+        while let Some(filter) = open.pop() {
+            match filter {
+                FilterExpr::Condition(one) => chosen.push(one),
+                FilterExpr::All(parts) => open.extend(parts),
+                FilterExpr::Any(_) => choices.push(filter),
+            }
+        }
+
+        let steps: usize = chosen.iter().map(|one| 1 + listed(one).len()).sum();
+        let Some(steps_left) = self.steps_left.checked_sub(steps + 1) else { return Ok(true) };
+        self.steps_left = steps_left;
+        if self.is_contradictory(&chosen)? {
+            return Ok(false);
+        }
+
+        let Some(FilterExpr::Any(alternatives)) = choices.pop() else { return Ok(true) };
+        for alternative in alternatives {
+            let open = choices.iter().copied().chain([alternative]).collect();
+            if self.may_match(open, chosen.clone())? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn is_contradictory(&self, conditions: &[&FilterCondition]) -> Result<bool> {
+        // Fields with different names can have the same value.
+        let mut by_value: Vec<(&Field, Vec<&FilterCondition>)> = Vec::new();
+        for condition in conditions {
+            let field = (self.find)(&condition.field)?;
+            let is_same = |other: &Field| {
+                other.source.is_same(&field.source) && other.ignores_case == field.ignores_case
+            };
+            match by_value.iter_mut().find(|(other, _)| is_same(other)) {
+                Some((_, group)) => group.push(condition),
+                None => by_value.push((field, vec![condition])),
+            }
+        }
+        Ok(by_value.iter().any(|(field, group)| !field_may_meet(field, group)))
+    }
+}
+
+fn field_may_meet(field: &Field, conditions: &[&FilterCondition]) -> bool {
+    if !field.is_list() {
+        return value_may_meet(conditions);
+    }
+    // Each positive condition needs one element, and every element must meet the negated conditions.
+    let (negated, positive): (Vec<_>, Vec<_>) = conditions.iter().copied().partition(|one| one.is_negated);
+    positive.into_iter().all(|one| value_may_meet(&[&negated[..], &[one]].concat()))
+}
+
+/// Returns `false` if no single value meets all conditions.
+fn value_may_meet(conditions: &[&FilterCondition]) -> bool {
+    if let Some(values) = conditions.iter().find_map(|one| one.listed_values()) {
+        return values.iter().any(|value| conditions.iter().all(|one| one.matches(value)));
+    }
+
+    // The encoded values are ordered like the values, so each comparison is a range of keys.
+    let mut allowed = KeyRange::all();
+    let mut excluded = Vec::new();
+    for condition in conditions {
+        let ranges = encoded_ranges(condition);
+        if condition.is_negated {
+            excluded.extend(ranges);
+            continue;
+        }
+        match ranges.first().and_then(|range| allowed.intersect(range)) {
+            Some(narrower) => allowed = narrower,
+            None => return false,
+        }
+    }
+    !KeyRange::merge(excluded).iter().any(|range| range.covers(&allowed))
+}
+
+/// Returns the encoded values that pass the test of a condition, whether or not it is negated.
+fn encoded_ranges(condition: &FilterCondition) -> Vec<KeyRange> {
+    let single = |value: &Datum| {
+        let mut key = BytesMut::new();
+        value.encode(SortOrder::Asc, &mut key);
+        let end = prefix_end(&key);
+        KeyRange::new(key, end)
+    };
+    match &condition.predicate {
+        Predicate::In(values) => values.iter().map(single).collect(),
+        comparison => bound_range(&[], SortOrder::Asc, comparison).into_iter().collect(),
+    }
+}
+
+fn listed(condition: &FilterCondition) -> &[Datum] {
+    if let Predicate::In(values) = &condition.predicate { values } else { &[] }
+}

@@ -1,0 +1,130 @@
+//! The columns that the sink writes, and their values.
+//!
+//! A typed column is an ordinary one, whose comment records its definition. Adding a generated column would rewrite the
+//! table. The sink reads these comments for each batch, so it also maintains the columns that its options no longer list.
+
+use kvorum_types::{Error, Result};
+
+use super::connection::{Connection, TABLE_TIMEOUT, get, within};
+use super::layout::Column;
+
+const COMMENT_PREFIX: &str = "kvorum: ";
+/// Has the exact value if `value` can't represent it. A table that the user has created may lack this column.
+pub const EXACT_VALUE: &str = "value_bytes";
+
+/// The optional columns of a table.
+#[derive(Default)]
+pub struct TableColumns {
+    pub typed: Vec<Column>,
+    pub has_exact_value: bool,
+}
+
+impl TableColumns {
+    pub async fn read(connection: &Connection, table: &str) -> Result<Self> {
+        let query = "SELECT attname::text, col_description(attrelid, attnum) FROM pg_attribute
+                      WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+        let mut columns = Self::default();
+        for row in connection.query(query, &[&table]).await? {
+            let name: String = get(&row, 0)?;
+            let comment: Option<String> = get(&row, 1)?;
+            columns.has_exact_value |= name == EXACT_VALUE;
+            if let Some(definition) =
+                comment.as_deref().and_then(|comment| comment.strip_prefix(COMMENT_PREFIX))
+            {
+                columns.typed.push(format!("{name}:{definition}").parse()?);
+            }
+        }
+        Ok(columns)
+    }
+}
+
+/// Returns the SQL that computes a typed column from the column `value`.
+pub fn expression(Column { kind, path, .. }: &Column) -> String {
+    let field = format!("jsonb_path_query_first(value, {})", literal(path));
+    let text = format!("({field} #>> '{{}}')");
+    match *kind {
+        "jsonb" => field,
+        // JSON doesn't distinguish 3.0 from 3. A direct cast of the number would round 3.5.
+        "integer" | "bigint" => format!("trim_scale({text}::numeric)::text::{kind}"),
+        _ => format!("{text}::{kind}"),
+    }
+}
+
+/// Adds a typed column and fills it, unless it exists.
+pub async fn add(connection: &Connection, table: &str, column: &Column) -> Result<()> {
+    let Column { name, kind, path, .. } = column;
+    let definition = format!("{COMMENT_PREFIX}{kind}={path}");
+    let query = "SELECT col_description(attrelid, attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2";
+    if let Some(existing) = connection.query(query, &[&table, name]).await?.first() {
+        if get::<Option<String>>(existing, 0)? == Some(definition) {
+            return Ok(());
+        }
+        return Err(Error::invalid(format!(
+            "the column {name} of the table {table} has another definition. To replace it, run `ALTER TABLE {table} \
+             DROP COLUMN \"{name}\"`, and start the sink again"
+        )));
+    }
+    let value = expression(column);
+    let statements = format!(
+        r#"ALTER TABLE {table} ADD COLUMN "{name}" {kind};
+           COMMENT ON COLUMN {table}."{name}" IS {};
+           UPDATE {table} SET "{name}" = {value} WHERE {value} IS NOT NULL;
+           SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED"#,
+        literal(&definition)
+    );
+    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await.map_err(|error| {
+        Error::new(error.kind, format!("can't add the column {name} to the table {table}: {}", error.message))
+    })
+}
+
+fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// Replaces the escapes that `jsonb` refuses with U+FFFD: those of a zero and of half a surrogate pair. Returns `None` if
+/// the JSON text has none.
+pub fn storable(json: &[u8]) -> Option<Vec<u8>> {
+    const ESCAPE_BYTES: usize = 6;
+    let code_at = |position: usize| {
+        let digits = json.get(position..position + ESCAPE_BYTES)?.strip_prefix(b"\\u")?;
+        digits.iter().try_fold(0, |code, digit| Some(code * 16 + char::from(*digit).to_digit(16)?))
+    };
+    let mut replaced: Option<Vec<u8>> = None;
+    let mut position = 0;
+    while let Some(offset) = json.get(position..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\'))
+    {
+        position += offset;
+        match code_at(position) {
+            Some(0xd800..=0xdbff) if matches!(code_at(position + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) => {
+                position += ESCAPE_BYTES;
+            }
+            Some(0 | 0xd800..=0xdfff) => {
+                let text = replaced.get_or_insert_with(|| json.to_vec());
+                text[position..position + ESCAPE_BYTES].copy_from_slice(b"\\ufffd");
+            }
+            _ => {}
+        }
+        // The escaped character may be another backslash.
+        position += 2;
+    }
+    replaced
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_escapes_that_jsonb_refuses_are_replaced() {
+        for (json, expected) in [
+            (r#""a\u0000\u0000""#, Some(r#""a\ufffd\ufffd""#)),
+            (r#""\uD83D!\ude00\ud83d""#, Some(r#""\ufffd!\ufffd\ufffd""#)),
+            (r#""\\\u0000""#, Some(r#""\\\ufffd""#)),
+            (r#""\\u0000 \ud83d\ude00 \u00e9""#, None),
+            (r"\u000", None),
+            (r"\", None),
+        ] {
+            assert_eq!(storable(json.as_bytes()).as_deref(), expected.map(str::as_bytes), "{json}");
+        }
+    }
+}
