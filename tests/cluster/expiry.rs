@@ -8,7 +8,7 @@ use kvorum::{Client, ErrorKind, Result};
 use crate::backups::{Backups, on, replace};
 use crate::leases::{next_transaction, wait_for_keys};
 use crate::shards::placement::command;
-use crate::support::{Cluster, TIMEOUT};
+use crate::support::{Cluster, TIMEOUT, eventually};
 
 const LONG: Duration = Duration::from_secs(3600);
 const NUMBERS: Table<u64, i64> = Table::new("numbers");
@@ -91,7 +91,15 @@ async fn keys_from_each_way_of_writing_expire_and_leave_the_indexes() -> Result<
     let past = Expiry::At { unix_ms: written_at.unix_ms() - 60_000 };
     client.transact(async |txn| txn.put_with_expiry("c", "4", past)).await?;
     wait_for_keys(&client, &["kept"]).await;
-    assert_eq!(client.query("numbers").at_least(client.timestamp().await?).page().await?.items.len(), 1);
+    assert_eq!(
+        client.query("numbers").with_rows().at_least(client.timestamp().await?).page().await?.items.len(),
+        1
+    );
+    eventually("the index has only one entry", async || {
+        let entries = client.query("numbers").page().await.map_err(|error| error.to_string())?.items;
+        if entries.len() == 1 { Ok(()) } else { Err(format!("{entries:?}")) }
+    })
+    .await;
 
     for invalid in [Duration::ZERO.into(), Duration::MAX.into(), Expiry::At { unix_ms: 1_800_000_000 }] {
         let refused = client.batch(Batch::new().then_put_with_expiry("d", "5", invalid)).await;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_two_phase_commit::{TxnCommit, TxnResult};
-use kvorum_types::{AbortReason, Expiry, KeyRange, Operation, Timestamp, TxnId};
+use kvorum_types::{AbortReason, Expiry, KeyRange, Operation, Timestamp, TxnId, TxnPart, TxnWrite};
 
 use crate::check::{self, Versions};
 use crate::hashed::Hashed;
@@ -118,6 +118,17 @@ impl State {
 
         let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
         let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn, &versions)).collect();
+        for (key, first) in versions.iter().filter_map(|(key, all)| Some((key, all.first()?))) {
+            if let Some(record) = first.clone().into_record().filter(|_| first.commit_ts == INITIAL_TS) {
+                let put = TxnWrite::put(key.clone(), record.value, record.expiry);
+                history.push(OperationRecord {
+                    id: Some(first.id),
+                    part: TxnPart { writes: vec![put], ..TxnPart::default() },
+                    result: Some(TxnResult::Committed { commit_ts: INITIAL_TS }),
+                    ..OperationRecord::new(OperationKind::Transaction, 0)
+                });
+            }
+        }
         if let Some(reader) = &self.reader {
             let observe =
                 |record: &Option<_>| Observation::Key { key: reader.key.clone(), record: record.clone() };

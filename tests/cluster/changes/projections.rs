@@ -232,9 +232,14 @@ async fn a_projection_without_a_scan_applies_each_change_once() {
         .await
         .expect("get")
         .map_or(0, |record| std::str::from_utf8(&record.value).expect("text").parse().expect("a number"));
-    // If a transaction deletes a key that doesn't exist, the changelog contains this deletion too. The
-    // projection therefore receives every write.
-    let written: usize = log.committed.lock().values().map(BTreeMap::len).sum();
+    let mut existing = std::collections::BTreeSet::new();
+    let mut written = 0_usize;
+    for (key, value) in log.committed.lock().values().flatten() {
+        // The deletion of a missing key is not a change.
+        let existed = existing.remove(key);
+        existing.extend(value.is_some().then(|| key.clone()));
+        written += usize::from(existed || value.is_some());
+    }
     assert_eq!(received, i64::try_from(written).expect("small"));
 }
 

@@ -160,9 +160,12 @@ pub async fn assert_compacted(client: &mut EtcdClient, key: &str, revision: i64)
             assert!(error.to_string().contains("required revision has been compacted"), "{error}");
         }
     }
-    let mut watch =
-        client.watch(key, Some(WatchOptions::new().with_start_revision(revision + 1))).await.expect("opened");
-    assert!(next_response(&mut watch).await.created());
-    let response = next_response(&mut watch).await;
-    assert!(response.canceled() && response.compact_revision() > revision, "{response:?}");
+    // A watcher of only this key, from directly after its revision, continues if the key still has this revision.
+    let from = |start| WatchOptions::new().with_start_revision(start);
+    for options in [from(revision + 1).with_prefix(), from(revision + 2)] {
+        let mut watch = client.watch(key, Some(options)).await.expect("opened");
+        assert!(next_response(&mut watch).await.created());
+        let response = next_response(&mut watch).await;
+        assert!(response.canceled() && response.compact_revision() > revision, "{response:?}");
+    }
 }

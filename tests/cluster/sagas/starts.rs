@@ -214,7 +214,11 @@ async fn invalid_saga_requests_are_rejected() {
     invalid("no step", client.sagas().complete_task("1.99.action.1", "").await.expect_err("no step"));
     invalid(
         "an unknown attempt",
-        client.sagas().complete_task("99.0.action.1", "").await.expect_err("an unknown attempt"),
+        client
+            .sagas()
+            .complete_task(&format!("{}.0.action.1", task.fencing_token + 1), "")
+            .await
+            .expect_err("an unknown attempt"),
     );
     invalid("too large", client.sagas().signal("1", "s", large).await.expect_err("too large"));
     invalid("no signal", client.sagas().signal("1", "", "").await.expect_err("no name"));

@@ -190,7 +190,8 @@ fn saga_calls(task: &str) -> Vec<Call> {
             "Saga/Signal",
             write,
             message!(SignalSagaRequest, signal: message!(SagaSignal, id: "trip-2", name: "go")),
-        ),
+        )
+        .fails_with("it has no signal steps"),
         call(
             "Saga/PollTasks",
             "write queue trip",

@@ -271,6 +271,7 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
     };
     assert_fails(sink("ada", &foreign, "correct"), Denied, "certificate").await;
     assert_fails(sink("ada", &trusted, "wrong"), Denied, "credentials").await;
+    source.put(&[("k/a", "1")]).await;
     assert_fails(sink("bob", &trusted, "correct"), Denied, "kvorum.shop").await;
     source.run(sink("ada", &trusted, "correct")).await;
 }

@@ -1,7 +1,7 @@
 //! Counts the work of each kind of operation, and compares it with the table in docs/reference/costs.md.
 
 use std::alloc::System;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -45,10 +45,6 @@ enum Load {
     LockTen,
 }
 
-fn key(number: u64) -> String {
-    format!("bench/{number:012}")
-}
-
 impl Load {
     fn name(self) -> &'static str {
         match self {
@@ -68,9 +64,13 @@ impl Load {
         if self == Self::TwoPuts { 24 } else { 4 }
     }
 
-    /// Returns the keys of one operation. With three shards, two keys are in different ones.
-    fn choose_keys(self, random: &mut SmallRng) -> Vec<String> {
-        let numbers: Vec<u64> = match self {
+    fn round_trip_samples(self) -> usize {
+        if self == Self::Transfer { 9 } else { 3 }
+    }
+
+    /// Returns the numbers of the keys of one operation. With three shards, two keys are in different ones.
+    fn choose_keys(self, random: &mut SmallRng) -> Vec<u64> {
+        match self {
             Self::Put | Self::Get => vec![random.random_range(0..KEYS)],
             Self::TwoPuts | Self::Transfer | Self::TransferWithTwoGets => {
                 let first = random.random_range(0..KEYS / 2);
@@ -78,8 +78,7 @@ impl Load {
             }
             Self::ReadTen => (random.random_range(0..KEYS / 10)..KEYS).step_by(KEYS as usize / 10).collect(),
             Self::LockTen => (random.random_range(0..KEYS / 10) * 10..).take(10).collect(),
-        };
-        numbers.into_iter().map(key).collect()
+        }
     }
 
     async fn execute(self, client: &Client, keys: &[String], random: &mut SmallRng) {
@@ -119,6 +118,7 @@ fn random_value(random: &mut SmallRng) -> Bytes {
 struct Costs {
     round_trips: f64,
     calls: f64,
+    vote_queries: f64,
     commands: f64,
     timestamps: f64,
     tasks: f64,
@@ -130,10 +130,11 @@ struct Costs {
 
 impl Costs {
     /// Returns each count with its number of decimals.
-    fn columns(self) -> [(f64, usize); 9] {
+    fn columns(self) -> [(f64, usize); 10] {
         [
             (self.round_trips, 0),
             (self.calls, 2),
+            (self.vote_queries, 2),
             (self.commands, 2),
             (self.timestamps, 2),
             (self.tasks, 2),
@@ -157,30 +158,52 @@ struct CostCluster {
     scenario: Scenario,
     client: Client,
     shards: u64,
+    /// The first character of each third of the keys.
+    prefixes: Vec<char>,
 }
 
 impl CostCluster {
     /// Starts three nodes with all keys. With three shards, each node leads one of them.
     async fn start(shards: u64) -> Self {
-        // The boundaries are multiples of ten, so that the keys of `LockTen` are in one shard.
-        let split_keys: Vec<Bytes> = (1..shards).map(|part| key(part * 3330).into()).collect();
-        let scenario = Scenario::start_with_limit(3, split_keys.clone(), 4096).await;
-        let leader_of = |start: &Bytes| scenario.nodes_with_role(&user_key(start), "leader");
-        let starts = [vec![Bytes::new()], split_keys].concat();
-        while shards > 1 && starts.iter().flat_map(leader_of).collect::<BTreeSet<_>>().len() < 3 {
-            sleep(SECOND).await;
+        // The driver balances the leaders of all shards, including internal ones. So create enough shards to choose from.
+        let names = if shards == 1 { Vec::new() } else { Vec::from_iter('b'..='m') };
+        let split_keys = names.iter().map(|name| name.to_string().into()).collect();
+        let scenario = Scenario::start_with_limit(3, split_keys, 4096).await;
+        let mut by_leader = BTreeMap::new();
+        while shards > 1 && by_leader.len() < 3 {
+            sleep(5 * SECOND).await;
+            by_leader.clear();
+            for name in &names {
+                let leaders = scenario.nodes_with_role(&user_key(name.to_string().as_bytes()), "leader");
+                by_leader.extend(leaders.into_iter().map(|leader| (leader, *name)));
+            }
         }
+        let mut prefixes = if shards == 1 { vec!['a'; 3] } else { by_leader.into_values().collect() };
+        prefixes.sort_unstable();
         scenario.pause_placement().await;
 
         let client = scenario.client().await.with_deadline(60 * SECOND);
+        let cluster = Self { scenario, client, shards, prefixes };
         let mut random = SmallRng::seed_from_u64(0);
         for first in (0..KEYS).step_by(1000) {
-            let keys: Vec<String> = (first..first + 1000).map(key).collect();
-            Load::TwoPuts.execute(&client, &keys, &mut random).await;
+            let keys = cluster.keys((first..first + 1000).collect());
+            Load::TwoPuts.execute(&cluster.client, &keys, &mut random).await;
         }
         // The nodes have suspected each other at their start, and recover locks early for a while after that.
         sleep(Duration::from_millis(LOCK_TTL_MS)).await;
-        Self { scenario, client, shards }
+        // The first scan of a leader that finds records treats them as inherited. This happens only once in a term.
+        let began = Instant::now();
+        while began.elapsed() < SECOND {
+            let keys = cluster.keys(Load::TwoPuts.choose_keys(&mut random));
+            Load::TwoPuts.execute(&cluster.client, &keys, &mut random).await;
+        }
+        cluster
+    }
+
+    fn keys(&self, numbers: Vec<u64>) -> Vec<String> {
+        // The boundaries are multiples of ten, so that the keys of `LockTen` are in one shard.
+        let prefix = |number: u64| self.prefixes[(number / 3330).min(2) as usize];
+        numbers.into_iter().map(|number| format!("{}/{number:016}", prefix(number))).collect()
     }
 
     fn machines(&self) -> impl Iterator<Item = Machine> + Clone {
@@ -213,7 +236,7 @@ impl CostCluster {
         join_all((0..CLIENTS).map(async |seed| {
             let mut random = SmallRng::seed_from_u64(seed);
             for _ in 0..operations {
-                load.execute(&self.client, &load.choose_keys(&mut random), &mut random).await;
+                load.execute(&self.client, &self.keys(load.choose_keys(&mut random)), &mut random).await;
             }
         }))
         .await;
@@ -228,7 +251,8 @@ impl CostCluster {
         let counted = |kind| each(work.get(kind).copied().unwrap_or(0));
         Costs {
             round_trips: 0.0,
-            calls: counted("calls") + counted("vote_queries"),
+            calls: counted("calls"),
+            vote_queries: counted("vote_queries"),
             commands: counted("commands"),
             timestamps: counted("timestamps"),
             tasks: each(tasks) - counted("tasks_of_the_simulator"),
@@ -257,17 +281,18 @@ impl CostCluster {
 
         let mut worst = 0;
         for numbers in choices {
-            let keys: Vec<String> = numbers.into_iter().map(key).collect();
+            let keys = self.keys(numbers);
             let mut counts = Vec::new();
-            for _ in 0..3 {
+            for _ in 0..load.round_trip_samples() {
                 // The pause ends the previous operation's cleanup, and varies the phase of background requests.
                 sleep(10 * ROUND_TRIP + Duration::from_millis(random.random_range(0..200))).await;
                 let began = Instant::now();
                 load.execute(&self.client, &keys, &mut random).await;
-                counts.push(began.elapsed().as_millis() / ROUND_TRIP.as_millis());
+                // A message can arrive a tick early.
+                counts.push((began.elapsed() + ROUND_TRIP / 10).as_millis() / ROUND_TRIP.as_millis());
             }
-            counts.sort_unstable();
-            worst = worst.max(counts[counts.len() / 2]);
+            // Some samples also wait for a background request that is in flight, such as one for a timestamp.
+            worst = worst.max(counts.into_iter().min().expect("a sample"));
         }
         worst as f64
     }

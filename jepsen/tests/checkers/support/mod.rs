@@ -124,7 +124,9 @@ impl Store {
                 Some(value) => self.registers.insert(key.to_owned(), value),
                 None => self.registers.remove(key),
             };
-            changes.push(RecordedChange { key: key.to_owned(), value, before: Some(before) });
+            if value.is_some() || before.is_some() {
+                changes.push(RecordedChange { key: key.to_owned(), value, before: Some(before) });
+            }
         }
         changes.sort_by(|a, b| a.key.cmp(&b.key));
         if let Some(log) = &mut self.log {

@@ -48,7 +48,8 @@ pub fn invoke(name: &str, subscription: &SubscriptionArgs, is_first: bool) -> Op
 
 /// Mutations of a subscriber's events. Each is listed with the anomalies that it may cause.
 pub const MUTATIONS: [(&str, &[&str]); 7] = [
-    ("missing transaction", &["lost-transaction", "subscribers-differ"]),
+    // If the transaction's outcome is unknown, only the reads may show that it has committed.
+    ("missing transaction", &["lost-transaction", "subscribers-differ", "wrong-replay"]),
     ("duplicate transaction", &["duplicate-delivery"]),
     ("incomplete transaction", &["torn-transaction", "subscribers-differ"]),
     ("split transaction", &["torn-transaction"]),

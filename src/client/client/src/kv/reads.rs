@@ -243,6 +243,7 @@ impl MultiGet<'_> {
             ReadAt::Bounded { .. } if groups.len() > 1 => {
                 shared.choose_preferred(&keys[groups[0][0]], at, &reading)
             }
+            ReadAt::Latest => self.likely_coordinator(&keys[groups[0][0]]),
             _ => None,
         };
         let mut reads = Vec::with_capacity(groups.len());
@@ -276,16 +277,21 @@ impl MultiGet<'_> {
         groups.sort_by_cached_key(|group| &self.keys[group[0]]);
         let mut positions = groups.concat();
         let mut reading = connection.routing();
-        // The leader of the smallest key usually coordinates the commit. If it has served the read, it needs no
-        // further round trips to check the start timestamp.
-        if self.purpose == ReadPurpose::Commit && connection.balances_freely() {
-            reading.prefer =
-                connection.shared.map.router().leader_of(Destination::Key(&self.keys[positions[0]]));
-        }
+        reading.prefer = self.likely_coordinator(&self.keys[positions[0]]).or(reading.prefer);
         let reply = connection.shared.get_from_node(self.keys, &positions, reading, self.until).await?;
         let left = positions.split_off(reply.records.len());
         self.record_reply(&positions, reply)?;
         Ok(left)
+    }
+
+    /// Returns the node that should serve the first read of a transaction. The leader of the smallest key usually
+    /// coordinates the commit. If it has served the read, it needs no further round trips to check the start timestamp.
+    fn likely_coordinator(&self, smallest_key: &Bytes) -> Option<NodeId> {
+        let connection = &self.client.connection;
+        if self.purpose != ReadPurpose::Commit || !connection.balances_freely() {
+            return None;
+        }
+        connection.shared.map.router().leader_of(Destination::Key(smallest_key))
     }
 
     fn record_reply(&mut self, group: &[usize], reply: v1::GetManyReply) -> Result<()> {

@@ -89,6 +89,8 @@ struct ChangelogModel {
     committed: BTreeMap<Timestamp, BTreeMap<Bytes, KeyChange>>,
     /// The number of attempts to split the shard.
     splits: u64,
+    /// These have rows in the changelog, but are not changes.
+    tombstones_of_missing_keys: usize,
     /// The shards that the last command has split off.
     new_shards: Vec<ShardState>,
 }
@@ -111,6 +113,7 @@ impl ChangelogModel {
             current,
             committed,
             splits: 0,
+            tombstones_of_missing_keys: 0,
             new_shards: Vec::new(),
         }
     }
@@ -134,7 +137,11 @@ impl ChangelogModel {
 
     fn note(&mut self, commit_ts: Timestamp, key: Bytes, value: Option<Bytes>) {
         let before = self.current.insert(key.clone(), value.clone()).flatten();
-        self.committed.entry(commit_ts).or_default().insert(key, (value, before));
+        if value.is_some() || before.is_some() {
+            self.committed.entry(commit_ts).or_default().insert(key, (value, before));
+        } else {
+            self.tombstones_of_missing_keys += 1;
+        }
     }
 
     fn step(&mut self, step: &ChangelogStep) {
@@ -227,7 +234,7 @@ impl ChangelogModel {
         let [first, second] = keys;
         let mut writes = vec![(first.clone(), Some(value.clone()))];
         if second != first {
-            // Delete the second key. In a transaction, this is a change even if the key doesn't exist.
+            // Delete the second key, which may not exist.
             writes.push((second, None));
         }
         let write = |(key, value): &(Bytes, Option<Bytes>)| match value {
@@ -429,7 +436,7 @@ proptest! {
         model.check(&KeyRange::all(), u64::MAX, 2, 10);
         model.check_spans();
         let rows = model.engine.view().scan(Family::Changelog, &KeyRange::all(), Direction::Forward).count();
-        let committed: usize = model.committed.values().map(BTreeMap::len).sum();
+        let committed = model.tombstones_of_missing_keys + model.committed.values().map(BTreeMap::len).sum::<usize>();
         if model.splits == 0 {
             prop_assert!(rows <= committed, "one row for each change");
             prop_assert_eq!(model.state.changes.entries, committed as u64);

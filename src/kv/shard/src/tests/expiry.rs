@@ -113,9 +113,16 @@ fn every_command_treats_an_expired_key_as_absent() {
     }
 
     for command in commands {
-        let after_sweep = run([(1, put(9)), (10, expire()), (11, command.clone())]);
+        let (mut expected, expected_ms) = run([(1, put(9)), (10, expire()), (11, command.clone())]);
+        // A failed condition names the key's last version, which is not the tombstone before the sweep.
+        if let Some(Outcome::Txn(TxnOutcome::Aborted {
+            reason: kvorum_types::AbortReason::Changed { commit_ts, .. },
+        })) = &mut expected
+        {
+            *commit_ts = Timestamp::from_ms(1);
+        }
         // A command that writes nothing leaves the expired row to the sweep.
         let (outcome, expires_ms) = run([(1, put(9)), (11, command.clone())]);
-        assert_eq!((outcome, expires_ms.filter(|ms| *ms != 10)), after_sweep, "{command:?}");
+        assert_eq!((outcome, expires_ms.filter(|ms| *ms != 10)), (expected, expected_ms), "{command:?}");
     }
 }

@@ -243,7 +243,9 @@ fn plans_validate_queries() {
 /// row instead.
 #[test]
 fn the_ranges_of_a_query_are_limited() {
-    let index = definition(IndexKind::Value, &["$.a", "$.b"], &[], None);
+    let skipping = definition(IndexKind::Value, &["$.a", "$.b"], &[], None);
+    let spec = ParsedIndexSpec { missing: MissingFieldPolicy::Null, ..skipping.spec().clone() };
+    let index = IndexDefinition::new(1, 1, spec).expect("a definition");
     let list = |field: &str, count: usize| {
         format!("{field} in ({})", (0..count).map(|n| format!("\"{n}\"")).join(","))
     };
