@@ -10,21 +10,29 @@ from kube import ApiServer
 from stores import Etcd
 
 SECRETS = {name: "secret" for name in ("envSecretName", "keySecretName", "tlsSecretName")}
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+AFFINITY = {
+    "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}]}},
+    "podAntiAffinity": {REQUIRED: [{"topologyKey": "rack", "labelSelector": {"matchLabels": {"a": "b"}}}]},
+}
+DIGEST = "sha256:" + 64 * "0"
 EVERYTHING = {
     "replicas": 6,
-    "image": {"pullSecrets": [{"name": "registry"}]},
+    "image": {"pullSecrets": [{"name": "registry"}], "digest": DIGEST},
     "bootstrap": {"extraArgs": ["--shards=8"]},
     "tls": {"certManager": {"enabled": True, "extraDnsNames": ["db.example"]}},
     "zones": {"required": True},
     "etcd": {"enabled": True},
     "temporal": {"enabled": True},
     "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
-    "storage": {"className": "fast"},
+    "storage": {"className": "fast", "enlargeTo": "1Ti"},
     "extraArgs": ["--changelog-retention=6h"],
     "extraEnv": [{"name": "KVORUM_LOG", "value": "debug"}],
     "nodeSelector": {"a": "b"},
     "tolerations": [{"operator": "Exists"}],
     "priorityClassName": "high",
+    "affinity": AFFINITY,
+    "podLabels": {"team": "1"},
     "podAnnotations": {"a": "b"},
     "backup": {"enabled": True, "location": "/backups", "claimName": "backups", "serviceAccountName": "s3", **SECRETS},
     "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
@@ -78,6 +86,32 @@ def test_the_backup_schedule_takes_further_options(sandbox):
     assert backup["template"]["spec"]["containers"][0]["args"][-1] == "--allow-unfinished"
 
 
+def test_all_pods_get_the_labels_and_the_digest(sandbox):
+    objects = render(sandbox, EVERYTHING)
+    for kind in ("StatefulSet", "Deployment", "Job"):
+        pod = specs(objects, kind)[0]["template"]
+        assert pod["metadata"]["labels"]["team"] == "1"
+        for container in pod["spec"]["containers"] + pod["spec"].get("initContainers", []):
+            assert container["image"].endswith(f"@{DIGEST}")
+
+
+def test_an_affinity_keeps_the_nodes_on_separate_machines(sandbox):
+    objects = render(sandbox, {"affinity": AFFINITY, "backup": EVERYTHING["backup"] | {"affinity": AFFINITY}})
+    affinity = specs(objects, "StatefulSet")[0]["template"]["spec"]["affinity"]
+    assert affinity["nodeAffinity"] == AFFINITY["nodeAffinity"]
+    assert [rule["topologyKey"] for rule in affinity["podAntiAffinity"][REQUIRED]] == ["rack", "kubernetes.io/hostname"]
+    assert specs(objects, "Deployment")[0]["template"]["spec"]["affinity"] == AFFINITY
+
+
+def test_an_upgrade_lets_the_pods_enlarge_only_the_volumes_of_the_chart(sandbox):
+    use_cluster(sandbox, ApiServer(sandbox, Etcd(sandbox).urls))
+    helm(sandbox, "install", MINIMAL)
+    helm(sandbox, "upgrade", MINIMAL | {"storage": {"enlargeTo": "1Ti"}})
+    nodes, role = yaml.safe_load(kubectl(sandbox, "get", "statefulset/kvorum", "role/kvorum", "-oyaml"))["items"]
+    assert nodes["spec"]["template"]["spec"]["initContainers"][0]["args"][-1] == "--size=1Ti"
+    assert role["rules"][1]["resourceNames"] == ["data-kvorum-0"]
+
+
 def test_scaling_restarts_no_pod(sandbox):
     one, six = (specs(render(sandbox, {"replicas": count}), "StatefulSet")[0]["template"] for count in (1, 6))
     assert one == six
@@ -87,6 +121,9 @@ def test_scaling_restarts_no_pod(sandbox):
     "values, error",
     [
         ({"replicaCount": 5}, "replicaCount"),
+        ({"image": {"digest": "latest"}}, "digest"),
+        ({"storage": {"enlargeTo": "1 TB"}}, "enlargeTo"),
+        ({"podLabels": {"app.kubernetes.io/name": "other"}}, "podLabels"),
         ({"etcd": {"port": 7400}}, "port"),
         ({"backup": {"enabled": True, "location": "/backups"}}, "backup.claimName"),
     ],

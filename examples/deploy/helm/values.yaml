@@ -5,6 +5,8 @@ image:
   repository: registry.example/kvorum
   # The default is the chart's appVersion.
   tag: ""
+  # A digest such as sha256:9f86..., which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -53,10 +55,12 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Kubernetes doesn't allow changing these values after the installation.
 storage:
+  # Kubernetes doesn't allow changing the size and the class after the installation.
   size: 50Gi
   className: ""
+  # A larger size, which each pod requests for its volume when it starts. The class must allow volume expansion.
+  enlargeTo: ""
 
 # A node uses three quarters of its memory limit, and needs a limit of at least 512Mi.
 resources:
@@ -73,12 +77,15 @@ minReadySeconds: 30
 terminationGracePeriodSeconds: 3600
 # Never run two nodes on one machine. Disable this only for experiments.
 onePodPerMachine: true
+# The affinity of the nodes' pods. The rule of onePodPerMachine is added to it.
+affinity: {}
 
 # These values apply to all pods.
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podAnnotations: {}
+podLabels: {}
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -106,6 +113,7 @@ backup:
   tlsSecretName: ""
   # An existing service account, for access to object storage without keys.
   serviceAccountName: ""
+  affinity: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 

@@ -191,12 +191,12 @@ spec:
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: kvorum
-                  app.kubernetes.io/instance: "kvorum"
-                  app.kubernetes.io/component: node
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/component: node
+                app.kubernetes.io/instance: kvorum
+                app.kubernetes.io/name: kvorum
+            topologyKey: kubernetes.io/hostname
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1

@@ -54,6 +54,12 @@ metadata:
   labels:
     {{- include "kvorum.labels" (first .) | nindent 4 }}
     app.kubernetes.io/component: {{ last . }}
+    {{- range $label, $value := $values.podLabels }}
+    {{- if hasKey (include "kvorum.nodeLabels" (first $) | fromYaml) $label }}
+    {{- fail (printf "podLabels contains %s, by which the chart selects its pods: remove this label" $label) }}
+    {{- end }}
+    {{ quote $label }}: {{ quote $value }}
+    {{- end }}
   {{- with $values.podAnnotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -69,8 +75,21 @@ spec:
   {{- end }}
 {{- end }}
 
+{{/* The affinity of the nodes' pods. */}}
+{{- define "kvorum.affinity" -}}
+{{- $affinity := deepCopy .Values.affinity }}
+{{- if .Values.onePodPerMachine }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $selector := dict "matchLabels" (include "kvorum.nodeLabels" . | fromYaml) }}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- $rules := append (dig "podAntiAffinity" $required list $affinity) $rule }}
+{{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $required $rules)) }}
+{{- end }}
+{{- with $affinity }}{{ toYaml . }}{{ end }}
+{{- end }}
+
 {{- define "kvorum.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -87,7 +106,7 @@ securityContext:
 - {name: KVORUM_TLS_KEY, value: /certs/tls.key}
 {{- end }}
 
-{{/* Takes the context, the suffix of a name, and a rule. Returns a service account with only this rule. */}}
+{{/* Takes the context, the suffix of a name, and a list of rules. Returns a service account with only these rules. */}}
 {{- define "kvorum.account" -}}
 {{- $name := print (include "kvorum.name" (first .)) (index . 1) -}}
 apiVersion: v1
@@ -98,7 +117,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 {{ include "kvorum.metadata" (initial .) }}
 rules:
-  - {{ last . }}
+  {{- range last . }}
+  - {{ . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

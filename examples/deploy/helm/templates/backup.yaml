@@ -19,6 +19,9 @@ spec:
       {{- with $backup.serviceAccountName }}
       serviceAccountName: {{ . }}
       {{- end }}
+      {{- with $backup.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: backup
           {{- include "kvorum.container" . | nindent 10 }}

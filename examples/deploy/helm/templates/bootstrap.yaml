@@ -32,7 +32,7 @@ kind: ConfigMap
 {{- $rule := printf `{apiGroups: [""], resources: [configmaps], resourceNames: [%s-bootstrap], verbs: [get, patch]}` (include "kvorum.name" .) }}
 {{- $pod := include "kvorum.bootstrapPod" . }}
 ---
-{{ include "kvorum.account" (list . "-bootstrap" $rule) }}
+{{ include "kvorum.account" (list . "-bootstrap" (list $rule)) }}
 ---
 # The pod of a job can't be changed, so the name of the job depends on it.
 apiVersion: batch/v1

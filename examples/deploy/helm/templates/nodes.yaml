@@ -23,13 +23,8 @@ spec:
     {{- include "kvorum.pod" (list . "node") | nindent 4 }}
       serviceAccountName: {{ include "kvorum.name" . }}
       terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
-      {{- if .Values.onePodPerMachine }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "kvorum.nodeLabels" . | nindent 18 }}
+      {{- with include "kvorum.affinity" . }}
+      affinity: {{- nindent 8 . }}
       {{- end }}
       {{- if .Values.zones.enabled }}
       topologySpreadConstraints:
@@ -38,7 +33,21 @@ spec:
           whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" .Values.zones.required }}
           labelSelector:
             matchLabels: {{- include "kvorum.nodeLabels" . | nindent 14 }}
+      {{- end }}
+      {{- if or .Values.zones.enabled .Values.storage.enlargeTo }}
       initContainers:
+      {{- end }}
+      {{- if .Values.storage.enlargeTo }}
+        - name: enlarge
+          {{- include "kvorum.container" . | nindent 10 }}
+          args: [kubernetes, enlarge, data-$(POD_NAME), --size={{ .Values.storage.enlargeTo }}]
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+      {{- end }}
+      {{- if .Values.zones.enabled }}
         - name: zone
           {{- include "kvorum.container" . | nindent 10 }}
           args: [kubernetes, zone, $(NODE_NAME), --label={{ .Values.zones.label }}, --file=/config/zone.toml]

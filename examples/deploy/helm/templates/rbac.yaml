@@ -1,6 +1,13 @@
 {{- $name := include "kvorum.name" . }}
 {{- $rule := printf "{apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [%s], verbs: [get]}" $name }}
-{{- include "kvorum.account" (list . "" $rule) }}
+{{- $rules := list $rule }}
+{{- /* An empty list of names would stand for all claims. */}}
+{{- if and .Values.storage.enlargeTo .Values.replicas }}
+{{- $claims := list }}
+{{- range until (int .Values.replicas) }}{{ $claims = append $claims (printf "data-%s-%d" $name .) }}{{ end }}
+{{- $rules = append $rules (printf `{apiGroups: [""], resources: [persistentvolumeclaims], resourceNames: %s, verbs: [patch]}` (toJson $claims)) }}
+{{- end }}
+{{- include "kvorum.account" (list . "" $rules) }}
 {{- if .Values.zones.enabled }}
 {{- $role := printf "%s:%s:zones" .Release.Namespace $name | quote }}
 ---
