@@ -172,9 +172,9 @@ fn tokens(data: &[u8]) -> bool {
 
 /// The files of backups. The fuzzer could not guess a checksum, so this appends the right one.
 fn backups(data: &[u8]) -> bool {
-    let file = [data, ring::digest::digest(&ring::digest::SHA256, data).as_ref()].concat();
+    let file = [data, &kvorum_backup::file_checksum(data)].concat();
     let key = kvorum_backup::EncryptionKey::parse(&"00".repeat(32)).expect("a valid key");
-    let unsealed = [None, Some(&key)].map(|key| unseal(&file, "label", key));
+    let unsealed = [None, Some(&key)].map(|key| unseal(file.clone().into(), "label", key));
     let accept = |content: &[u8]| {
         let manifest =
             Manifest::decode(content).map(|manifest| (manifest.id(), manifest.size_bytes(), manifest.rows()));

@@ -221,6 +221,14 @@ groups:
           summary: "The last backup is more than 26 hours old"
           description: "Check the log of kvorum backup schedule."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-failed.md
+      - alert: KvorumBackupGap
+        expr: max by (job, namespace) (kvorum_problems{kind="backup_gap"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backups can't restore every moment"
+          description: "A schedule has missed changes. kvorum doctor shows the time."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-gap.md
       # Remove this rule if the cluster needs no backups.
       - alert: KvorumNoBackup
         expr: count by (job, namespace) (kvorum_ready) unless count by (job, namespace) (kvorum_backup_age_seconds)
@@ -290,6 +298,15 @@ groups:
         annotations:
           summary: "Consumer {{ $labels.consumer }} is more than 30 minutes behind"
           description: "It misses changes if it falls behind by more than the changelog retention."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/consumer-lags.md
+      - alert: KvorumConsumerTruncated
+        expr: kvorum_consumer_lag_entries == +Inf
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has lost its history"
+          description: "The changelog no longer contains its next changes, so it must start again with a scan."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/consumer-lags.md
       - alert: KvorumSinkDown
         expr: kvorum_sink_up == 0

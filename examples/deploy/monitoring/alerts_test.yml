@@ -565,6 +565,31 @@ tests:
               summary: Sink orders has dead letters
               description: Its target has refused rows, and may differ from the source.
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/sink-fails.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_problems{job="kvorum", instance="db1", kind="backup_gap"}
+        values: 0 0 1 1 1
+      - series: kvorum_consumer_lag_entries{consumer="mail"}
+        values: 9000000 9000000 Inf Inf Inf
+    alert_rule_test:
+      - {alertname: KvorumBackupGap, eval_time: 1m}
+      - {alertname: KvorumConsumerTruncated, eval_time: 1m}
+      - alertname: KvorumBackupGap
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum}
+            exp_annotations:
+              summary: The backups can't restore every moment
+              description: A schedule has missed changes. kvorum doctor shows the time.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/backup-gap.md
+      - alertname: KvorumConsumerTruncated
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, consumer: mail}
+            exp_annotations:
+              summary: Consumer mail has lost its history
+              description: The changelog no longer contains its next changes, so it must start again with a scan.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/consumer-lags.md
   # The node db2 has missed the last backup, and db3 has no replica of the system shard.
   - interval: 1m
     input_series:

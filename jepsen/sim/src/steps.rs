@@ -9,6 +9,9 @@ pub struct CrashProcedure {
     pub steps: &'static [&'static str],
 }
 
+/// The procedure for which `crash-at-step` creates backups.
+pub const PROTECTION: &str = "protected timestamp";
+
 pub const PROCEDURES: &[CrashProcedure] = &[
     CrashProcedure {
         name: "commit",
@@ -95,6 +98,11 @@ pub const PROCEDURES: &[CrashProcedure] = &[
             "install_resumed",
             "install_merges_shards",
         ],
+    },
+    CrashProcedure {
+        name: PROTECTION,
+        trigger: None,
+        steps: &["protection_stored", "protections_read", "protection_revoked"],
     },
     CrashProcedure {
         name: "write-back",

@@ -214,7 +214,7 @@ async fn a_killed_backup_and_a_killed_restore_continue(backups: Backups) {
     let client = cluster.client().await;
     drop(stall_restore(&backups, &cluster, "restore").await);
     assert!(backups.fail(on(&cluster), "restore --without-sagas", 2).contains("is unfinished"));
-    assert_eq!(backups.run(on(&cluster), "restore")["resumed"], true);
+    assert_eq!(backups.run(on(&cluster), "restore --parallel 2")["resumed"], true);
     assert!(rows(&client, ScanOptions::all()).await == expected);
 }
 

@@ -4,11 +4,12 @@ use std::process::Stdio;
 
 use futures::future::join_all;
 use kvorum::ErrorKind;
+use kvorum_health::ProblemKind;
 use kvorum_types::Timestamp;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use super::{command, metric, overview, require, wait_until_healthy};
+use super::{command, metric, overview, require, wait_for_problem, wait_until_healthy};
 use crate::backups::{Backups, StalledCommand, fill, on, stall_backup, test_each_storage};
 use crate::support::{Cluster, TIMEOUT, eventually, kvorum};
 
@@ -163,4 +164,31 @@ async fn only_a_complete_and_newer_backup_lowers_the_age_of_the_last_backup() {
     wait_for_backup_age(&cluster, Some(2)).await;
     backups.runbook(&cluster.endpoints(), "backup-failed").await;
     wait_for_backup_age(&cluster, Some(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_that_has_lost_its_history_is_reported_with_its_gap() {
+    let settings = [("KVORUM_CHANGELOG_RETENTION", "1s"), ("KVORUM_PROTECTED_MIB", "1")];
+    let cluster = Cluster::start_with(1, 1, &settings).await;
+    let client = cluster.client().await;
+    let backups = Backups::new();
+    let first = backups.run(on(&cluster), "schedule --once");
+    eventually("doctor reports the gap", async || {
+        client.put("key", vec![0; 600_000]).await.expect("written");
+        let (_, text) = command(&cluster.nodes[0], &["doctor"]).await;
+        require(text.contains("until its next full backup"), text)
+    })
+    .await;
+    let output = backups.runbook(&cluster.endpoints(), "backup-gap#Find the cause").await;
+    assert!(output.contains("revoked"), "{output}");
+
+    let second = backups.run(on(&cluster), "schedule --once");
+    let gap = serde_json::json!([{ "after_ts": first["ts"], "before_ts": second["ts"] }]);
+    assert_eq!(backups.run(kvorum(), "verify")["gaps"], gap);
+    wait_for_problem(&cluster.nodes[0], ProblemKind::BackupGap).await;
+
+    let owner = client.connection().protections().await.expect("listed").remove(0).owner;
+    let variables = [("KVORUM_ENDPOINTS", &*cluster.nodes[0].grpc), ("OWNER", &owner)];
+    super::runbook::run_in(cluster.dir.path(), "backup-gap#Remove a schedule", &variables).await;
+    wait_until_healthy(&cluster.nodes).await;
 }

@@ -279,6 +279,11 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
     let get_saga = saga_request::What::Get(message!(SagaGet, id: "trip-1"));
     let place = keyspace::saga_row("trip-1", keyspace::SAGA_OPEN, &[]);
     let backup = backup_request::What::Read(message!(BackupRead, start: "\x01", end: "\x02"));
+    let divide = backup_request::What::Divide(KeyRange { start: "\x01".into(), end: Some("\x02".into()) });
+    let protection = |action: protection_request::Action, owner: &str| {
+        let request = message!(ProtectionRequest, action: action, owner: owner);
+        Request::Backup(message!(BackupRequest, what: backup_request::What::Protection(request)))
+    };
     vec![
         ("put", WRITE, Request::Put(message!(PutRequest, key: "order/1", value: "{}"))),
         (
@@ -356,5 +361,10 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             ),
         ),
         ("backup", "read backup", Request::Backup(message!(BackupRequest, what: backup))),
+        ("backup", "read backup", Request::Backup(message!(BackupRequest, what: divide))),
+        ("backup", "read cluster", protection(protection_request::Action::Unspecified, "")),
+        ("backup", "read backup", protection(protection_request::Action::Release, "schedule/1")),
+        ("backup", "write consumer mail", protection(protection_request::Action::Protect, "sink/mail")),
+        ("backup", "admin cluster", protection(protection_request::Action::Release, "index/1")),
     ]
 }

@@ -69,6 +69,7 @@ impl RareFault<'_> {
         if procedure.trigger == Some(Nemesis::MoveReplicas) && self.rng.random_ratio(1, 3) {
             return self.crash_twice_in_copy().await;
         }
+        let _backups = (procedure.name == steps::PROTECTION).then(|| self.hosts.start_backups());
         let steps = procedure.steps;
         for machine in &self.hosts.machines {
             for step in steps::RECOVERY_STEPS {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, RestoreOptions};
+use kvorum_backup::{
+    BackupKind, BackupLocation, BackupOptions, BackupSource, DEFAULT_PARALLELISM, RestoreOptions,
+};
 use kvorum_client::Client;
 use kvorum_jepsen::hosts::{
     BackupCommand, ClusterHosts, Crash, DiskFault, HarnessError, Partition, Result, RowDamage,
@@ -371,22 +373,51 @@ impl ClusterHosts for SimulatedHosts {
     }
 }
 
+impl SimulatedHosts {
+    /// Creates backups until the result is dropped, and holds the history like a backup that takes all this time.
+    pub fn start_backups(&self) -> SimulatedProgram {
+        let nodes = self.addresses_with(*self.port.lock());
+        SimulatedProgram::start(async move {
+            let location = BackupLocation::in_memory();
+            loop {
+                let round = async {
+                    let client = Client::builder().endpoints(nodes.clone()).connect().await?;
+                    client.connection().protection("backup/slow".into()).begin().await?;
+                    backup(BackupCommand::CreateFull, nodes.clone(), &location).await
+                };
+                // The nodes are being crashed, so a round may fail.
+                drop(round.await);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        })
+    }
+}
+
 async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLocation) -> Result<()> {
     let client = Client::builder().endpoints(nodes).deadline(Duration::from_secs(60)).connect().await?;
     let kind = match command {
         BackupCommand::CreateFull => BackupKind::Full,
         BackupCommand::CreateIncremental => BackupKind::Incremental,
         BackupCommand::Restore => {
-            kvorum_backup::restore(&client, location, RestoreOptions::default(), &|_, _, _| {}).await?;
+            kvorum_backup::restore(
+                &client,
+                location,
+                RestoreOptions::default(),
+                DEFAULT_PARALLELISM,
+                &|_, _, _| {},
+            )
+            .await?;
             return Ok(());
         }
     };
-    kvorum_backup::create(
-        BackupSource::Cluster(&client),
-        location,
-        BackupOptions { kind, at: None, file_bytes: 4096, allow_unfinished: false },
-        &|_, _, _| {},
-    )
-    .await?;
+    let create = |kind| {
+        let options = BackupOptions { file_bytes: 4096, ..BackupOptions::new(kind) };
+        kvorum_backup::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {})
+    };
+    match create(kind).await {
+        // Some seeds keep almost no changes.
+        Err(error) if error.kind == kvorum_types::ErrorKind::TooOld => create(BackupKind::Full).await?,
+        created => created?,
+    };
     Ok(())
 }

@@ -44,6 +44,7 @@ pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);
     replace(&mut timing.snapshot_bytes_per_s, settings.snapshot_bytes_per_s);
     replace(&mut config.changelog.size_bytes, settings.changelog_bytes);
+    config.changelog.protected_bytes = settings.changelog_bytes;
     replace(&mut config.changelog.time, settings.changelog_retention_s.map(Duration::from_secs));
     replace(&mut config.compare_interval, settings.compare_interval_ms.map(Duration::from_millis));
     replace(&mut config.max_requests, settings.max_requests.map(|count| count as u32));

@@ -1,5 +1,6 @@
 //! Scenarios with real nodes and clients on simulated machines. Their times are simulated, and therefore repeat exactly.
 
+mod backups;
 mod cancellation;
 mod commit_costs;
 mod cut_links;
@@ -10,6 +11,7 @@ mod narrow_links;
 mod operation_costs;
 mod paused_leader;
 mod progress;
+mod protected_history;
 mod read_costs;
 mod readiness;
 mod sick_disks;

@@ -31,8 +31,7 @@ fn a_client_uploads_and_backs_up_at_four_megabits() {
         let client = cluster.client().await;
         limit(&[Machine::CONTROLLER], &cluster.machines, 4);
         write_mib(&client.with_deadline(30 * SECOND), &["a"], 10).await;
-        let options =
-            BackupOptions { kind: BackupKind::Full, at: None, file_bytes: 4 << 20, allow_unfinished: false };
+        let options = BackupOptions::new(BackupKind::Full);
         let (location, began) = (BackupLocation::in_memory(), Instant::now());
         let created =
             kvorum_backup::create(BackupSource::Cluster(&client), &location, options, &|_, _, _| {}).await;

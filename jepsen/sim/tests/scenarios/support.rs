@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_memory::Purpose;
+use kvorum_node::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};
@@ -94,10 +95,15 @@ impl Scenario {
     }
 
     pub fn start_node(&self, at: usize) {
+        self.start_configured_node(at, |_| {});
+    }
+
+    pub fn start_configured_node(&self, at: usize, configure: impl FnOnce(&mut NodeConfig)) {
         let (mut config, probes) = (self.machines[at].node_config(), self.probes.clone());
         (config.join, config.max_requests) = (self.addresses(), self.max_requests);
         config.etcd = Some(self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;
+        configure(&mut config);
         self.machines[at].start(move || async move {
             let node = Node::start(config).await.expect("the node starts");
             let gateway = node.handle().gateway;

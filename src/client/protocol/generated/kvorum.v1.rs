@@ -2718,7 +2718,7 @@ pub struct Shard {
 pub struct BackupRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
     pub what: ::core::option::Option<backup_request::What>,
 }
 /// Nested message and enum types in `BackupRequest`.
@@ -2743,7 +2743,109 @@ pub mod backup_request {
         /// Reports that the backup with this timestamp is complete, for `GetStatusReply.backup_age_ms`.
         #[prost(uint64, tag = "7")]
         CompletedTs(u64),
+        /// Divides the keys that a range has in its first shard into parts of similar size. Any replica can serve this.
+        #[prost(message, tag = "8")]
+        Divide(super::KeyRange),
+        /// Only the leader of the system shard serves this.
+        #[prost(message, tag = "9")]
+        Protection(super::ProtectionRequest),
     }
+}
+/// Lists or changes the protected timestamps, which hold back the garbage collection of all shards.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProtectionRequest {
+    #[prost(enumeration = "protection_request::Action", tag = "1")]
+    pub action: i32,
+    /// `backup/`, `schedule/`, `index/` or `sink/`, followed by a name.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub ts: u64,
+    /// The protection expires after this time, unless it is renewed.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+    /// Set if a schedule advances past a time that its backups don't cover.
+    #[prost(message, optional, tag = "5")]
+    pub gap: ::core::option::Option<BackupGap>,
+}
+/// Nested message and enum types in `ProtectionRequest`.
+pub mod protection_request {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Lists all protections.
+        Unspecified = 0,
+        /// Creates the protection, or moves it back to `ts`.
+        Protect = 1,
+        /// Renews the protection if it exists, and moves it forward to `ts`.
+        Advance = 2,
+        /// Deletes the protection, unless it is later than `ts`.
+        Release = 3,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Protect => "ACTION_PROTECT",
+                Self::Advance => "ACTION_ADVANCE",
+                Self::Release => "ACTION_RELEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "ACTION_PROTECT" => Some(Self::Protect),
+                "ACTION_ADVANCE" => Some(Self::Advance),
+                "ACTION_RELEASE" => Some(Self::Release),
+                _ => None,
+            }
+        }
+    }
+}
+/// No timestamp between these two can be restored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupGap {
+    #[prost(uint64, tag = "1")]
+    pub after_ts: u64,
+    #[prost(uint64, tag = "2")]
+    pub before_ts: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProtectedTimestamp {
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// The snapshot at this timestamp and all later changes are kept.
+    #[prost(uint64, tag = "2")]
+    pub ts: u64,
+    #[prost(uint64, tag = "3")]
+    pub expires_ts: u64,
+    /// One of active, expired and revoked.
+    #[prost(string, tag = "4")]
+    pub state: ::prost::alloc::string::String,
+}
+/// A part of a range. It begins at the end of the previous part.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPart {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    /// The approximate size on disk.
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
 }
 /// Stores a random number in the cluster. If it is still there later, the cluster has not been put back to an earlier state.
 /// The cluster keeps the last 2,048 marks.
@@ -2765,6 +2867,9 @@ pub struct BackupRead {
     /// The timestamp of the read. 0 reads the latest values.
     #[prost(uint64, tag = "3")]
     pub at_ts: u64,
+    /// The page ends with the row that reaches this size. 0 stands for the maximum, 1 MiB.
+    #[prost(uint32, tag = "4")]
+    pub max_bytes: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupRow {
@@ -2813,6 +2918,12 @@ pub struct BackupReply {
     /// The start of the next page. Unset at the end of the range.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The result of `divide`.
+    #[prost(message, repeated, tag = "3")]
+    pub parts: ::prost::alloc::vec::Vec<BackupPart>,
+    /// The protections that the request has listed, changed or deleted.
+    #[prost(message, repeated, tag = "4")]
+    pub protections: ::prost::alloc::vec::Vec<ProtectedTimestamp>,
 }
 /// Manages leases. Only available in a `Session`, and only from the leader of the system shard. The `Leases` service
 /// offers the same calls.

@@ -1,6 +1,7 @@
 //! `Snapshot`: streams a full backup as an archive.
 
 use bytes::Bytes;
+use tokio::time::{Duration, Instant};
 use tonic::Status;
 
 use crate::call::{EtcdCall, MEMORY_TIMEOUT};
@@ -19,6 +20,10 @@ const BLOB_BYTES: usize = 256 * 1024;
 const PAGE_MEMORY_BYTES: usize = 4 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES);
 /// The memory for the description of a data file, including its encodings in the manifest.
 const DESCRIPTION_BYTES: usize = 768;
+/// Old versions are kept for ten minutes anyway, so only a snapshot that has taken this long protects its timestamp.
+const PROTECT_AFTER: Duration = Duration::from_mins(1);
+/// An interrupted snapshot can't be continued, so its protection expires soon.
+const PROTECTION_TTL: Duration = Duration::from_mins(10);
 
 /// Reads with the caller's permissions, so each page requires the grant `read backup`.
 pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::SnapshotResponse> {
@@ -40,14 +45,23 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
         for response in responses(archive::header(manifest.ts), 1) {
             yield response;
         }
+        let began = Instant::now();
+        let owner = format!("backup/etcd-{}", manifest.ts);
+        let mut protection = call.client.connection().protection(owner).with_ttl(PROTECTION_TTL);
         for (section, mut range) in sections(&call.prefix().0) {
             while !range.is_empty() {
+                if began.elapsed() >= PROTECT_AFTER {
+                    protection.hold(manifest.ts).await.or_status()?;
+                }
                 memory.grow_within(DESCRIPTION_BYTES, MEMORY_TIMEOUT).await.or_status()?;
                 let file = next_file(&call, &mut manifest, section, &mut range).await?;
                 for response in responses(file, 1) {
                     yield response;
                 }
             }
+        }
+        if began.elapsed() >= PROTECT_AFTER {
+            protection.release(manifest.ts).await.or_status()?;
         }
         let trailer = call.work(memory.size_bytes(), move || archive::trailer(&manifest).or_status()).await?;
         for response in responses(trailer, 0) {
@@ -76,6 +90,7 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
         files: Vec::new(),
         resume: None,
         mark: None,
+        series: 0,
     })
 }
 
@@ -108,5 +123,5 @@ async fn next_file(
     let seal = move || DataFile::seal(&id, section, rows, None).or_status();
     let (file, content) = call.work(PAGE_MEMORY_BYTES, seal).await?;
     manifest.files.push(file);
-    Ok(content)
+    Ok(content.into())
 }

@@ -18,6 +18,7 @@
 mod cursor;
 mod merge;
 mod page;
+pub mod protection;
 
 #[cfg(test)]
 mod tests;

@@ -113,6 +113,12 @@ impl DiskUsage {
         (self.total_bytes / 256).clamp(MIB, 64 * MIB)
     }
 
+    /// The size that the history of protected timestamps may have. It thus takes at most a third of the space that
+    /// would otherwise be spare, and none on a disk that is low on space.
+    pub fn protected_bytes(self) -> u64 {
+        if self.level(DiskLevel::Normal) == DiskLevel::Normal { self.spare_bytes() / 2 } else { 0 }
+    }
+
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
         let missing_bytes = self.resume_bytes().checked_sub(self.spare_bytes()).unwrap_or(u64::MAX);

@@ -80,6 +80,8 @@ problem_kinds! {
     CertificateExpiring = "certificate_expiring", Warning, "certificate-expiring";
     /// A restore has begun, but has not finished.
     RestoreUnfinished = "restore_unfinished", Warning, "restore-unfinished";
+    /// A schedule of backups has missed changes, so some moments can't be restored.
+    BackupGap = "backup_gap", Warning, "backup-gap";
 }
 
 impl ProblemKind {

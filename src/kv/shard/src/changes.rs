@@ -10,7 +10,7 @@
 //! The deletion of a range can have any number of changes. Such a transaction gets its own page, which may cover only
 //! the first of the requested keys.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::{Bytes, BytesMut};
 use itertools::Itertools;
@@ -411,6 +411,28 @@ pub fn count_changes_after(view: &dyn View, state: &ShardState, after: Timestamp
 /// The size of all changes after a timestamp is estimated from this number of rows in each changelog. A single
 /// row is not sufficient: if it was written long after its commit timestamp, the estimate is too low.
 const COMPARED_ROWS: usize = 64;
+
+/// Returns the approximate size of the changes after a timestamp in each history that a shard reads.
+///
+/// # Errors
+///
+/// Errors of the storage engine; `Corrupt` if rows are malformed.
+pub fn change_bytes_after(
+    view: &dyn View,
+    state: &ShardState,
+    after: Timestamp,
+) -> Result<BTreeMap<ShardId, u64>> {
+    let mut sizes = BTreeMap::new();
+    for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
+        let mut size_bytes = 0;
+        for row in rows_of(view, changelog, after, state.closed).take(COMPARED_ROWS) {
+            let later = changelog.totals.since(ChangelogValue::decode(&row?.1)?.totals);
+            size_bytes = later.size_bytes.max(size_bytes);
+        }
+        sizes.insert(changelog.shard, size_bytes);
+    }
+    Ok(sizes)
+}
 
 /// Returns the timestamp up to which a shard's changelog must be truncated so that it contains at most
 /// `max_bytes` of changes, or `None` if it is already small enough. Only the leader calls this, and sends the

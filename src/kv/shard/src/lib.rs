@@ -59,7 +59,9 @@ mod tests;
 
 pub use apply::{AppliedEntry, ShardEntry, StateChange, applied_bytes, apply};
 pub use budget::CommandBudget;
-pub use changes::{ChangesPage, ChangesPagePlan, ChangesRequest, count_changes_after, truncation_point};
+pub use changes::{
+    ChangesPage, ChangesPagePlan, ChangesRequest, change_bytes_after, count_changes_after, truncation_point,
+};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
 pub use constraints::WriteConstraints;

@@ -27,7 +27,7 @@ use kvorum_node::requests::dispatch::Dispatcher;
 use kvorum_node::requests::feature::{FeatureContext, FeatureEntry, SharedValues};
 use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::requests::in_flight::InFlightRequests;
-use kvorum_node::requests::{backup, history};
+use kvorum_node::requests::{backup, history, protections};
 use kvorum_node::security::NodeSecurity;
 use kvorum_node::txn_driver::{self, TxnRouter};
 use kvorum_node::{calls, cluster_map, stall_detector};
@@ -216,6 +216,7 @@ impl RunningMember {
         handlers.add(disk_monitor::CALL, member, disk_monitor::answer);
         handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
         handlers.add(clocks::CALL, &member.clocks, clocks::PeerClocks::answer);
+        handlers.add(protections::CALL, &self.rows, protections::answer);
         handlers.add(history::CALL, &self.oracle, history::answer);
         self.placement.add_peer_calls(&mut handlers);
         for feature in self.gate.dispatcher.features.all() {

@@ -1,6 +1,6 @@
 //! The status of a node's replicas, as shown by `kvorum status`.
 
-use crate::maintenance::gc;
+use crate::maintenance::{gc, protected_history};
 use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::placement::redundancy;
 use crate::replica_problems;
@@ -24,6 +24,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     }
     let mut problems = problems_of_replicas(member);
     problems.extend(kvorum_node::requests::backup::unfinished_restore(member));
+    problems.extend(protected_history::problems(member));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));
     problems.extend(crate::placement::comparison::problem(member));

@@ -8,7 +8,7 @@ use kvorum_tls::TlsFiles;
 use kvorum_types::{ClusterVersion, SupportedVersions};
 
 /// How long the changelog and old versions of keys are kept. The oldest changes are deleted when the
-/// changelog exceeds either limit.
+/// changelog exceeds its age or its size, unless a protected timestamp needs them.
 ///
 /// Old versions are always kept for at least [`limits::RETENTION_MS`](kvorum_types::limits::RETENTION_MS),
 /// because running transactions may need them. Each shard uses the configuration of the node that leads it.
@@ -18,11 +18,13 @@ pub struct ChangelogRetention {
     pub time: Duration,
     /// The maximum size of a shard's changelog, in bytes.
     pub size_bytes: u64,
+    /// The maximum size of the history that this node keeps for protected timestamps. Its disk space limits it, too.
+    pub protected_bytes: Option<u64>,
 }
 
 impl Default for ChangelogRetention {
     fn default() -> Self {
-        Self { time: Duration::from_secs(3600), size_bytes: 1024 * 1024 * 1024 }
+        Self { time: Duration::from_secs(3600), size_bytes: 1024 * 1024 * 1024, protected_bytes: None }
     }
 }
 

@@ -155,7 +155,14 @@ impl InternalRows {
         max_rows: usize,
         deadline: Instant,
     ) -> Result<ScanPage> {
+        let request = PageRequest { direction, max_rows, ..PageRequest::new(range, Timestamp::ZERO) };
+        self.page_of(request, at, deadline).await
+    }
+
+    /// Like [`page`](Self::page), with all options of a request.
+    pub async fn page_of(&self, request: PageRequest, at: ReadAt, deadline: Instant) -> Result<ScanPage> {
         count_read();
+        let PageRequest { range, direction, .. } = request;
         let replica = match direction {
             Direction::Forward => self.containing(&range.start)?,
             Direction::Reverse => match self.replicas.containing_below(range.end.as_ref()) {
@@ -165,7 +172,7 @@ impl InternalRows {
         };
         let here = first_part(&replica.group().state().descriptor.range, &range, direction);
         let here = here.ok_or_else(|| replica.moved(None))?;
-        let request = PageRequest { direction, max_rows, ..PageRequest::new(here.clone(), Timestamp::ZERO) };
+        let request = PageRequest { range: here.clone(), ..request };
         let mut page = self.reads(&replica, deadline).page(request, at).await?.value;
         page.next = page.next.or_else(|| rest(&here, &range, direction));
         Ok(page)

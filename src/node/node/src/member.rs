@@ -11,6 +11,7 @@ use crate::disk_space::DiskSpace;
 use crate::measurements::{LagHistory, TrafficRecorder};
 use crate::stall_detector::NodeHealth;
 use crate::txn_driver::TxnDriverHandle;
+use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::Problem;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::ErasedBox;
@@ -45,6 +46,17 @@ pub struct KnownRedundancy {
     pub is_new_node: bool,
 }
 
+/// What a node knows about the protected timestamps.
+#[derive(Default)]
+pub struct KnownProtections {
+    /// The record in this node's replica of the system shard, if it has one.
+    pub applied: tokio::sync::watch::Sender<ProtectedTimestamps>,
+    /// The gaps that this node reports.
+    pub gaps: parking_lot::Mutex<Vec<ScheduleGap>>,
+    /// Held during a change of the record, because concurrent changes would conflict.
+    pub changing: tokio::sync::Mutex<()>,
+}
+
 pub struct Member {
     pub cluster: ClusterId,
     pub record: NodeRecord,
@@ -69,6 +81,7 @@ pub struct Member {
     pub is_restoring: AtomicBool,
     /// The timestamp of the newest complete backup, according to this node's replica of the system shard.
     pub last_backup: parking_lot::Mutex<Option<Timestamp>>,
+    pub protections: KnownProtections,
     started: Instant,
     /// The recent requests of this node, for the console.
     pub traffic: TrafficRecorder,
@@ -104,6 +117,7 @@ impl Member {
             history_start: OnceLock::new(),
             is_restoring: AtomicBool::new(false),
             last_backup: parking_lot::Mutex::default(),
+            protections: KnownProtections::default(),
             started: Instant::now(),
             traffic: TrafficRecorder::default(),
             lag: LagHistory::default(),

@@ -53,6 +53,7 @@ pub enum CallKind {
     DiskState = 50,
     DiscardVersions = 51,
     AdvanceTime = 60,
+    Protections = 61,
     Clock = 70,
     Retire = 80,
     Redundancy = 81,
@@ -66,7 +67,7 @@ impl CallKind {
             Self::Txn => PeerCallClass::Transactions,
             Self::WaitingTxn => PeerCallClass::WaitingTransactions,
             Self::TxnList => PeerCallClass::TransactionLists,
-            Self::SystemOperation | Self::AdvanceTime => PeerCallClass::SystemWrites,
+            Self::SystemOperation | Self::AdvanceTime | Self::Protections => PeerCallClass::SystemWrites,
             Self::GetMap
             | Self::Report
             | Self::LastReport

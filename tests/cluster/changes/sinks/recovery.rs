@@ -75,6 +75,8 @@ async fn restores_and_truncation_lose_nothing(mut replica: Replica) -> Result<()
     old_source.nodes[0].start_with(&[("KVORUM_CHANGELOG_RETENTION", "4s")]);
     old_source.wait_serving().await;
     let client = old_source.client().await;
+    // The rebuild may have stopped before it had caught up. Its protection would expire only after a day.
+    client.connection().protection(format!("sink/{NAME}")).release(kvorum_types::Timestamp::MAX).await?;
     let before = client.timestamp().await?;
     client.delete(key(2)).await?;
     eventually("the deletion is truncated", async || {

@@ -86,6 +86,8 @@ pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
 pub const BACKUP_MARKS: &[u8] = b"\x00backup-marks";
 /// The timestamp of the newest complete backup.
 pub const LAST_BACKUP: &[u8] = b"\x00backup-last";
+/// The timestamps whose history garbage collection must keep.
+pub const PROTECTED_TIMESTAMPS: &[u8] = b"\x00protected";
 
 /// Returns the ranges of the system keyspace that backups contain, in key order.
 pub fn backed_up_records() -> [KeyRange; 6] {

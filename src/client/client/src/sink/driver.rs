@@ -28,6 +28,7 @@ use super::registration::Registration;
 use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
 use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
+use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
@@ -53,6 +54,8 @@ pub(crate) struct Driver {
     pub(super) registration: Option<Arc<Registration>>,
     pub(super) dead_letters: Option<Arc<DeadLetters>>,
     pub(super) allows_empty_source: bool,
+    /// Keeps the history from the start of a sink's snapshot until the sink has caught up.
+    pub(super) protection: Option<HistoryProtection>,
     target: Box<dyn Target>,
     limits: TargetOptions,
     /// The checkpoint that this run has last read or written.
@@ -107,6 +110,7 @@ impl Driver {
             registration: None,
             dead_letters: None,
             allows_empty_source: false,
+            protection: None,
             target,
             limits,
             checkpoint: Checkpoint {
@@ -125,6 +129,9 @@ impl Driver {
 
     /// Runs until there is a permanent error. May be dropped at any time, and called again.
     pub(super) async fn run(&mut self) -> Result<Infallible> {
+        if let Some(protection) = &mut self.protection {
+            protection.forget_state();
+        }
         let mut result = self.open().await;
         loop {
             if let Err(error) = result {
@@ -208,6 +215,9 @@ impl Driver {
     }
 
     async fn start_position(&mut self) -> Result<Position> {
+        if let Some(protection) = &mut self.protection {
+            protection.begin().await?;
+        }
         let state = self.client.resolve_start(&self.sink.ranges, &self.options.since).await?;
         Ok(Position::new(&self.sink, state))
     }
@@ -327,6 +337,12 @@ impl Driver {
             }
         }
         let watermark = checkpoint.position.watermark();
+        if let (Some(protection), Position::At(_)) = (&mut self.protection, &checkpoint.position) {
+            match watermark {
+                None => protection.hold(checkpoint.position.ts()).await?,
+                Some(watermark) => protection.follow(watermark).await?,
+            }
+        }
         let mut status = self.progress.status.lock();
         status.snapshot_rows = checkpoint.rows;
         status.state = match (&checkpoint.position, watermark) {

@@ -155,6 +155,7 @@ impl SinkBuilder {
         let (sink, address) = (SinkInfo { rebuild: self.rebuild, ..self.info()? }, self.target.describe());
         let mut driver = Driver::new(self.client, sink, self.target, rand::random(), DRIVER_OPTIONS);
         driver.allows_empty_source = self.allows_empty_source;
+        driver.protection = Some(driver.client.connection().protection(format!("sink/{}", self.name)));
         driver.registration = Some(Arc::new(Registration::new(&driver, &address, self.lease)));
         if let Some(prefix) = &self.dead_letters {
             driver.dead_letters = Some(Arc::new(DeadLetters::new(&driver, prefix)?));

@@ -5,21 +5,40 @@ use bytes::Bytes;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply};
 use crate::router::Destination;
-use kvorum_protocol::v1;
 use kvorum_protocol::v1::backup_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
+use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{ClusterVersion, KeyRange, RequestId, Result, Timestamp};
+use kvorum_types::{ClusterVersion, KeyRange, RequestId, Result, Timestamp, limits};
 
 impl Connection {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
     pub async fn read_for_backup(&self, range: &KeyRange, at: Timestamp) -> Result<v1::BackupReply> {
+        self.read_bytes_for_backup(range, at, limits::MAX_PAGE_BYTES).await
+    }
+
+    /// Like [`read_for_backup`](Self::read_for_backup), but the page ends with the row that reaches `max_bytes`.
+    pub async fn read_bytes_for_backup(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        max_bytes: usize,
+    ) -> Result<v1::BackupReply> {
         let end = range.end.clone().unwrap_or_default();
-        let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0 };
+        let max_bytes = max_bytes.min(limits::MAX_PAGE_BYTES) as u32;
+        let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0, max_bytes };
         let (mode, destination) =
             (SendMode::ReplicaRead(self.routing()), Destination::Internal(&range.start));
         expect_reply!(self.backup_request(mode, destination, What::Read(read)).await?, Reply::Backup)
+    }
+
+    /// Divides the keys that a range has in its first shard into parts of similar size.
+    pub async fn divide_for_backup(&self, range: &KeyRange) -> Result<Vec<v1::BackupPart>> {
+        let divide = What::Divide(convert::range_to_proto(range.clone()));
+        let reply =
+            self.backup_request(SendMode::LeaderRead, Destination::Internal(&range.start), divide).await?;
+        Ok(expect_reply!(reply, Reply::Backup)?.parts)
     }
 
     /// Returns the current cluster version. All nodes support its formats, and it never decreases.
@@ -81,7 +100,12 @@ impl Connection {
         self.timestamp().await.map(drop)
     }
 
-    async fn backup_request(&self, mode: SendMode<'_>, to: Destination<'_>, what: What) -> Result<Reply> {
+    pub(super) async fn backup_request(
+        &self,
+        mode: SendMode<'_>,
+        to: Destination<'_>,
+        what: What,
+    ) -> Result<Reply> {
         self.send(mode, to, &Request::Backup(v1::BackupRequest { header: None, what: Some(what) })).await
     }
 

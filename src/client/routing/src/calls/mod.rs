@@ -8,6 +8,7 @@ pub mod forward;
 pub mod index;
 mod lease;
 pub mod locks;
+pub mod protection;
 pub mod query;
 pub mod reads;
 pub mod saga;

@@ -34,7 +34,7 @@ pub fn header(ts: Timestamp) -> Vec<u8> {
 
 /// Returns the bytes after the data files.
 pub fn trailer(manifest: &Manifest) -> Result<Vec<u8>> {
-    let mut trailer = seal(&manifest.encode()?, MANIFEST, None)?;
+    let mut trailer = Vec::from(seal(&manifest.encode()?, MANIFEST, None)?);
     let (offset, size_bytes) = (HEADER_BYTES + manifest.size_bytes(), trailer.len() as u64);
     let end = (offset + size_bytes + POSITION_BYTES).next_multiple_of(BLOCK_BYTES);
     if end - offset > MAX_PART_BYTES {
@@ -84,7 +84,7 @@ impl ArchiveReader {
         if file.read(end, CHECKSUM_BYTES)?[..] != *expected.as_ref() {
             return Err(damaged("its checksum is wrong"));
         }
-        let manifest = Manifest::decode(&unseal(&file.read(offset, size_bytes)?, MANIFEST, None)?)?;
+        let manifest = Manifest::decode(&unseal(file.read(offset, size_bytes)?, MANIFEST, None)?)?;
         let (mut parts, mut next) =
             (BTreeMap::from([(MANIFEST.to_owned(), (offset, size_bytes))]), HEADER_BYTES);
         for data in &manifest.files {

@@ -96,7 +96,7 @@ impl EtcdSnapshotFile {
         let (mut rows, mut page_bytes) = (Vec::new(), 0);
         for (key, (offset, size_bytes)) in self.index.range(from.clone()..) {
             if page_bytes >= PAGE_BYTES {
-                return Ok(BackupReply { rows, next: Some(key.clone()) });
+                return Ok(BackupReply { rows, next: Some(key.clone()), ..Default::default() });
             }
             page_bytes += *size_bytes as usize + ENTRY_BYTES;
             let row = EtcdKeyRow::decode(self.database.file.read(*offset, *size_bytes)?).map_err(damaged)?;
@@ -112,7 +112,7 @@ impl EtcdSnapshotFile {
                 version: row.version,
             });
         }
-        Ok(BackupReply { rows, next: self.indexed.end.clone() })
+        Ok(BackupReply { rows, next: self.indexed.end.clone(), ..Default::default() })
     }
 
     fn build_index(&mut self, from: &Bytes) -> Result<()> {

@@ -1,9 +1,10 @@
 //! The description of a backup, stored as JSON.
 
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::envelope::{EncryptionKey, checksum, damaged, seal};
+use crate::envelope::{self, EncryptionKey, damaged};
 use kvorum_protocol::v1::{BackupRow, BackupRows};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
@@ -62,10 +63,14 @@ pub enum Section {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DataFile {
     pub section: Section,
+    /// The position of the file's [`SnapshotPart`]. In a complete backup, the files are sorted by it, and thus by key.
+    pub part: u32,
     pub rows: u64,
     pub size_bytes: u64,
-    /// The SHA-256 of the whole file, in hexadecimal.
-    pub sha256: String,
+    /// A random number, from which the file has its name.
+    pub id: u64,
+    /// The checksum with which the file ends, in hexadecimal.
+    pub checksum: String,
 }
 
 impl DataFile {
@@ -75,27 +80,99 @@ impl DataFile {
         section: Section,
         rows: Vec<BackupRow>,
         key: Option<&EncryptionKey>,
-    ) -> Result<(Self, Vec<u8>)> {
-        let count = rows.len() as u64;
-        let content = seal(&BackupRows { rows }.encode_to_vec(), id, key)?;
-        Ok((
-            Self { section, rows: count, size_bytes: content.len() as u64, sha256: checksum(&content) },
-            content,
-        ))
+    ) -> Result<(Self, Bytes)> {
+        let mut builder = DataFileBuilder::new(BytesMut::new());
+        builder.extend(rows);
+        builder.seal(id, section, key)
     }
 
     pub fn name(&self) -> String {
-        format!("{}.data", self.sha256.get(..16).unwrap_or_default())
+        format!("{:016x}.data", self.id)
+    }
+
+    /// Checks that `content` is this file, and is intact.
+    pub fn check(&self, content: &[u8]) -> Result<()> {
+        self.check_identity(content)?;
+        envelope::check(content)
+    }
+
+    /// Like [`check`](Self::check), but also returns the rows. `id` is the file's backup.
+    pub fn open(&self, content: Bytes, id: &str, key: Option<&EncryptionKey>) -> Result<Vec<BackupRow>> {
+        self.check_identity(&content)?;
+        Ok(BackupRows::decode(envelope::unseal(content, id, key)?).map_err(damaged)?.rows)
+    }
+
+    fn check_identity(&self, content: &[u8]) -> Result<()> {
+        if content.len() as u64 != self.size_bytes {
+            return Err(damaged(format!("it has {} bytes instead of {}", content.len(), self.size_bytes)));
+        }
+        if envelope::stored_checksum(content) != self.checksum {
+            return Err(damaged("its checksum is wrong"));
+        }
+        Ok(())
     }
 }
 
-/// The position at which an unfinished backup continues. Changes are copied before the snapshots.
+/// Encodes the rows of a data file as they arrive.
+pub struct DataFileBuilder {
+    file: BytesMut,
+    rows: u64,
+}
+
+impl DataFileBuilder {
+    /// Reuses the memory of `buffer`.
+    pub fn new(mut buffer: BytesMut) -> Self {
+        envelope::begin(&mut buffer);
+        Self { file: buffer, rows: 0 }
+    }
+
+    pub fn extend(&mut self, rows: Vec<BackupRow>) {
+        self.rows += rows.len() as u64;
+        // Concatenated lists are decoded as one list.
+        BackupRows { rows }.encode(&mut self.file).expect("the buffer grows");
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rows == 0
+    }
+
+    /// The size before compression.
+    pub fn size_bytes(&self) -> usize {
+        self.file.len()
+    }
+
+    /// Returns the description and the content of a file of the backup `id`.
+    pub fn seal(self, id: &str, section: Section, key: Option<&EncryptionKey>) -> Result<(DataFile, Bytes)> {
+        let content = envelope::finish(self.file, id, key)?;
+        let file = DataFile {
+            section,
+            part: 0,
+            rows: self.rows,
+            size_bytes: content.len() as u64,
+            id: rand::random(),
+            checksum: envelope::stored_checksum(&content),
+        };
+        Ok((file, content))
+    }
+}
+
+/// A range of the snapshot that is copied independently of the others.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotPart {
+    pub section: Section,
+    /// The internal keys that are not in a file yet.
+    pub rest: KeyRange,
+    /// The estimated size of the files for these keys.
+    pub rest_bytes: u64,
+}
+
+/// The position at which an unfinished backup continues. Changes are copied before the snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResumePoint {
     ChangesAfter(Timestamp),
-    /// An internal key.
-    SnapshotFrom(Vec<u8>),
+    /// The parts in key order. Empty until the snapshot has been divided.
+    Snapshot(Vec<SnapshotPart>),
 }
 
 /// The description of a backup.
@@ -114,6 +191,8 @@ pub struct Manifest {
     pub resume: Option<ResumePoint>,
     /// A number that the backup has stored in the cluster. Only a cluster that still has it can continue the backup.
     pub mark: Option<u64>,
+    /// A random number that the backups of a location share. It identifies their protected timestamps.
+    pub series: u64,
 }
 
 /// The part of a manifest that all releases can read.
@@ -142,10 +221,6 @@ impl Manifest {
         {
             return Err(damaged("it doesn't continue an earlier backup"));
         }
-        let is_checksum = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !manifest.files.iter().all(|file| is_checksum(&file.sha256)) {
-            return Err(damaged("it contains a malformed checksum"));
-        }
         Ok(manifest)
     }
 
@@ -162,6 +237,11 @@ impl Manifest {
     /// The timestamp of the previous backup. `None` for a full backup.
     pub fn previous_ts(&self) -> Option<Timestamp> {
         parse_id(self.previous.as_ref()?).map(|(ts, _)| ts)
+    }
+
+    /// The start of the time that the backup covers, and of the history from which it is created.
+    pub fn first_ts(&self) -> Timestamp {
+        self.previous_ts().unwrap_or(self.ts)
     }
 
     /// The total size of the data files.
@@ -212,6 +292,6 @@ mod tests {
         };
         let (_, content) =
             super::DataFile::seal("id", super::Section::Keys, vec![row], None).expect("sealed");
-        kvorum_test_support::formats::check_samples("backup-rows", &[("one row", content)]);
+        kvorum_test_support::formats::check_samples("backup-rows", &[("one row", content.to_vec())]);
     }
 }

@@ -130,8 +130,9 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
         files: vec![data],
         resume: None,
         mark: None,
+        series: 0,
     };
-    let intact = [archive::header(ts), content.clone(), archive::trailer(&manifest).unwrap()].concat();
+    let intact = [archive::header(ts), content.to_vec(), archive::trailer(&manifest).unwrap()].concat();
     let is_intact = |archive: &[u8]| {
         ArchiveReader::open(file(archive).path())
             .is_ok_and(|reader| reader.get(&name).unwrap().unwrap() == content)

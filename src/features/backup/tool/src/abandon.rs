@@ -35,7 +35,8 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
 }
 
 /// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
-/// workflows, indexes and leases. This includes what clients have written since the restore began.
+/// workflows, indexes and leases. This includes what clients have written since the restore began. A restore that
+/// was still verifying its files has written nothing, so nothing is deleted, and the result is `false`.
 ///
 /// # Errors
 ///
@@ -45,9 +46,12 @@ pub async fn abandon_restore(
     client: &Client,
     prefix: Option<&KeyPrefix>,
     progress: ReportProgress<'_>,
-) -> Result<()> {
+) -> Result<bool> {
     let mut writer = RestoreWriter::open(client, prefix).await?;
     let state = RestoreProgress { is_abandoned: true, ..find(&writer).await? };
+    if state.is_target_untouched {
+        return writer.finish(None).await.map(|()| false);
+    }
     writer.store(&state).await?;
     let mut ranges = vec![key_range(state.options.prefix.as_ref())];
     if prefix.is_none() {
@@ -74,5 +78,5 @@ pub async fn abandon_restore(
         }
     }
     writer.discard_history(&state).await?;
-    writer.finish(None).await
+    writer.finish(None).await.map(|()| true)
 }

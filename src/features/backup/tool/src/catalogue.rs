@@ -111,6 +111,41 @@ pub(crate) fn chain<'a>(entries: &'a [BackupEntry], last: &'a BackupEntry) -> Re
     Ok(chain)
 }
 
+/// A time between two backups that can't be restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RestoreGap {
+    /// The last timestamp before the gap that can be restored.
+    pub after: Timestamp,
+    /// The first timestamp after the gap that can be restored. It is that of a full backup.
+    pub before: Timestamp,
+}
+
+/// Returns the gaps between the backups from [`list`], oldest first. Only the manifests count.
+pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
+    let mut restorable = BTreeSet::new();
+    let mut covered = Vec::new();
+    for entry in entries {
+        if let BackupState::Complete(manifest) = &entry.state
+            && manifest.previous.as_ref().is_none_or(|previous| restorable.contains(previous))
+        {
+            restorable.insert(&entry.id);
+            covered.push(manifest.first_ts()..=entry.ts);
+        }
+    }
+    covered.sort_by_key(|period| *period.start());
+    let mut gaps = Vec::new();
+    let mut covered_through = None;
+    for period in covered {
+        if let Some(after) = covered_through
+            && after < *period.start()
+        {
+            gaps.push(RestoreGap { after, before: *period.start() });
+        }
+        covered_through = covered_through.max(Some(*period.end()));
+    }
+    gaps
+}
+
 /// Returns the backups for a restore to `at`, or to the newest backup.
 pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Result<Vec<&Manifest>> {
     let newest = entries.last().ok_or_else(|| Error::invalid("the location contains no backups"))?;
@@ -190,6 +225,7 @@ mod tests {
                 files: Vec::new(),
                 resume: None,
                 mark: None,
+                series: 0,
             };
             let (id, ts, kind) = (manifest.id(), manifest.ts, manifest.kind());
             entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });
@@ -213,6 +249,19 @@ mod tests {
         assert_eq!(restored(&entries, Some(21)), Ok(vec![10, 20, 30]));
         for uncovered in [9, 35, 51] {
             assert!(restored(&entries, Some(uncovered)).unwrap_err().message.contains("no backup covers"));
+        }
+    }
+
+    #[test]
+    fn the_gaps_are_exactly_the_timestamps_that_cannot_be_restored() {
+        let mut broken = two_chains();
+        broken.remove(1);
+        let overlapping = entries(&[(10, None), (20, None), (30, Some(0)), (30, None), (50, None)]);
+        for all in [two_chains(), broken, overlapping] {
+            for at in 10..=50 {
+                let is_in_gap = gaps(&all).iter().any(|gap| gap.after.0 < at && at < gap.before.0);
+                assert_eq!(restored(&all, Some(at)).is_err(), is_in_gap, "{at}");
+            }
         }
     }
 

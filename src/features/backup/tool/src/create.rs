@@ -1,22 +1,14 @@
 //! Creates backups. They read at one timestamp, so writes continue in the meantime.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use prost::Message;
-
+use crate::DEFAULT_PARALLELISM;
 use crate::catalogue::{self, BackupEntry, BackupState};
+use crate::copy::RowCopier;
 use crate::location::{BackupLocation, ManifestFile};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
-use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, ResumePoint, Section};
-use kvorum_client::{ChangeEvent, Since, SubscribeOptions};
-use kvorum_protocol::v1::BackupRow;
+use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, ResumePoint};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
-
-/// The backup fails if no change and no progress arrives for this time.
-const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a backup.
 #[derive(Clone, Copy, Debug)]
@@ -25,10 +17,23 @@ pub struct BackupOptions {
     pub kind: BackupKind,
     /// The timestamp of the backup. `None` means now.
     pub at: Option<Timestamp>,
-    /// A data file ends when its rows reach this size.
+    /// A data file ends when its rows reach this size. Small backups have smaller files.
     pub file_bytes: usize,
+    /// The number of key ranges that are copied at the same time. Each needs memory for one file.
+    pub parallelism: usize,
     /// Whether to create the backup although an import, or the restore of a prefix, is unfinished.
     pub allow_unfinished: bool,
+}
+
+impl BackupOptions {
+    /// The default for [`file_bytes`](Self::file_bytes), in MiB.
+    pub const DEFAULT_FILE_MIB: u16 = 16;
+
+    /// Returns the default settings for a backup of the current state.
+    pub fn new(kind: BackupKind) -> Self {
+        let file_bytes = usize::from(Self::DEFAULT_FILE_MIB) << 20;
+        Self { kind, at: None, file_bytes, parallelism: DEFAULT_PARALLELISM, allow_unfinished: false }
+    }
 }
 
 /// A finished backup.
@@ -41,7 +46,7 @@ pub struct CreatedBackup {
 }
 
 /// Creates a backup. If the newest backup of this kind was interrupted, continues it instead, as long as
-/// the cluster still has the data at its timestamp.
+/// the cluster still has the data at its timestamp. A protected timestamp keeps this data for a day after the interruption.
 ///
 /// # Errors
 ///
@@ -57,15 +62,27 @@ pub async fn create(
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
+    let created = create_protected(source, location, options, progress).await?;
+    source.release(&created.manifest).await?;
+    Ok(created)
+}
+
+/// Like [`create`], but the caller must release the protection of the complete backup.
+pub(crate) async fn create_protected(
+    source: BackupSource<'_>,
+    location: &BackupLocation,
+    options: BackupOptions,
+    progress: ReportProgress<'_>,
+) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
     let copy = async |manifest, has_all_keys| {
-        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }
-            .run(has_all_keys)
-            .await
+        BackupWriter { source, location, manifest, options, progress }.run(has_all_keys).await
     };
+    let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
+    let mut earlier = entries.iter().filter(|entry| (entry.ts, entry.kind) <= last);
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
-    let newest = entries.iter().rfind(|entry| {
+    let newest = earlier.rfind(|entry| {
         entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
     });
     if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
@@ -78,13 +95,19 @@ pub async fn create(
             copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
         }
     }
+    let series = series_of(&entries).unwrap_or_else(rand::random);
+    if options.kind == BackupKind::Full
+        && let Some(mut protection) = source.protection(series, options.kind)
+    {
+        protection.begin().await?;
+    }
     let ts = match options.at {
         Some(ts) => ts,
         None => source.timestamp().await?,
     };
     let has_all_keys = check_no_restore(source, ts, options.allow_unfinished).await?;
     let (previous, mark, resume) = match options.kind {
-        BackupKind::Full => (None, None, ResumePoint::SnapshotFrom(Vec::new())),
+        BackupKind::Full => (None, None, ResumePoint::Snapshot(Vec::new())),
         BackupKind::Incremental => {
             let base = base_of_incremental(&entries, ts)?;
             (Some(base.id.clone()), base.manifest()?.mark, ResumePoint::ChangesAfter(base.ts))
@@ -99,6 +122,7 @@ pub async fn create(
         files: Vec::new(),
         resume: Some(resume),
         mark,
+        series,
     };
     copy(manifest, has_all_keys).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
 }
@@ -108,9 +132,7 @@ pub async fn create(
 async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<bool> {
     let (mut range, mut first) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), None);
     while first.is_none() && !range.is_empty() {
-        let page = source.read(&range, ts).await?;
-        first = page.rows.into_iter().next();
-        range.start = page.next.or(range.end.clone()).unwrap_or_default();
+        first = source.read(&mut range, ts, 1).await?.into_iter().next();
     }
     match first {
         Some(record) if record.key == keyspace::RESTORE_PROGRESS => Err(Error::unavailable(
@@ -126,7 +148,7 @@ async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinis
 }
 
 /// Checks that all backups in a location are of this cluster, and have the same key.
-fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
+pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
     entries.iter().try_for_each(|entry| match &entry.state {
         BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) if manifest.cluster_id != cluster_id => {
             Err(Error::invalid(format!(
@@ -137,6 +159,13 @@ fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
         }
         BackupState::Unreadable(error) if error.kind == ErrorKind::Denied => Err(error.clone()),
         _ => Ok(()),
+    })
+}
+
+fn series_of(entries: &[BackupEntry]) -> Option<u64> {
+    entries.iter().rev().find_map(|entry| match &entry.state {
+        BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) => Some(manifest.series),
+        _ => None,
     })
 }
 
@@ -151,7 +180,7 @@ struct BackupWriter<'a> {
     source: BackupSource<'a>,
     location: &'a BackupLocation,
     manifest: Manifest,
-    file_bytes: usize,
+    options: BackupOptions,
     progress: ReportProgress<'a>,
 }
 
@@ -166,7 +195,10 @@ impl BackupWriter<'_> {
             Err(error) => return Err(error),
         };
         let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
-        let manifest = decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))?;
+        let Some(manifest) = decided else {
+            self.source.release(&self.manifest).await?;
+            return Err(failure.unwrap_or_else(|| self.discarded()));
+        };
         if has_all_keys {
             self.source.record(&manifest).await?;
         }
@@ -175,8 +207,12 @@ impl BackupWriter<'_> {
 
     fn explain_too_old(&self, error: &Error) -> Error {
         let advice = match self.manifest.kind() {
-            BackupKind::Full => "raise --changelog-retention and --changelog-mib on the nodes",
-            BackupKind::Incremental => "create a full backup, and then create incremental ones more often",
+            BackupKind::Full => {
+                "give the nodes more disk space or a higher --protected-mib, and repeat the command"
+            }
+            BackupKind::Incremental => {
+                "create a full backup, and use `kvorum backup schedule`, for which the cluster keeps the changes"
+            }
         };
         Error::new(
             ErrorKind::TooOld,
@@ -207,93 +243,16 @@ impl BackupWriter<'_> {
 
     async fn copy_all(&mut self) -> Result<()> {
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
-        self.location.write_progress(&self.manifest).await?;
-        if let Some(ResumePoint::ChangesAfter(after)) = self.manifest.resume {
-            self.copy_changes(after).await?;
-        }
-        let from = match &self.manifest.resume {
-            Some(ResumePoint::SnapshotFrom(key)) => Bytes::copy_from_slice(key),
-            _ => Bytes::new(),
+        let copier = RowCopier {
+            source: self.source,
+            location: self.location,
+            max_file_bytes: self.options.file_bytes,
+            parallelism: self.options.parallelism,
+            progress: self.progress,
         };
-        let rest = KeyRange::new(from, None);
-        for (section, range) in self.manifest.kind().sections() {
-            if let Some(range) = range.intersect(&rest) {
-                self.copy_snapshot(section, range).await?;
-            }
-        }
+        copier.run(&mut self.manifest).await?;
         // Unlike the first mark, this one follows all writes that the backup contains.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
-        self.manifest.resume = None;
         self.check_files_exist().await
-    }
-
-    async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
-        let (mut rows, mut size_bytes) = (Vec::new(), 0);
-        while !range.is_empty() {
-            let page = self.source.read(&range, self.manifest.ts).await?;
-            size_bytes += page.rows.iter().map(Message::encoded_len).sum::<usize>();
-            rows.extend(page.rows);
-            range.start = page.next.or(range.end.clone()).unwrap_or_default();
-            if range.is_empty() || size_bytes >= self.file_bytes {
-                let resume = ResumePoint::SnapshotFrom(range.start.to_vec());
-                self.store(section, std::mem::take(&mut rows), resume).await?;
-                size_bytes = 0;
-            }
-        }
-        Ok(())
-    }
-
-    async fn copy_changes(&mut self, after: Timestamp) -> Result<()> {
-        let BackupSource::Cluster(client) = self.source else {
-            return Err(Error::invalid("an incremental backup needs a running cluster: create a full one"));
-        };
-        let until = self.manifest.ts;
-        let mut stream = client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
-        stream.request_progress(until);
-        let (mut rows, mut size_bytes) = (Vec::new(), 0);
-        loop {
-            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.recv()).await.map_err(|_| {
-                Error::unavailable(
-                    "the cluster sends no changes, probably because a shard is unavailable: retry later",
-                )
-            })?;
-            let transaction = match delivery?.event {
-                ChangeEvent::Changes(transaction) if transaction.commit_ts <= until => transaction,
-                ChangeEvent::Progress(ts) if ts < until => continue,
-                _ => return self.store(Section::Changes, rows, ResumePoint::SnapshotFrom(Vec::new())).await,
-            };
-            let commit_ts = transaction.commit_ts;
-            for change in transaction.changes {
-                let expiry = if change.is_expiry() { None } else { change.expiry.unix_ms() };
-                let row = BackupRow {
-                    key: keyspace::user_key(&change.key),
-                    value: change.value,
-                    commit_ts: commit_ts.0,
-                    lease: change.lease,
-                    expires_unix_ms: expiry.unwrap_or_default(),
-                    original_ts: change.original_ts.unwrap_or(commit_ts).0,
-                    create_ts: change.create_ts.0,
-                    version: change.version,
-                };
-                size_bytes += row.encoded_len();
-                rows.push(row);
-            }
-            if size_bytes >= self.file_bytes {
-                self.store(Section::Changes, std::mem::take(&mut rows), ResumePoint::ChangesAfter(commit_ts))
-                    .await?;
-                size_bytes = 0;
-            }
-        }
-    }
-
-    /// Writes a data file, and then the progress.
-    async fn store(&mut self, section: Section, rows: Vec<BackupRow>, resume: ResumePoint) -> Result<()> {
-        self.manifest.resume = Some(resume);
-        if !rows.is_empty() {
-            self.manifest.files.push(self.location.write_rows(&self.manifest.id(), section, rows).await?);
-            self.location.write_progress(&self.manifest).await?;
-            (self.progress)("writing", self.manifest.size_bytes(), None);
-        }
-        Ok(())
     }
 }

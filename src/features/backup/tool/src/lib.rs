@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! 0256660324020224-full/
-//!     5d41402abc4b2a76.data     rows; the name is the start of the file's checksum
+//!     5d41402abc4b2a76.data     rows; the name is random
 //!     progress                  the files so far, and where to continue; deleted at the end
 //!     manifest                  all files with their checksums; written last, and only once
 //! 0256664010420224-incremental/
@@ -25,7 +25,9 @@ mod location;
 
 mod catalogue;
 
+mod copy;
 mod create;
+mod schedule;
 mod verify;
 
 mod restore_record;
@@ -35,14 +37,18 @@ mod import;
 mod restore;
 
 pub use abandon::{abandon_restore, unfinished_restore};
-pub use catalogue::{BackupEntry, BackupState, list, prune};
+pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list, prune};
 pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;
-pub use kvorum_backup_format::envelope::{EncryptionKey, seal, unseal};
+pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, unseal};
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
 pub use restore::{RestoreReport, restore};
 pub use restore_record::RestoreOptions;
+pub use schedule::{ScheduleOptions, create_scheduled};
 pub use source::BackupSource;
 pub use verify::{BackupProblem, verify};
+
+/// The default for the number of key ranges that a backup or a restore copies at the same time.
+pub const DEFAULT_PARALLELISM: usize = 4;

@@ -9,18 +9,18 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode};
-use prost::Message;
 use url::Url;
 
 use crate::storage_error::{is_missing_file, storage_error};
 use kvorum_backup_format::archive::ArchiveReader;
-use kvorum_backup_format::envelope::{EncryptionKey, checksum, damaged, seal, unseal};
-use kvorum_backup_format::manifest::{DataFile, MANIFEST, Manifest, Section};
-use kvorum_protocol::v1::{BackupRow, BackupRows};
+use kvorum_backup_format::envelope::{EncryptionKey, damaged, seal, unseal};
+use kvorum_backup_format::manifest::{DataFile, DataFileBuilder, MANIFEST, Manifest, Section};
+use kvorum_platform::task::run_blocking;
+use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Error, Result};
 
 pub(crate) const PROGRESS: &str = "progress";
@@ -139,7 +139,7 @@ impl BackupLocation {
         }
     }
 
-    async fn put(&self, id: &str, name: &str, file: Vec<u8>) -> Result<()> {
+    async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<()> {
         let written = self.store()?.put(&self.path(id, name), file.into()).await;
         written.map(drop).map_err(storage_error(&format!("write {id}/{name}")))
     }
@@ -160,7 +160,7 @@ impl BackupLocation {
     /// Reads the file [`MANIFEST`] or [`PROGRESS`] of a backup.
     pub(crate) async fn read_manifest(&self, id: &str, name: &str) -> Result<FileContent<ManifestFile>> {
         let Some(file) = self.get(id, name).await? else { return Ok(Ok(ManifestFile::Missing)) };
-        let content = unseal(&file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
+        let content = unseal(file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
             if content == DISCARDED {
                 return Ok(ManifestFile::Discarded);
             }
@@ -175,7 +175,7 @@ impl BackupLocation {
     }
 
     /// Returns a file with a manifest. Without one, the file marks the backup as discarded.
-    fn seal_manifest(&self, id: &str, name: &str, manifest: Option<&Manifest>) -> Result<Vec<u8>> {
+    fn seal_manifest(&self, id: &str, name: &str, manifest: Option<&Manifest>) -> Result<Bytes> {
         let content = manifest.map_or(Ok(DISCARDED.to_vec()), Manifest::encode)?;
         seal(&content, &format!("{id}/{name}"), self.key.as_ref())
     }
@@ -219,30 +219,46 @@ impl BackupLocation {
         Ok(())
     }
 
+    /// Writes a data file. Also returns its buffer, because new memory would cost more CPU time than the rows in it.
     pub(crate) async fn write_rows(
         &self,
         id: &str,
         section: Section,
-        rows: Vec<BackupRow>,
-    ) -> Result<DataFile> {
-        let (file, content) = DataFile::seal(id, section, rows, self.key.as_ref())?;
-        self.put(id, &file.name(), content).await?;
-        Ok(file)
+        rows: DataFileBuilder,
+    ) -> Result<(DataFile, BytesMut)> {
+        let label = id.to_owned();
+        let key = self.key.clone();
+        let (file, content) =
+            run_blocking("sealing a file", move || rows.seal(&label, section, key.as_ref())).await?;
+        self.put(id, &file.name(), content.clone()).await?;
+        Ok((file, content.try_into_mut().unwrap_or_default()))
     }
 
     /// Reads a data file, and checks it against its description.
     pub(crate) async fn read_rows(&self, id: &str, file: &DataFile) -> Result<FileContent<Vec<BackupRow>>> {
+        let label = id.to_owned();
+        let key = self.key.clone();
+        self.read_data(id, file, move |file, content| file.open(content, &label, key.as_ref())).await
+    }
+
+    /// Like [`read_rows`](Self::read_rows), but doesn't decrypt or decode the file.
+    pub(crate) async fn check_file(&self, id: &str, file: &DataFile) -> Result<FileContent<()>> {
+        self.read_data(id, file, |file, content| file.check(&content)).await
+    }
+
+    async fn read_data<T: Send + 'static>(
+        &self,
+        id: &str,
+        file: &DataFile,
+        open: impl FnOnce(DataFile, Bytes) -> Result<T> + Send + 'static,
+    ) -> Result<FileContent<T>> {
         let name = file.name();
-        let rows = match self.get(id, &name).await? {
+        let file = file.clone();
+        let opened = match self.get(id, &name).await? {
             None => Err(Error::corrupt("is missing")),
-            Some(content) if content.len() as u64 != file.size_bytes => {
-                Err(damaged(format!("it has {} bytes instead of {}", content.len(), file.size_bytes)))
-            }
-            Some(content) if checksum(&content) != file.sha256 => Err(damaged("its checksum is wrong")),
-            Some(content) => unseal(&content, id, self.key.as_ref())
-                .and_then(|content| BackupRows::decode(Bytes::from(content)).map_err(damaged)),
+            Some(content) => run_blocking("checking a file", move || Ok(open(file, content))).await?,
         };
-        Ok(rows.map(|decoded| decoded.rows).map_err(about(id, &name)))
+        Ok(opened.map_err(about(id, &name)))
     }
 
     /// Deletes a backup, even a complete one. It is first marked as discarded, so that it seems neither complete nor
@@ -300,9 +316,11 @@ mod tests {
                 files: Vec::new(),
                 resume: None,
                 mark: None,
+                series: 0,
             };
             let id = manifest.id();
-            manifest.files.push(location.write_rows(&id, Section::Keys, Vec::new()).await.unwrap());
+            let rows = DataFileBuilder::new(BytesMut::new());
+            manifest.files.push(location.write_rows(&id, Section::Keys, rows).await.unwrap().0);
             let (completed, discarded) =
                 tokio::try_join!(location.conclude(&id, Some(&manifest)), location.conclude(&id, None))
                     .unwrap();

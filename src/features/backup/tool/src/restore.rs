@@ -1,10 +1,13 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
-//! 1. Choose the backups, check that the target is empty, and verify all files that are needed.
-//! 2. Move the cluster's time past the backups, and store a progress record in the cluster.
-//! 3. Write the keys and the sagas. After each file, update the progress record.
+//! 1. Choose the backups, check that the target is empty, and store a progress record in the cluster.
+//! 2. Verify all files that are needed, and move the cluster's time past the backups.
+//! 3. Write the keys and the sagas, in steps. A step writes one file of each of several key ranges, or one file of
+//!    changes. After each step, update the progress record.
 //! 4. Discard the cluster's history, and write the leases and the definitions.
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
+
+use futures::future::{try_join, try_join_all};
 
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
@@ -23,11 +26,13 @@ use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
 
 const UNIQUE_BUILD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
 const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
+/// The default number of replicas.
+const NODES_PER_RANGE: usize = 3;
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -51,12 +56,13 @@ pub struct RestoreReport {
 }
 
 /// Restores a backup into an empty cluster, or into an empty prefix. Continues an interrupted restore with the same
-/// options. Other clients must not write to the restored keys until it has finished.
+/// options. Other clients must not write to the restored keys until it has finished. Up to `parallelism` key ranges are
+/// written at the same time, and each needs memory for two files.
 ///
 /// # Errors
 ///
 /// - `Invalid` if no backup covers the timestamp, or if the target is not empty. Nothing was written.
-/// - `Corrupt` if a backup is damaged or incomplete. Nothing was written.
+/// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
 /// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
 /// - `Unavailable` or `Undetermined` if the cluster or the storage fails. The restore can then be continued.
@@ -64,12 +70,14 @@ pub async fn restore(
     client: &Client,
     location: &BackupLocation,
     mut options: RestoreOptions,
+    parallelism: usize,
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
     let entries = catalogue::list(location).await?;
+    let checked_ts = client.timestamp().await?;
     let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
     let interrupted = interrupted_restore(&writer, &options).await?;
-    let was_resumed = interrupted.is_some();
+    let has_data = interrupted.is_some();
     let chain = match &interrupted {
         None => catalogue::chain_for(&entries, options.at)?,
         Some(state) => {
@@ -84,7 +92,6 @@ pub async fn restore(
     let last = *chain.last().ok_or_else(|| Error::corrupt("no backup was chosen"))?;
     check_version(client, last).await?;
     let at = *options.at.get_or_insert(last.ts);
-    let files = needed_files(&chain, last, &options)?;
     let state = match interrupted {
         Some(state) if state.target_id != client.connection().cluster_id() => {
             return Err(Error::invalid(
@@ -93,28 +100,27 @@ pub async fn restore(
             ));
         }
         Some(state) => state,
-        None => new_restore(client, last, options).await?,
+        None => new_restore(&writer, last, options, parallelism).await?,
     };
-    let remaining = files.get(state.files_done..).unwrap_or_default();
-    let mut count = file_counter(progress, "verifying", remaining.iter().map(|(_, file)| *file).collect());
-    for (id, file) in remaining {
-        location.read_rows(id, file).await??;
-        count(file);
-    }
-    let advanced_ms = advance_time(client, &entries, at, &state).await?;
-    if was_resumed {
+    let files = needed_files(&chain, last, &state)?;
+    if has_data {
         writer.store(&state).await?;
     } else {
-        // The verification may have taken long, so check the target again.
-        let checked_ts = client.timestamp().await?;
-        if let Some(other) = interrupted_restore(&writer, &state.options).await? {
-            return Err(other_restore(&other));
-        }
         writer.begin(&state, checked_ts).await?;
     }
     let backups = chain.iter().map(|one| one.id()).collect();
-    let report = RestoreReport { at, backups, was_resumed, advanced_ms, ..Default::default() };
-    RunningRestore { writer, location, state, report }.run(remaining, progress).await
+    let was_resumed = has_data || state.files_verified > 0;
+    let report = RestoreReport { at, backups, was_resumed, ..Default::default() };
+    let mut running =
+        RunningRestore { writer, location, state, report, parallelism: parallelism.max(1), progress };
+    if let Err(error) = running.prepare(&files, &entries).await {
+        let is_permanent = matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied);
+        if is_permanent && running.state.is_target_untouched {
+            running.writer.finish(None).await?;
+        }
+        return Err(error);
+    }
+    running.run(&files).await
 }
 
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
@@ -156,15 +162,45 @@ async fn advance_time(
     Ok(ahead_ms)
 }
 
-async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) -> Result<RestoreProgress> {
-    let discards_history = match &options.prefix {
-        Some(prefix) => {
-            last.cluster_id != client.connection().cluster_id() && !has_keys_outside(client, prefix).await?
+/// Returns the first progress of a restore into an empty target.
+async fn new_restore(
+    writer: &RestoreWriter<'_>,
+    last: &Manifest,
+    options: RestoreOptions,
+    parallelism: usize,
+) -> Result<RestoreProgress> {
+    let client = writer.client;
+    // Ranges whose rows arrive in the same shard and on the same nodes would only cause more compactions.
+    let nodes = client.connection().map().await?.nodes.len();
+    let keys = options.prefix.as_ref().map_or_else(KeyRange::all, KeyPrefix::range);
+    let (_, shards) = client.connection().covering_shards(&keys);
+    let mut state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
+    state.ranges = shards.max(nodes / NODES_PER_RANGE).min(parallelism).max(1);
+    state.discards_history = discards_history(client, &state).await?;
+    state.is_target_untouched = true;
+    if let Some(earlier) = writer.progress()? {
+        // An earlier command can still write until this one has replaced its record.
+        state.is_target_untouched = earlier.is_target_untouched;
+        if earlier.cluster_id == state.cluster_id
+            && earlier.backup == state.backup
+            && earlier.options == state.options
+        {
+            state.ranges = earlier.ranges;
+            state.files_verified = earlier.files_verified;
         }
-        None => true,
-    };
-    let state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
-    Ok(RestoreProgress { discards_history, ..state })
+    }
+    Ok(state)
+}
+
+async fn discards_history(client: &Client, state: &RestoreProgress) -> Result<bool> {
+    let Some(prefix) = &state.options.prefix else { return Ok(true) };
+    Ok(state.cluster_id != state.target_id && !has_keys_outside(client, prefix).await?)
+}
+
+#[derive(Clone, Copy)]
+struct NeededFile<'a> {
+    backup: &'a Manifest,
+    file: &'a DataFile,
 }
 
 struct RunningRestore<'a> {
@@ -172,28 +208,53 @@ struct RunningRestore<'a> {
     location: &'a BackupLocation,
     state: RestoreProgress,
     report: RestoreReport,
+    parallelism: usize,
+    progress: ReportProgress<'a>,
 }
 
 impl RunningRestore<'_> {
-    async fn run(
-        mut self,
-        files: &[(String, &DataFile)],
-        progress: ReportProgress<'_>,
-    ) -> Result<RestoreReport> {
-        let (data, system) =
-            files.split_at(files.partition_point(|(_, file)| file.section != Section::System));
-        let mut count = file_counter(progress, "restoring", files.iter().map(|(_, file)| *file).collect());
-        self.writer.discard_history(&self.state).await?;
-        for (id, file) in data {
-            self.write_data(id, file).await?;
-            count(file);
+    /// Does everything that precedes the first row.
+    async fn prepare(&mut self, files: &[NeededFile<'_>], entries: &[BackupEntry]) -> Result<()> {
+        let location = self.location;
+        let all = files.iter().map(|needed| needed.file).collect();
+        let mut count = file_counter(self.progress, "verifying", all, self.state.files_verified);
+        for step in files.get(self.state.files_verified..).unwrap_or_default().chunks(self.parallelism) {
+            let checks = step
+                .iter()
+                .map(|needed| async { location.check_file(&needed.backup.id(), needed.file).await? });
+            try_join_all(checks).await?;
+            self.state.files_verified += step.len();
+            self.writer.store(&self.state).await?;
+            for needed in step {
+                count(needed.file);
+            }
         }
+        let client = self.writer.client;
+        if self.state.is_target_untouched {
+            // The verification may have taken long, so check the target again.
+            interrupted_restore(&self.writer, &self.state.options).await?;
+            self.state.discards_history = discards_history(client, &self.state).await?;
+        }
+        self.report.advanced_ms = advance_time(client, entries, self.report.at, &self.state).await?;
+        Ok(())
+    }
+
+    async fn run(mut self, files: &[NeededFile<'_>]) -> Result<RestoreReport> {
+        self.state.is_target_untouched = false;
+        self.writer.store(&self.state).await?;
+        let all = files.iter().map(|needed| needed.file).collect();
+        let mut count = file_counter(self.progress, "restoring", all, self.state.files_done);
+        let files = files.get(self.state.files_done..).unwrap_or_default();
+        let (data, system) =
+            files.split_at(files.partition_point(|needed| needed.file.section != Section::System));
+        self.writer.discard_history(&self.state).await?;
+        self.write_data(data, &mut count).await?;
         // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
         self.writer.discard_history(&self.state).await?;
         // These files don't count as done, because a command that continues needs the users from them.
         let mut users = None;
-        for (id, file) in system {
-            users = self.write_system(id, file).await?.or(users);
+        for NeededFile { backup, file } in system {
+            users = self.write_system(&backup.id(), file).await?.or(users);
             count(file);
         }
         if let Some(users) = &users {
@@ -203,17 +264,51 @@ impl RunningRestore<'_> {
         Ok(self.report)
     }
 
-    async fn write_data(&mut self, id: &str, file: &DataFile) -> Result<()> {
-        let mut rows = self.location.read_rows(id, file).await??;
+    /// Writes files in steps, and reads those of the next step in the meantime.
+    async fn write_data(
+        &mut self,
+        files: &[NeededFile<'_>],
+        count: &mut impl FnMut(&DataFile),
+    ) -> Result<()> {
+        let step_files = self.state.ranges.clamp(1, self.parallelism);
+        // The files of a snapshot have different keys. Changes must be written in their order.
+        let independent =
+            files.chunk_by(|a, b| a.file.section == b.file.section && a.file.section != Section::Changes);
+        let mut steps = independent.flat_map(|files| files.chunks(step_files));
+        let mut step = steps.next().unwrap_or_default();
+        let mut contents = self.read_step(step).await?;
+        while !step.is_empty() {
+            let next_step = steps.next().unwrap_or_default();
+            let writes = try_join_all(contents.iter().map(|rows| self.writer.write(rows)));
+            let (_, next_contents) = try_join(writes, self.read_step(next_step)).await?;
+            self.state.files_done += step.len();
+            self.writer.store(&self.state).await?;
+            for (needed, rows) in step.iter().zip(contents) {
+                if needed.file.section != Section::Sagas {
+                    self.report.writes += rows.len() as u64;
+                }
+                count(needed.file);
+            }
+            step = next_step;
+            contents = next_contents;
+        }
+        Ok(())
+    }
+
+    async fn read_step(&self, step: &[NeededFile<'_>]) -> Result<Vec<Vec<BackupRow>>> {
+        try_join_all(step.iter().map(|needed| self.rows_to_write(*needed))).await
+    }
+
+    async fn rows_to_write(&self, NeededFile { backup, file }: NeededFile<'_>) -> Result<Vec<BackupRow>> {
+        let mut rows = self.location.read_rows(&backup.id(), file).await??;
         if file.section != Section::Sagas {
             let range = key_range(self.state.options.prefix.as_ref());
             rows.retain(|row| row.commit_ts <= self.report.at.0 && range.contains(&row.key));
-            rows = last_of_each_key(rows).into_values().collect();
-            self.report.writes += rows.len() as u64;
         }
-        self.writer.write(&rows).await?;
-        self.state.files_done += 1;
-        self.writer.store(&self.state).await
+        if file.section == Section::Changes {
+            rows = last_of_each_key(rows).into_values().collect();
+        }
+        Ok(rows)
     }
 
     /// Writes the records in a file, except for the one with the users, which it returns.
@@ -277,22 +372,29 @@ async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions
     Ok(existing.merge(decode(users.value.as_deref())?)?.1)
 }
 
-/// Returns the files to restore, in order, each with the id of its backup.
+/// Divides `items` into at most `runs` runs, and returns the first item of each run, then the second one, and so on.
+fn interleave<T: Copy>(items: &[T], runs: usize) -> Vec<T> {
+    let run_length = items.len().div_ceil(runs.max(1));
+    (0..run_length).flat_map(|offset| items[offset..].iter().step_by(run_length).copied()).collect()
+}
+
+/// Returns the files to restore, in order.
 fn needed_files<'a>(
     chain: &[&'a Manifest],
     last: &'a Manifest,
-    options: &RestoreOptions,
-) -> Result<Vec<(String, &'a DataFile)>> {
-    let files_of = |manifest: &'a Manifest, section| {
-        manifest
+    state: &RestoreProgress,
+) -> Result<Vec<NeededFile<'a>>> {
+    let options = &state.options;
+    let files_of = |backup: &'a Manifest, section| {
+        backup
             .files
             .iter()
             .filter(move |file| file.section == section)
-            .map(move |file| (manifest.id(), file))
+            .map(move |file| NeededFile { backup, file })
     };
-    let keys =
-        chain.iter().flat_map(|one| files_of(one, Section::Keys).chain(files_of(one, Section::Changes)));
-    let mut files: Vec<_> = keys.collect();
+    let keys: Vec<_> = chain.iter().flat_map(|one| files_of(one, Section::Keys)).collect();
+    let mut files = interleave(&keys, state.ranges);
+    files.extend(chain.iter().flat_map(|one| files_of(one, Section::Changes)));
     if options.prefix.is_some() {
         return Ok(files);
     }
@@ -302,7 +404,7 @@ fn needed_files<'a>(
             return Err(Error::invalid(format!(
                 "sagas and workflows can be restored only to the timestamp of a backup, such as {} or {}. Nothing was written: use one \
                  of these timestamps, or add --without-sagas to omit both",
-                last.previous_ts().unwrap_or(last.ts),
+                last.first_ts(),
                 last.ts
             )));
         }
@@ -325,7 +427,7 @@ async fn interrupted_restore(
         has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
             || client.connection().indexes().await?.iter().any(|index| !index.dropped);
     }
-    match writer.progress()? {
+    match writer.progress()?.filter(|stored| !stored.is_target_untouched) {
         Some(stored) if stored.is_abandoned => Err(Error::invalid(
             "an earlier restore was abandoned, but not all of its data was deleted. Nothing was written: repeat \
              `kvorum backup abandon-restore`",
@@ -346,5 +448,21 @@ async fn interrupted_restore(
             "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
              only some keys with --prefix",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interleaving_keeps_each_file_once() {
+        assert_eq!(interleave(&[0, 1, 2, 3, 4, 5, 6], 3), [0, 3, 6, 1, 4, 2, 5]);
+        for (count, runs) in itertools::iproduct!(0..20, 0..8) {
+            let files = Vec::from_iter(0..count);
+            let mut interleaved = interleave(&files, runs);
+            interleaved.sort_unstable();
+            assert_eq!(interleaved, files);
+        }
     }
 }

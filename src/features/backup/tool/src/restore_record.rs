@@ -39,7 +39,12 @@ pub(crate) struct RestoreProgress {
     /// The id of the last backup that the restore uses.
     pub backup: String,
     pub options: RestoreOptions,
+    /// The number of key ranges that are written at the same time. It determines the order of the files.
+    pub ranges: usize,
+    pub files_verified: usize,
     pub files_done: usize,
+    /// Whether nothing but this record has been written, so that all rows in the target are those of other clients.
+    pub is_target_untouched: bool,
     /// The cluster to which these files were written.
     pub target_id: String,
     /// Whether the restored data replaces that of another cluster, or all data.

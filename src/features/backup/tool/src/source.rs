@@ -1,8 +1,9 @@
 //! Where the rows of a backup come from.
 
-use kvorum_backup_format::manifest::Manifest;
+use kvorum_backup_format::manifest::{BackupKind, Manifest, Section, SnapshotPart};
 use kvorum_client::Client;
-use kvorum_protocol::v1::BackupReply;
+use kvorum_protocol::v1::{BackupReply, BackupRow};
+use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_types::{ClusterId, ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
 
 /// The source of a backup.
@@ -66,10 +67,54 @@ impl BackupSource<'_> {
         })
     }
 
-    pub(crate) async fn read(self, range: &KeyRange, ts: Timestamp) -> Result<BackupReply> {
-        match self {
-            Self::Cluster(client) => client.connection().read_for_backup(range, ts).await,
-            Self::Fixed { page, .. } => page(range),
+    /// Returns the protection for the running backup of this kind in a location, or `None` if the rows don't change.
+    pub(crate) fn protection(self, series: u64, kind: BackupKind) -> Option<HistoryProtection> {
+        let Self::Cluster(client) = self else { return None };
+        Some(client.connection().protection(format!("backup/{series:016x}-{}", kind.name())))
+    }
+
+    /// Releases the protection of a backup that is complete or discarded.
+    pub(crate) async fn release(self, manifest: &Manifest) -> Result<()> {
+        let Some(mut protection) = self.protection(manifest.series, manifest.kind()) else { return Ok(()) };
+        protection.release(manifest.first_ts()).await.map(drop).map_err(|error| {
+            Error::unavailable(format!(
+                "backup {} has ended, but the cluster may keep its history for another day: {error}",
+                manifest.id()
+            ))
+        })
+    }
+
+    /// Divides the snapshot of a backup into parts, in key order.
+    pub(crate) async fn divide(self, kind: BackupKind) -> Result<Vec<SnapshotPart>> {
+        let mut parts = Vec::new();
+        for (section, mut range) in kind.sections() {
+            let (Self::Cluster(client), Section::Keys | Section::Sagas) = (self, section) else {
+                parts.push(SnapshotPart { section, rest: range, rest_bytes: 0 });
+                continue;
+            };
+            while !range.is_empty() {
+                for part in client.connection().divide_for_backup(&range).await? {
+                    let start = std::mem::replace(&mut range.start, part.end.clone());
+                    let rest = KeyRange::new(start, Some(part.end));
+                    parts.push(SnapshotPart { section, rest, rest_bytes: part.size_bytes });
+                }
+            }
         }
+        Ok(parts)
+    }
+
+    /// Returns the first rows of `range`, and removes them from it. A cluster returns about `max_bytes` at most.
+    pub(crate) async fn read(
+        self,
+        range: &mut KeyRange,
+        ts: Timestamp,
+        max_bytes: usize,
+    ) -> Result<Vec<BackupRow>> {
+        let page = match self {
+            Self::Cluster(client) => client.connection().read_bytes_for_backup(range, ts, max_bytes).await?,
+            Self::Fixed { page, .. } => page(range)?,
+        };
+        range.start = page.next.or(range.end.clone()).unwrap_or_default();
+        Ok(page.rows)
     }
 }

@@ -1,5 +1,8 @@
 //! Checks that backups can be restored.
 
+use futures::{StreamExt, TryStreamExt};
+
+use crate::DEFAULT_PARALLELISM;
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
@@ -26,7 +29,7 @@ pub async fn verify(
 ) -> Result<Vec<BackupProblem>> {
     let complete = entries.iter().filter_map(|entry| entry.manifest().ok());
     let mut count =
-        file_counter(progress, "verifying", complete.flat_map(|manifest| &manifest.files).collect());
+        file_counter(progress, "verifying", complete.flat_map(|manifest| &manifest.files).collect(), 0);
     let mut problems = Vec::<BackupProblem>::new();
     for entry in entries {
         let mut errors = Vec::new();
@@ -40,8 +43,11 @@ pub async fn verify(
                 );
             }
         }
-        for file in entry.manifest().iter().flat_map(|manifest| &manifest.files) {
-            errors.extend(location.read_rows(&entry.id, file).await?.err());
+        let files = entry.manifest().map_or(&[][..], |manifest| &manifest.files);
+        let reads = futures::stream::iter(files).map(|file| location.read_rows(&entry.id, file));
+        let mut reads = reads.buffered(DEFAULT_PARALLELISM);
+        for file in files {
+            errors.extend(reads.try_next().await?.and_then(Result::err));
             count(file);
         }
         problems.extend(errors.into_iter().map(|error| BackupProblem { backup: entry.id.clone(), error }));

@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::store::IndexStore;
-use crate::wire::version_ref;
+use crate::wire::{protection_owner, version_ref};
 use kvorum_client::Client;
 use kvorum_index_core::{IndexVersionId, checkpoint_key};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, TxnWrite};
+use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
 
 const ROWS_PER_TXN: usize = 1_000;
 const TXN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,6 +21,10 @@ const TXN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(store: IndexStore, client: Client, name: String, id: IndexVersionId) {
     let rows = format!("the rows of version {} of index {name}", id.1);
     Backoff::BACKGROUND.until_ok(&format!("delete {rows}"), || clear(&store, id)).await;
+    let release = || async {
+        client.connection().protection(protection_owner(&name, id)).release(Timestamp::MAX).await
+    };
+    Backoff::BACKGROUND.until_ok(&format!("release the history for {rows}"), release).await;
     let report = || client.connection().index_catalogue_request(What::Cleared(version_ref(&name, id)));
     Backoff::BACKGROUND.until_ok(&format!("report the deletion of {rows}"), report).await;
     tracing::info!(index = name, version = id.1, "deleted the rows of an index");

@@ -41,6 +41,7 @@ use kvorum_index_core::{
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
+use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     ConflictReason, Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite,
@@ -113,6 +114,8 @@ pub struct Projector {
     pub commands: mpsc::Receiver<AwaitedCommand>,
     /// When the recent batches that took too long were rolled back. Each of them halves the size of the next batches.
     pub rollbacks: Vec<Instant>,
+    /// Keeps the history from the start of the initial scan until the index has caught up.
+    pub protection: HistoryProtection,
 }
 
 struct CurrentCheckpoint {
@@ -215,6 +218,7 @@ impl Projector {
             self.restart(&mismatch, OTHER_TEXT_FORMAT).await;
             return Ok(());
         }
+        self.update_protection(&current.stored).await?;
         while let IndexState::Halted { .. } = current.checkpoint.state {
             match tokio::time::timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
                 Ok(Some(command)) => self.handle_command(&mut current, command).await?,
@@ -229,6 +233,17 @@ impl Projector {
         self.consume_changes(current).await
     }
 
+    async fn update_protection(&mut self, stored: &IndexCheckpoint) -> Result<()> {
+        let is_halted = matches!(stored.state, IndexState::Halted { .. });
+        match *Cursor::decode(&stored.cursor)?.state() {
+            // The protection expires if nobody resumes the scan.
+            CursorState::Scanning { .. } if is_halted => Ok(()),
+            CursorState::Scanning { at, .. } => self.protection.hold(at).await,
+            CursorState::Streaming { after } if is_halted => self.protection.release(after).await.map(drop),
+            CursorState::Streaming { after } => self.protection.follow(after).await,
+        }
+    }
+
     async fn text_format_mismatch(&self) -> Result<Option<String>> {
         if self.definition.spec().kind != IndexKind::Text {
             return Ok(None);
@@ -238,7 +253,7 @@ impl Projector {
         manifest.map_or(Ok(None), |manifest| text_format_mismatch(&self.definition, &manifest.value))
     }
 
-    async fn load_checkpoint(&self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
+    async fn load_checkpoint(&mut self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let (_, found) = self.store.get(self.checkpoint_key(), ReadAt::Latest, deadline).await?;
         let Some(Record { commit_ts, value, .. }) = found else { return self.create_checkpoint().await };
@@ -262,7 +277,8 @@ impl Projector {
     /// method first takes the transaction's start timestamp, and then checks that the catalogue still has the
     /// version. If the version is deleted after the start timestamp, the commit fails, because the deletion
     /// writes a tombstone for the checkpoint.
-    async fn create_checkpoint(&self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
+    async fn create_checkpoint(&mut self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
+        self.protection.begin().await?;
         let start = self.store.now().await?;
         let key = self.checkpoint_key();
         let deadline = Instant::now() + WRITE_TIMEOUT;
@@ -335,7 +351,11 @@ impl Projector {
             let changed = batch.checkpoint().changed_rows.saturating_sub(current.checkpoint.changed_rows);
             let wait = BATCH_WAIT_PER_CHANGE.saturating_mul(u32::try_from(changed).unwrap_or(u32::MAX));
             next_batch = Instant::now() + wait.min(MAX_BATCH_WAIT);
+            let previous_ts = current.commit_ts;
             self.apply_batch(&mut current, batch).await?;
+            if current.commit_ts != previous_ts {
+                self.update_protection(&current.stored).await?;
+            }
             match &current.checkpoint.state {
                 IndexState::Halted { .. } => return Err(ProjectorStopReason::CheckpointChanged),
                 IndexState::Ready if !was_ready => self.report_built().await?,

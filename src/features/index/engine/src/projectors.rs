@@ -219,6 +219,9 @@ impl Projectors {
             status: status_sender,
             commands: command_receiver,
             rollbacks: Vec::new(),
+            protection: client
+                .connection()
+                .protection(wire::protection_owner(definition.name(), definition.version_id())),
         };
         let mut tasks = vec![task::spawn(projector.run())];
         if definition.spec().kind == IndexKind::Unique {

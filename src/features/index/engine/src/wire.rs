@@ -83,3 +83,8 @@ pub(super) fn halted(name: &str, state: &IndexState) -> Option<String> {
         kvorum_types::quoted_key(key)
     ))
 }
+
+/// Returns the owner of the protected timestamp for the build of a version.
+pub(crate) fn protection_owner(name: &str, (id, version): IndexVersionId) -> String {
+    format!("index/{name}/{id}/{version}")
+}

@@ -14,6 +14,8 @@
 //!
 //! These times are counted back from the last write. When the writes stop, both timestamps catch up with the last write in a
 //! few large steps ([`reclaim::idle_safe_point`]), and the shard then hibernates undisturbed.
+//!
+//! Neither timestamp passes a [protected timestamp](kvorum_changelog::protection).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -23,13 +25,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
+use super::protected_history;
 use kvorum_node::config::ChangelogRetention;
-use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
-use kvorum_shard::{self as shard, reclaim};
+use kvorum_shard::{self as shard, ShardState, reclaim};
 use kvorum_types::{Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
@@ -47,37 +49,60 @@ pub async fn run(
     stopping: CancellationToken,
 ) {
     let mut timer = AlignedTimer::new(gc_interval(changelog));
+    let Some(mut protections) = member.upgrade().map(|member| member.protections.applied.subscribe()) else {
+        return;
+    };
     let mut checked = HashMap::new();
-    while let Some(member) = next_tick(&mut timer, &member, &stopping).await {
+    loop {
+        let is_tick = tokio::select! {
+            biased;
+            () = stopping.cancelled() => return,
+            _ = timer.tick() => true,
+            Ok(()) = protections.changed() => false,
+        };
+        let Some(member) = member.upgrade() else { return };
         if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
             tracing::debug!(%error, "can't advance the safe points; retrying");
         }
-        if let Err(error) = compactor.publish(&member).await {
+        if is_tick && let Err(error) = compactor.publish(&member).await {
             tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
         }
     }
 }
 
-/// `checked` contains the shards whose safe points could not be advanced the last time, and their closed timestamps.
-/// Such a shard is checked again only after it has applied another command, or when its data expires.
+/// The inputs with which the safe point of a shard could not be advanced.
+#[derive(PartialEq, Eq)]
+struct CheckedShard {
+    closed: Timestamp,
+    protected: Timestamp,
+}
+
+/// A shard in `checked` is checked again only if its inputs have changed, or when its data expires.
 async fn advance_safe_points(
     member: &Member,
     changelog: ChangelogRetention,
-    checked: &mut HashMap<ShardId, Timestamp>,
+    checked: &mut HashMap<ShardId, CheckedShard>,
 ) -> Result<()> {
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
+    // This value may be outdated. It only avoids useless advances, which would wake the shards.
+    let protected = protected_history::review(member, changelog, estimate).await?.unwrap_or(Timestamp::MAX);
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
+    let idle_safe_point = |state: &ShardState, now: Timestamp| {
+        let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
+        reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)
+    };
+    let mut confirmed = None;
     let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
     for replica in led {
         let shard = replica.group().id();
         let state = replica.group().state();
-        let closed = state.closed;
-        let is_unchanged = checked_before.get(&shard) == Some(&closed);
-        let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog).await };
+        let inputs = CheckedShard { closed: state.closed, protected };
+        let is_unchanged = checked_before.get(&shard) == Some(&inputs);
+        let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog, protected).await };
         let limits = match limits {
-            Ok(None) if reclaim::idle_safe_point(&state, estimate, retention_ms).is_none() => {
-                checked.insert(shard, closed);
+            Ok(None) if idle_safe_point(&state, estimate).is_none() => {
+                checked.insert(shard, inputs);
                 continue;
             }
             Ok(limits) => limits,
@@ -88,9 +113,14 @@ async fn advance_safe_points(
             }
         };
         let now = member.timestamps.take(1).await?;
-        let idle = reclaim::idle_safe_point(&state, member.timestamps.reached(now), retention_ms)
-            .map(|point| (point, point));
+        let idle = idle_safe_point(&state, member.timestamps.reached(now)).map(|point| (point, point));
         let Some((safe_point, truncated)) = limits.or(idle) else { continue };
+        let deletable = match confirmed {
+            Some(deletable) => deletable,
+            None => *confirmed.insert(protected_history::deletable_through(member, now).await?),
+        };
+        let safe_point = safe_point.min(deletable);
+        let truncated = truncated.min(deletable);
         let id = RequestId { seen_ts: now, unique: rand::random() };
         let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
         // If this fails, for example because the shard has no majority, continue with the other shards.
@@ -106,6 +136,7 @@ async fn advance_safe_points(
 async fn next_limits(
     replica: &Replica,
     changelog: ChangelogRetention,
+    protected: Timestamp,
 ) -> Result<Option<(Timestamp, Timestamp)>> {
     let rows = replica.group().replica();
     let state = rows.state();
@@ -115,14 +146,14 @@ async fn next_limits(
     let (measured, max_bytes) = (state.clone(), changelog.size_bytes);
     let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);
     let by_size = run_blocking("reading the changelog", find).await?;
-    let truncated = before(retention_ms).max(by_size.unwrap_or_default());
+    let truncated = before(retention_ms).max(by_size.unwrap_or_default()).min(protected);
     // Keep the versions that the remaining changelog refers to.
-    let safe_point = before(limits::RETENTION_MS).min(truncated.max(state.truncated));
+    let safe_point = before(limits::RETENTION_MS).min(truncated.max(state.truncated)).min(protected);
     let interval_ms = as_ms(gc_interval(changelog));
     let has_advanced = |new: Timestamp, old: Timestamp| new.ms() > old.ms() + interval_ms;
     let is_due = has_advanced(safe_point, state.safe_point)
         || has_advanced(truncated, state.truncated)
-        || by_size.is_some();
+        || (by_size.is_some() && truncated > state.truncated);
     Ok(is_due.then_some((safe_point, truncated)))
 }
 

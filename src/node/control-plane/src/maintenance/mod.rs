@@ -5,3 +5,4 @@ pub mod compaction;
 pub mod disk_reclaim;
 pub mod expiry;
 pub mod gc;
+pub mod protected_history;

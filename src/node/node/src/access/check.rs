@@ -4,6 +4,7 @@
 
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
+use kvorum_changelog::protection::OwnerKind;
 use kvorum_gateway::{UserPermissions, lacks};
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1;
@@ -149,9 +150,22 @@ impl RequestAuthorizer<'_> {
     fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
         use v1::backup_request::What;
         match what {
-            Some(What::Read(_) | What::Mark(_) | What::CompletedTs(_)) => {
+            Some(What::Read(_) | What::Divide(_) | What::Mark(_) | What::CompletedTs(_)) => {
                 self.any_in(Read, GrantScope::Backup)
             }
+            Some(What::Protection(request)) => self.protection(request),
+            _ => self.unrestricted(),
+        }
+    }
+
+    fn protection(self, request: &v1::ProtectionRequest) -> Result<()> {
+        if request.action() == v1::protection_request::Action::Unspecified {
+            return self.any_in(Read, GrantScope::Cluster);
+        }
+        let (kind, name) = request.owner.split_once('/').unwrap_or_default();
+        match OwnerKind::from_name(kind) {
+            Some(OwnerKind::Backup | OwnerKind::Schedule) => self.any_in(Read, GrantScope::Backup),
+            Some(OwnerKind::Sink) => self.named(Write, GrantScope::Consumer, name),
             _ => self.unrestricted(),
         }
     }

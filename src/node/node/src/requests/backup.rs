@@ -7,15 +7,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::access::new_token_key;
-use crate::internal_rows::{InternalRows, local_rows};
+use crate::internal_rows::{InternalRows, first_part, local_rows};
 use crate::member::Member;
 use bytes::Bytes;
 use kvorum_access::{AccessRules, TokenKey};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_platform::AlignedTimer;
+use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert::{backup_row, printable};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::{v1, validate};
+use kvorum_shard::PageRequest;
+use kvorum_storage::mvcc;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
@@ -26,6 +29,8 @@ use kvorum_types::{
 const ACCESS_RECORD: &str = "the record of users and roles";
 const LAST_BACKUP_RECORD: &str = "the record of the last backup";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_PARTS_PER_SHARD: u64 = 16;
+const MAX_DIVIDED_BOUNDS_BYTES: usize = 4 * limits::MAX_KEY_BYTES;
 
 /// Reads a page of rows.
 ///
@@ -34,17 +39,58 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// `Invalid` if the range is not part of backups. Otherwise, the errors of [`InternalRows::page`].
 pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) -> Result<v1::BackupReply> {
     let range = KeyRange::new(read.start, Some(read.end));
-    let mut readable = accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
-    if range.is_empty() || !readable.any(|readable| readable.covers(&range)) {
-        return Err(not_in_backups(&range.start));
-    }
+    check_readable(&range)?;
     let at = match read.at_ts {
         0 => ReadAt::Latest,
         at_ts => ReadAt::Snapshot(validate::timestamp("at_ts", at_ts)?),
     };
-    let page = rows.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, deadline).await?;
+    let mut request = PageRequest::new(range, Timestamp::ZERO);
+    if read.max_bytes > 0 {
+        request.max_bytes = request.max_bytes.min(read.max_bytes as usize);
+    }
+    let page = rows.page_of(request, at, deadline).await?;
     let rows = page.rows.into_iter().map(|(key, record)| row(key, record));
-    Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next })
+    Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next, ..Default::default() })
+}
+
+/// Divides the keys that a range has in its first shard into parts of similar size. Reads no rows.
+///
+/// # Errors
+///
+/// `Invalid` if the range is not part of backups. `Moved` if this node has no replica of the shard.
+pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::BackupReply> {
+    let range = KeyRange::new(range.start, range.end);
+    check_readable(&range)?;
+    if range.size_bytes() > MAX_DIVIDED_BOUNDS_BYTES {
+        return Err(Error::invalid(format!(
+            "the bounds of the range have {} bytes, but the limit is {MAX_DIVIDED_BOUNDS_BYTES}: use shorter keys",
+            range.size_bytes()
+        )));
+    }
+    let replica = rows.containing(&range.start)?;
+    let here = first_part(&replica.group().state().descriptor.range, &range, Direction::Forward);
+    let here = here.ok_or_else(|| replica.moved(None))?;
+    let engine = replica.group().engine().clone();
+    let search = move || {
+        let estimate = |keys: &KeyRange| mvcc::approximate_bytes(&*engine, keys);
+        let part_bytes = estimate(&here).div_ceil(MAX_PARTS_PER_SHARD).max(limits::MAX_PAGE_BYTES as u64);
+        let mut reply = v1::BackupReply::default();
+        for part in kvorum_shard::parts(&here, part_bytes, &estimate) {
+            reply
+                .parts
+                .push(v1::BackupPart { size_bytes: estimate(&part), end: part.end.unwrap_or_default() });
+        }
+        Ok(reply)
+    };
+    run_blocking("dividing a shard for a backup", search).await
+}
+
+fn check_readable(range: &KeyRange) -> Result<()> {
+    let mut readable = accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
+    if range.is_empty() || !readable.any(|readable| readable.covers(range)) {
+        return Err(not_in_backups(&range.start));
+    }
+    Ok(())
 }
 
 /// The last marks of backups, oldest first.
@@ -180,8 +226,8 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
     Ok(TxnWrite::RestoredPut { key, value, lease, expiry, origin: Box::new(origin) })
 }
 
-/// Keeps [`Member::is_restoring`] and [`Member::last_backup`] up to date. Reads only the local replica, so that the system
-/// shard can hibernate.
+/// Keeps [`Member::is_restoring`], [`Member::last_backup`] and [`Member::protections`] up to date. Reads only the local
+/// replica, so that the system shard can hibernate.
 pub async fn watch_records(member: Weak<Member>) {
     let (mut timer, mut checked) = (AlignedTimer::new(CHECK_INTERVAL), None);
     loop {
@@ -204,6 +250,12 @@ async fn read_records(member: &Member) -> Result<()> {
     let last = first_local_value(member, keyspace::LAST_BACKUP).await?;
     let last = last.map(|value| codec::decode::<u64>(&value, LAST_BACKUP_RECORD)).transpose()?;
     *member.last_backup.lock() = last.map(Timestamp);
+    if let Some(system) = member.replicas().of(ShardId::SYSTEM) {
+        let applied = super::protections::read_applied(&system).await?;
+        if *member.protections.applied.borrow() != applied {
+            member.protections.applied.send_replace(applied);
+        }
+    }
     Ok(())
 }
 

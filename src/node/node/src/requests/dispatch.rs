@@ -11,7 +11,7 @@ use super::constrained_writes::ConstrainedWrites;
 use super::consumers::Consumers;
 use super::feature::{CommitBuilder, FeatureContext, FeatureEntry, Features, missing};
 use super::in_flight::InFlightGuard;
-use super::{backup, history, locks};
+use super::{backup, history, locks, protections};
 use crate::internal_rows::{self, first_part, rest};
 use crate::reads::{ReadResponse, several_shards};
 use crate::txn_driver;
@@ -110,6 +110,13 @@ impl Dispatcher {
             ValidatedRequest::Backup(What::Read(read)) => Box::pin(async move {
                 let _guard = self.node.in_flight.begin_read()?;
                 backup::read(&self.node.rows, read, deadline).await.map(Reply::Backup)
+            }),
+            ValidatedRequest::Backup(What::Divide(range)) => Box::pin(async move {
+                let _guard = self.node.in_flight.begin_read()?;
+                backup::divide(&self.node.rows, range).await.map(Reply::Backup)
+            }),
+            ValidatedRequest::Backup(What::Protection(request)) => Box::pin(async move {
+                protections::handle(&self.node.rows, request, deadline).await.map(Reply::Backup)
             }),
             ValidatedRequest::Backup(What::Mark(mark)) => {
                 Box::pin(
@@ -394,6 +401,9 @@ impl Dispatcher {
 
     /// Handles a request about named consumers. This node must lead the system shard.
     async fn consumer(&self, what: v1::consumer_request::What, deadline: Instant) -> Result<Reply> {
+        if let v1::consumer_request::What::Drop(name) = &what {
+            protections::release_sink(&self.node.rows, name, deadline).await?;
+        }
         let system = self.node.rows.system()?;
         let records = self.node.rows.records(&system, deadline);
         Consumers { cluster: self.node.member.cluster, records }.handle(what).await.map(Reply::Consumer)

@@ -123,7 +123,7 @@ pub async fn discard(
     }
     let replica = rows.containing(&key)?;
     let (state, reply) =
-        (replica.group().state(), |next| Reply::Backup(v1::BackupReply { rows: Vec::new(), next }));
+        (replica.group().state(), |next| Reply::Backup(v1::BackupReply { next, ..Default::default() }));
     if id.is_some_and(|id| id.seen_ts < state.history_start) && state.descriptor.range.contains(&key) {
         return Ok(reply(state.descriptor.range.end.clone()));
     }

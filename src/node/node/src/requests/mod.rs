@@ -4,6 +4,7 @@ pub mod backup;
 pub mod constrained_writes;
 pub mod consumers;
 pub mod history;
+pub mod protections;
 pub mod reply_memory;
 pub mod request_kind;
 

@@ -59,7 +59,13 @@ impl ReplyEstimate {
                 Self { awaited_after_ts: Some(page.after_ts), ..Self::read(0) }
             }
             Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
-            Request::Backup(it) => page_if(matches!(it.what, Some(backup_request::What::Read(_)))),
+            Request::Backup(it) => match &it.what {
+                Some(backup_request::What::Read(_) | backup_request::What::Divide(_)) => Self::PAGE,
+                Some(backup_request::What::Protection(request)) => {
+                    page_if(request.action() == v1::protection_request::Action::Unspecified)
+                }
+                _ => Self::CHANGE,
+            },
             Request::Consumer(it) => page_if(matches!(it.what, Some(consumer_request::What::List(_)))),
             _ => match feature::effect(request) {
                 RequestEffect::ReadsPage => Self::PAGE,

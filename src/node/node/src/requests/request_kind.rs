@@ -4,9 +4,10 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::measurements::TrafficClass;
+use kvorum_changelog::protection::OwnerKind;
 use kvorum_protocol::feature;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::v1::{backup_request, consumer_request};
+use kvorum_protocol::v1::{backup_request, consumer_request, protection_request};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind};
 
@@ -128,6 +129,13 @@ pub fn administrative_action(request: &Request) -> Option<(&'static str, String)
 fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> {
     let (action, key) = match what {
         backup_request::What::Read(read) => ("backup.read", &read.start),
+        backup_request::What::Protection(request)
+            if request.action() == protection_request::Action::Release
+                && OwnerKind::of(&request.owner) == Some(OwnerKind::Schedule) =>
+        {
+            return Some(("backup.release", request.owner.clone()));
+        }
+        backup_request::What::Protection(_) | backup_request::What::Divide(_) => return None,
         backup_request::What::Mark(_) => return Some(("backup.mark", String::new())),
         backup_request::What::CompletedTs(ts) => return Some(("backup.complete", ts.to_string())),
         backup_request::What::AdvancePastTs(ts) => return Some(("backup.advance_time", ts.to_string())),

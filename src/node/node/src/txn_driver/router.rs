@@ -101,7 +101,7 @@ impl TxnRouter {
         }
     }
 
-    pub(super) fn member(&self) -> Result<Arc<Member>> {
+    pub(crate) fn member(&self) -> Result<Arc<Member>> {
         upgrade(&self.member)
     }
 

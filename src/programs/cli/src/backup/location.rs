@@ -2,11 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::builder::RangedU64ValueParser;
+
 use crate::exit::file_error;
-use kvorum_backup::{BackupLocation, EncryptionKey};
+use kvorum_backup::{BackupLocation, DEFAULT_PARALLELISM, EncryptionKey};
 use kvorum_types::Result;
 
-pub const DEFAULT_FILE_MIB: u16 = 16;
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub struct ParallelArgs {
+    /// The maximum number of key ranges that are copied at the same time.
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_PARALLELISM, value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
+    pub parallel: usize,
+}
 
 #[derive(clap::Args, Debug)]
 pub struct LocationArgs {

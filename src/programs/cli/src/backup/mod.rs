@@ -10,16 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Subcommand;
-use indicatif::ProgressBar;
 use itertools::Itertools;
-use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::backup::location::{DEFAULT_FILE_MIB, LocationArgs};
+use crate::backup::location::{LocationArgs, ParallelArgs};
+use crate::backup::show::progress_bars;
 use crate::cluster::recover;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use crate::progress::{self, Unit};
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions};
 use kvorum_types::{Error, Timestamp};
 
@@ -51,9 +49,11 @@ pub enum Command {
         /// period.
         #[arg(long)]
         incremental: bool,
-        /// The size of each file before compression, in MiB.
-        #[arg(long, value_name = "MIB", default_value_t = DEFAULT_FILE_MIB, value_parser = clap::value_parser!(u16).range(1..=256))]
+        /// The maximum size of each file before compression, in MiB.
+        #[arg(long, value_name = "MIB", default_value_t = BackupOptions::DEFAULT_FILE_MIB, value_parser = clap::value_parser!(u16).range(1..=256))]
         file_mib: u16,
+        #[command(flatten)]
+        ranges: ParallelArgs,
         /// Read the data directory of a stopped node instead of the cluster. Repeat this option for several nodes. The
         /// location must have no other backups.
         #[arg(long, value_name = "DIR", conflicts_with = "incremental")]
@@ -68,6 +68,7 @@ pub enum Command {
     /// List the backups, and the times that they cover.
     List(LocationArgs),
     /// Read all backups, and name those that are damaged or incomplete. The exit code is 1 if there are any.
+    /// Also show the times between the backups that can't be restored.
     Verify(LocationArgs),
     /// Restore a backup into a new cluster, or restore the keys with a prefix.
     Restore {
@@ -83,6 +84,8 @@ pub enum Command {
         /// Don't restore sagas, workflows, schedules and namespaces. Needed for a time between two backups that contain any.
         #[arg(long)]
         without_sagas: bool,
+        #[command(flatten)]
+        ranges: ParallelArgs,
     },
     /// Give up an unfinished restore, and delete its data, including what clients have written since it began.
     AbandonRestore {
@@ -125,23 +128,25 @@ fn timestamp_at(time: SystemTime) -> Timestamp {
     Timestamp::from_ms(unix_ms.saturating_sub(Timestamp::UNIX_OFFSET_MS).min(Timestamp::MAX.ms()))
 }
 
-/// Returns a function that shows one progress bar for each phase. Dropping it clears the last bar.
-fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
-    let current = Mutex::new(None::<ProgressBar>);
-    move |phase, done_bytes, total_bytes| {
-        let mut current = current.lock();
-        current.take_if(|bar| bar.message() != phase);
-        let create = || progress::bar(total_bytes, Unit::Bytes).with_message(phase);
-        current.get_or_insert_with(create).set_position(done_bytes);
-    }
-}
-
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     match command {
-        Command::Create { location, incremental, file_mib, data, allow_missing, allow_unfinished } => {
+        Command::Create {
+            location,
+            incremental,
+            file_mib,
+            ranges,
+            data,
+            allow_missing,
+            allow_unfinished,
+        } => {
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
-            let options =
-                BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20, allow_unfinished };
+            let options = BackupOptions {
+                kind,
+                at: None,
+                file_bytes: usize::from(file_mib) << 20,
+                parallelism: ranges.parallel,
+                allow_unfinished,
+            };
             let created = if data.is_empty() {
                 let (client, location) = (context.client().await?, location.open(!incremental)?);
                 let source = BackupSource::Cluster(&client);
@@ -167,12 +172,14 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::List(location) => show::list(context, &kvorum_backup::list(&location.open(false)?).await?)?,
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
-        Command::Restore { location, at, prefix, without_sagas } => {
+        Command::Restore { location, at, prefix, without_sagas, ranges } => {
             let prefix =
                 prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
             let (location, client) = (location.open(false)?, context.client().await?);
             let options = RestoreOptions { at, prefix, without_sagas };
-            let report = kvorum_backup::restore(&client, &location, options, &progress_bars()).await?;
+            let report =
+                kvorum_backup::restore(&client, &location, options, ranges.parallel, &progress_bars())
+                    .await?;
             show::restored(context, &report)?;
         }
         Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
@@ -202,7 +209,8 @@ async fn abandon_restore(
     if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
-    kvorum_backup::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
+    let has_deleted = kvorum_backup::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
+    let which = if has_deleted { &which } else { "nothing, because it had not begun to write" };
     let text = format!("abandoned the restore of backup {backup}, and deleted {which}");
     context.finish(text, json!({ "abandoned": backup }))
 }
@@ -219,8 +227,8 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
         problems.iter().map(|problem| format!("{}: {}", problem.backup, problem.error)).join("\n")
     };
     let objects = problems.iter().map(|one| json!({ "backup": one.backup, "error": one.error.message }));
-    let json = json!({ "backups": entries.len(), "problems": objects.collect_vec() });
-    context.answer(problems.is_empty(), text, json)
+    let json = json!({ "backups": entries.len(), "problems": objects.collect_vec(), "gaps": show::gap_objects(&entries) });
+    context.answer(problems.is_empty(), text + &show::gap_lines(&entries), json)
 }
 
 fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {

@@ -1,13 +1,61 @@
 //! The output of `kvorum backup`.
 
-use serde_json::json;
+use std::time::{Duration, Instant};
+
+use indicatif::{HumanDuration, ProgressBar};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells, or_dash};
+use crate::progress::{self, Unit};
 use kvorum_backup::{BackupEntry, BackupKind, BackupState, CreatedBackup, RestoreReport};
 use kvorum_types::Timestamp;
+
+/// The interval of the lines that replace a progress bar if there is no terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns a function that shows one progress bar for each phase. Dropping it clears the last bar.
+pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
+    let current = Mutex::new(None::<ProgressBar>);
+    let last_line = Mutex::new(Instant::now());
+    move |phase, done_bytes, total_bytes| {
+        let mut current = current.lock();
+        current.take_if(|bar| bar.message() != phase || bar.position() > done_bytes);
+        let bar = current.get_or_insert_with(|| {
+            let bar = progress::bar(total_bytes, Unit::Bytes).with_message(phase).with_position(done_bytes);
+            // The work before an interruption must not count for the rate.
+            bar.tick();
+            bar.reset_eta();
+            bar
+        });
+        bar.set_position(done_bytes);
+        let Some(total_bytes) = total_bytes else { return };
+        bar.set_length(total_bytes);
+        let mut last_line = last_line.lock();
+        if bar.is_hidden() && last_line.elapsed().min(bar.elapsed()) >= PROGRESS_LINE_INTERVAL {
+            *last_line = Instant::now();
+            let [done, total] = [done_bytes, total_bytes].map(output::mebibytes);
+            output::note(format!("{phase}: {done} of about {total}, {} left", HumanDuration(bar.eta())));
+        }
+    }
+}
+
+/// Returns a line for each time that can't be restored. Each begins with a line break.
+pub fn gap_lines(entries: &[BackupEntry]) -> String {
+    let gaps = kvorum_backup::gaps(entries).into_iter();
+    gaps.map(|gap| {
+        format!("\ngap: the time between {} and {} can't be restored", time(gap.after), time(gap.before))
+    })
+    .collect()
+}
+
+pub fn gap_objects(entries: &[BackupEntry]) -> Value {
+    let gaps = kvorum_backup::gaps(entries).into_iter();
+    gaps.map(|gap| json!({ "after_ts": gap.after.0, "before_ts": gap.before.0 })).collect()
+}
 
 fn time(ts: Timestamp) -> String {
     output::time(ts.unix_ms())
@@ -52,7 +100,10 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
             "ts": entry.ts.0, "time": time(entry.ts), "rows": rows, "size_bytes": size_bytes,
         }));
     }
-    context.print(table.trim_fmt(), json!({ "backups": objects }))
+    context.print(
+        table.trim_fmt() + &gap_lines(entries),
+        json!({ "backups": objects, "gaps": gap_objects(entries) }),
+    )
 }
 
 pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {

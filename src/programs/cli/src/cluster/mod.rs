@@ -7,6 +7,7 @@ pub mod init;
 pub mod local;
 pub mod placement;
 pub mod problems;
+pub mod protections;
 pub mod recover;
 pub mod shards;
 pub mod status;
@@ -50,6 +51,8 @@ pub enum Command {
     Rebalance(shards::RebalanceArgs),
     /// Free the disk space of deleted and overwritten data whose retention has passed.
     Compact(compact::Args),
+    /// Show the timestamps whose history is kept for backups, index builds and sinks, or release one.
+    Protections(protections::Args),
     /// Show or change the settings for replicas and shards.
     Settings(placement::SettingsArgs),
 }
@@ -71,6 +74,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Merge(args) => shards::merge(context, args).await,
         Command::Rebalance(args) => shards::rebalance(context, args).await,
         Command::Compact(args) => compact::run(context, args).await,
+        Command::Protections(args) => protections::run(context, args).await,
         Command::Settings(args) => placement::settings(context, args).await,
     }
 }

@@ -46,7 +46,7 @@ loopback addresses, unless you add --insecure.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, rejoin, \
-rejoin_unless, zone, election_timeout, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
+rejoin_unless, zone, election_timeout, changelog_retention, changelog_mib, protected_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
 min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, etcd_progress_interval, temporal, node_names.
 
@@ -120,6 +120,10 @@ pub struct Args {
     /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
     #[arg(long, env = "KVORUM_CHANGELOG_MIB", value_name = "MIB")]
     changelog_mib: Option<u64>,
+    /// The maximum size of the history that this node keeps for backups, index builds and the snapshots of sinks, in
+    /// MiB. [default and upper limit: half of the free disk space]
+    #[arg(long, env = "KVORUM_PROTECTED_MIB", value_name = "MIB")]
+    protected_mib: Option<u64>,
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     #[serde(deserialize_with = "duration")]
@@ -212,6 +216,7 @@ impl ServeSettings {
             bytes(args.snapshot_mib_per_s, file.snapshot_mib_per_s).unwrap_or(timing.snapshot_bytes_per_s);
         changelog.time = args.changelog_retention.or(file.changelog_retention).unwrap_or(changelog.time);
         changelog.size_bytes = bytes(args.changelog_mib, file.changelog_mib).unwrap_or(changelog.size_bytes);
+        changelog.protected_bytes = bytes(args.protected_mib, file.protected_mib);
         let memory_mib = args.memory_mib.or(file.memory_mib);
         memory_mib.map_or(Ok(()), check_memory_mib)?;
         let max_cluster_version = args.max_cluster_version.or(file.max_cluster_version);

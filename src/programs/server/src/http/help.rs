@@ -174,6 +174,11 @@ const GAUGES: &[(&str, &str)] = &[
     ("kvorum_replica_safe_point_timestamp", "Oldest timestamp at which the replica can be read."),
     ("kvorum_replica_locks", "Number of locks held by transactions."),
     ("kvorum_replica_closed_timestamp_age_seconds", "Maximum age of the data at the closed timestamp."),
+    ("kvorum_protected_history_seconds", "Age of the oldest active protected timestamp, or 0."),
+    (
+        "kvorum_protected_history_bytes",
+        "Approximate size of the node's history since the oldest active protected timestamp.",
+    ),
     ("kvorum_consumer_lag_seconds", "Time by which the consumer's position is behind the current time."),
     (
         "kvorum_consumer_lag_entries",

@@ -156,7 +156,11 @@ impl RunningEtcd {
             self.page_keys = (PAGE_BYTES * page.kvs.len() / size_bytes.max(1))
                 .clamp(1, MAX_PAGE_KEYS.min(self.page_keys * 4));
             let next = page.kvs.last().filter(|_| page.more).map(|last| key_after(&last.key));
-            return Ok(BackupReply { rows: page.kvs.into_iter().map(|kv| to_row(true, kv)).collect(), next });
+            return Ok(BackupReply {
+                rows: page.kvs.into_iter().map(|kv| to_row(true, kv)).collect(),
+                next,
+                ..Default::default()
+            });
         }
         Err(Error::invalid(format!("etcd has a value of more than {MAX_RESPONSE_BYTES} bytes: delete it")))
     }

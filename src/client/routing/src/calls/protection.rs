@@ -1,0 +1,140 @@
+//! The owner's side of a protected timestamp. `kvorum_changelog::protection` has the rules.
+//!
+//! ```text
+//! begin -> choose a timestamp -> hold, while reading the snapshot -> follow, while catching up -> released
+//! ```
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::Connection;
+use crate::request::{SendMode, expect_reply};
+use crate::router::Destination;
+use kvorum_protocol::v1;
+use kvorum_protocol::v1::backup_request::What;
+use kvorum_protocol::v1::protection_request::Action;
+use kvorum_protocol::v1::session_reply::Reply;
+use kvorum_types::{Result, Timestamp};
+
+/// How long interrupted work can still be continued.
+const DEFAULT_TTL: Duration = Duration::from_hours(24);
+/// The time to live until the first renewal. Work that fails before then has nothing to continue.
+const INITIAL_TTL: Duration = Duration::from_mins(2);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// A reader with a smaller lag has caught up. This is half of the shortest retention.
+const CAUGHT_UP_LAG_MS: u64 = 500;
+
+impl Connection {
+    /// Returns all protected timestamps, sorted by owner.
+    pub async fn protections(&self) -> Result<Vec<v1::ProtectedTimestamp>> {
+        self.protection_request(v1::ProtectionRequest::default()).await
+    }
+
+    /// Returns a handle for the protection of an owner, such as `sink/orders`. Sends no request.
+    pub fn protection(&self, owner: String) -> HistoryProtection {
+        HistoryProtection { connection: self.clone(), owner, ttl: DEFAULT_TTL, known: KnownState::Unknown }
+    }
+
+    async fn protection_request(
+        &self,
+        request: v1::ProtectionRequest,
+    ) -> Result<Vec<v1::ProtectedTimestamp>> {
+        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::Protection(request));
+        Ok(expect_reply!(reply.await?, Reply::Backup)?.protections)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KnownState {
+    Unknown,
+    Renewed(Instant),
+    Absent,
+}
+
+/// A handle for one protection. Dropping it releases nothing, so that another process can continue the work.
+pub struct HistoryProtection {
+    connection: Connection,
+    owner: String,
+    ttl: Duration,
+    known: KnownState,
+}
+
+impl HistoryProtection {
+    /// Sets how long the protection lasts after each renewal.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        Self { ttl, ..self }
+    }
+
+    /// Protects all timestamps that are issued after this call. For earlier ones, garbage collection may be under way.
+    pub async fn begin(&mut self) -> Result<()> {
+        self.known = KnownState::Unknown;
+        let request = self.request(Action::Protect, self.connection.timestamp().await?, INITIAL_TTL);
+        self.connection.protection_request(request).await.map(drop)
+    }
+
+    /// Keeps the history from `ts` on. Call this after each step of the work: it rarely sends a request.
+    pub async fn hold(&mut self, ts: Timestamp) -> Result<()> {
+        if self.is_fresh() || self.advance(ts, None).await? == Some(ts) {
+            return Ok(());
+        }
+        self.known = KnownState::Unknown;
+        self.connection.protection_request(self.request(Action::Protect, ts, self.ttl)).await?;
+        self.known = KnownState::Renewed(Instant::now());
+        Ok(())
+    }
+
+    /// Moves an existing protection to the stored position of a reader of changes, or releases it if the reader has
+    /// caught up. Sends no requests after that.
+    pub async fn follow(&mut self, position: Timestamp) -> Result<()> {
+        if self.known == KnownState::Absent {
+            return Ok(());
+        }
+        if self.connection.timestamp().await?.ms() < position.ms() + CAUGHT_UP_LAG_MS {
+            self.release(position).await?;
+        } else if !self.is_fresh() {
+            self.advance(position, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Renews the protection, and moves it forward to `ts`. Returns its timestamp, or `None` if it doesn't exist.
+    pub async fn advance(&mut self, ts: Timestamp, gap: Option<v1::BackupGap>) -> Result<Option<Timestamp>> {
+        let request = v1::ProtectionRequest { gap, ..self.request(Action::Advance, ts, self.ttl) };
+        let stored = self.connection.protection_request(request).await?.pop();
+        self.known = if stored.is_some() { KnownState::Renewed(Instant::now()) } else { KnownState::Absent };
+        Ok(stored.map(|stored| Timestamp(stored.ts)))
+    }
+
+    /// Deletes the protection, unless later work has moved it past `through`. Returns whether it existed.
+    pub async fn release(&mut self, through: Timestamp) -> Result<bool> {
+        if self.known == KnownState::Absent {
+            return Ok(false);
+        }
+        let request = self.request(Action::Release, through, Duration::ZERO);
+        let found = self.connection.protection_request(request).await?;
+        self.known = KnownState::Absent;
+        Ok(!found.is_empty())
+    }
+
+    /// Makes the next call ask the cluster, because another process may have continued the work in the meantime.
+    pub fn forget_state(&mut self) {
+        self.known = KnownState::Unknown;
+    }
+
+    fn is_fresh(&self) -> bool {
+        matches!(self.known, KnownState::Renewed(at) if at.elapsed() < RENEWAL_INTERVAL)
+    }
+
+    fn request(&self, action: Action, ts: Timestamp, ttl: Duration) -> v1::ProtectionRequest {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        v1::ProtectionRequest {
+            action: action.into(),
+            owner: self.owner.clone(),
+            ts: ts.0,
+            ttl_ms,
+            gap: None,
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Copies the rows of a backup to data files, and stores where to continue after an interruption.
+//!
+//! The snapshot is divided into parts, and several workers each copy one part at a time:
+//!
+//! ```text
+//! part 0          part 1          part 2          part 3
+//! |file|file|file||file|file|....||file|.........||..............|     the progress lists the files and the rests
+//! ```
+//!
+//! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
+//! limited to a share of the backup.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures::future::join_all;
+use tokio::sync::Mutex;
+
+use crate::DEFAULT_PARALLELISM;
+use crate::location::BackupLocation;
+use crate::progress::ReportProgress;
+use crate::source::BackupSource;
+use kvorum_backup_format::manifest::{
+    DataFile, DataFileBuilder, Manifest, ResumePoint, Section, SnapshotPart,
+};
+use kvorum_client::{ChangeEvent, Since, SubscribeOptions};
+use kvorum_protocol::v1::BackupRow;
+use kvorum_routing::calls::protection::HistoryProtection;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Change, Error, Result, Timestamp};
+
+/// The backup fails if no change and no progress arrives for this time.
+const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
+/// In a small backup, files are so small that each worker writes at least this many.
+const MIN_FILES_PER_WORKER: usize = 16;
+const MIN_FILE_BYTES: usize = 256 * 1024;
+/// The progress is stored when it lacks more than one in this many files. It lists all files, so storing it after each
+/// one would take quadratic time.
+const FILES_PER_UNSAVED_FILE: usize = 64;
+
+pub(crate) struct RowCopier<'a> {
+    pub source: BackupSource<'a>,
+    pub location: &'a BackupLocation,
+    pub max_file_bytes: usize,
+    pub parallelism: usize,
+    pub progress: ReportProgress<'a>,
+}
+
+/// The state that the workers share.
+struct CopyState<'m> {
+    manifest: &'m mut Manifest,
+    protection: Option<HistoryProtection>,
+    /// The number of files in the stored progress.
+    saved_files: usize,
+    written_bytes: u64,
+    /// The position of the first part that no worker has taken.
+    next_part: usize,
+    /// The first error of a worker. The others stop after their current files.
+    failure: Option<Error>,
+}
+
+impl CopyState<'_> {
+    fn parts(&mut self) -> &mut [SnapshotPart] {
+        match &mut self.manifest.resume {
+            Some(ResumePoint::Snapshot(parts)) => parts,
+            _ => &mut [],
+        }
+    }
+
+    fn estimated_total_bytes(&mut self) -> u64 {
+        let written_bytes = self.written_bytes;
+        self.parts().iter().fold(written_bytes, |sum, part| sum.saturating_add(part.rest_bytes))
+    }
+
+    async fn renew_protection(&mut self) -> Result<()> {
+        let Some(protection) = &mut self.protection else { return Ok(()) };
+        protection.hold(self.manifest.first_ts()).await
+    }
+}
+
+impl RowCopier<'_> {
+    /// Copies everything after the manifest's resume point, and adds the files to the manifest.
+    pub async fn run(&self, manifest: &mut Manifest) -> Result<()> {
+        self.location.write_progress(manifest).await?;
+        let mut state = CopyState {
+            protection: self.source.protection(manifest.series, manifest.kind()),
+            saved_files: manifest.files.len(),
+            written_bytes: manifest.size_bytes(),
+            next_part: 0,
+            failure: None,
+            manifest,
+        };
+        state.renew_protection().await?;
+        if let Some(ResumePoint::ChangesAfter(after)) = state.manifest.resume {
+            self.copy_changes(&mut state, after).await?;
+        }
+        if state.parts().is_empty() {
+            state.manifest.resume =
+                Some(ResumePoint::Snapshot(self.source.divide(state.manifest.kind()).await?));
+        }
+
+        let state = Mutex::new(state);
+        // No worker is cancelled, because its file could then appear after the backup has ended.
+        let workers = (0..self.parallelism.max(1)).map(|_| async {
+            if let Err(error) = self.copy_parts(&state).await {
+                state.lock().await.failure.get_or_insert(error);
+            }
+        });
+        join_all(workers).await;
+        let mut state = state.into_inner();
+        if let Some(error) = state.failure {
+            return Err(error);
+        }
+        assert!(state.parts().iter().all(|part| part.rest.is_empty()), "a complete backup has all parts");
+        // The sort is stable, so the changes stay in commit order.
+        manifest.files.sort_by_key(|file| file.part);
+        manifest.resume = None;
+        Ok(())
+    }
+
+    async fn copy_parts(&self, shared: &Mutex<CopyState<'_>>) -> Result<()> {
+        let mut buffer = BytesMut::new();
+        loop {
+            let mut state = shared.lock().await;
+            let position = state.next_part;
+            if position >= state.parts().len() {
+                return Ok(());
+            }
+            state.next_part += 1;
+            drop(state);
+            while self.copy_next_file(shared, position, &mut buffer).await? {}
+        }
+    }
+
+    /// Copies the next rows of a part. Returns `false` if the part is complete, or if another worker has failed.
+    async fn copy_next_file(
+        &self,
+        shared: &Mutex<CopyState<'_>>,
+        position: usize,
+        buffer: &mut BytesMut,
+    ) -> Result<bool> {
+        let mut state = shared.lock().await;
+        let mut part = state.parts()[position].clone();
+        if part.rest.is_empty() || state.failure.is_some() {
+            return Ok(false);
+        }
+        let id = state.manifest.id();
+        let ts = state.manifest.ts;
+        let file_bytes = self.file_bytes(&mut state);
+        drop(state);
+
+        let mut rows = DataFileBuilder::new(std::mem::take(buffer));
+        while !part.rest.is_empty() && (rows.is_empty() || rows.size_bytes() < file_bytes) {
+            let missing_bytes = file_bytes.saturating_sub(rows.size_bytes());
+            rows.extend(self.source.read(&mut part.rest, ts, missing_bytes).await?);
+        }
+        if part.rest.is_empty() {
+            part.rest_bytes = 0;
+        }
+        if rows.is_empty() {
+            shared.lock().await.parts()[position] = part;
+            return Ok(false);
+        }
+        let (file, unused) = self.location.write_rows(&id, part.section, rows).await?;
+        *buffer = unused;
+        part.rest_bytes = part.rest_bytes.saturating_sub(file.size_bytes);
+
+        let mut state = shared.lock().await;
+        state.parts()[position] = part;
+        self.add_file(&mut state, DataFile { part: position as u32, ..file }).await?;
+        Ok(true)
+    }
+
+    /// Copies the changes of all shards as one stream in commit order. The stream reads the shards in parallel.
+    async fn copy_changes(&self, state: &mut CopyState<'_>, after: Timestamp) -> Result<()> {
+        let BackupSource::Cluster(client) = self.source else {
+            return Err(Error::invalid("an incremental backup needs a running cluster: create a full one"));
+        };
+        let until = state.manifest.ts;
+        let mut stream = client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        stream.request_progress(until);
+        let mut rows = DataFileBuilder::new(BytesMut::new());
+        loop {
+            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.recv()).await.map_err(|_| {
+                Error::unavailable(
+                    "the cluster sends no changes, probably because a shard is unavailable: retry later",
+                )
+            })?;
+            let transaction = match delivery?.event {
+                ChangeEvent::Changes(transaction) if transaction.commit_ts <= until => transaction,
+                ChangeEvent::Progress(ts) if ts < until => continue,
+                _ => break,
+            };
+            let commit_ts = transaction.commit_ts;
+            rows.extend(transaction.changes.into_iter().map(|change| row_of(change, commit_ts)).collect());
+            if rows.size_bytes() >= self.file_bytes(state) {
+                rows = DataFileBuilder::new(self.write_changes(state, rows, commit_ts).await?);
+            }
+        }
+        if !rows.is_empty() {
+            self.write_changes(state, rows, until).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_changes(
+        &self,
+        state: &mut CopyState<'_>,
+        rows: DataFileBuilder,
+        through: Timestamp,
+    ) -> Result<BytesMut> {
+        let (file, buffer) = self.location.write_rows(&state.manifest.id(), Section::Changes, rows).await?;
+        state.manifest.resume = Some(ResumePoint::ChangesAfter(through));
+        self.add_file(state, file).await?;
+        Ok(buffer)
+    }
+
+    /// Returns the size at which the next file ends.
+    fn file_bytes(&self, state: &mut CopyState<'_>) -> usize {
+        // A restore may have more workers than the backup.
+        let files = MIN_FILES_PER_WORKER * self.parallelism.max(DEFAULT_PARALLELISM);
+        let share_bytes = usize::try_from(state.estimated_total_bytes()).unwrap_or(usize::MAX) / files;
+        share_bytes.max(MIN_FILE_BYTES).min(self.max_file_bytes)
+    }
+
+    /// Adds a file that has been written. The resume point must already be past its rows.
+    async fn add_file(&self, state: &mut CopyState<'_>, file: DataFile) -> Result<()> {
+        state.written_bytes += file.size_bytes;
+        state.manifest.files.push(file);
+        let files = state.manifest.files.len();
+        if files - state.saved_files > files / FILES_PER_UNSAVED_FILE {
+            self.location.write_progress(state.manifest).await?;
+            state.saved_files = files;
+        }
+        let total_bytes = match state.manifest.resume {
+            // This assumes that the remaining time has the same rate of changes.
+            Some(ResumePoint::ChangesAfter(through)) => {
+                let elapsed = |ts: Timestamp| ts.0.saturating_sub(state.manifest.first_ts().0).max(1) as f64;
+                (state.written_bytes as f64 * (elapsed(state.manifest.ts) / elapsed(through))) as u64
+            }
+            _ => state.estimated_total_bytes(),
+        };
+        (self.progress)("writing", state.written_bytes, Some(total_bytes));
+        state.renew_protection().await
+    }
+}
+
+fn row_of(change: Change, commit_ts: Timestamp) -> BackupRow {
+    let expiry = if change.is_expiry() { None } else { change.expiry.unix_ms() };
+    BackupRow {
+        key: keyspace::user_key(&change.key),
+        value: change.value,
+        commit_ts: commit_ts.0,
+        lease: change.lease,
+        expires_unix_ms: expiry.unwrap_or_default(),
+        original_ts: change.original_ts.unwrap_or(commit_ts).0,
+        create_ts: change.create_ts.0,
+        version: change.version,
+    }
+}

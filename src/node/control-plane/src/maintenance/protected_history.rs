@@ -1,0 +1,153 @@
+//! Limits the history that a node keeps for protected timestamps, and reports the gaps of backup schedules.
+//!
+//! Each node checks its own replicas and its own disk, so a follower with a small disk can revoke a protection, too.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
+use kvorum_health::disk_space::DiskUsage;
+use kvorum_health::{Problem, ProblemKind};
+use kvorum_node::config::ChangelogRetention;
+use kvorum_node::member::Member;
+use kvorum_node::requests::protections::{CALL, ProtectionsCall};
+use kvorum_platform::reached;
+use kvorum_platform::task::run_blocking;
+use kvorum_storage::engine::Family;
+use kvorum_storage::shard_history;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
+
+/// Revokes the protections for which this node has no space, and updates its problems and metrics. Returns the oldest
+/// protected timestamp, which may be outdated. Wakes the system shard only if something has to change.
+pub async fn review(
+    member: &Member,
+    changelog: ChangelogRetention,
+    now: Timestamp,
+) -> Result<Option<Timestamp>> {
+    let mut protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
+        member.protections.applied.borrow().clone()
+    } else {
+        member.call_system_leader(CALL, &ProtectionsCall::ReadApplied).await?
+    };
+    let disk_limit_bytes = member.disk.own().usage.map_or(u64::MAX, DiskUsage::protected_bytes);
+    let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
+    while let Some(oldest) = protections.oldest(now) {
+        let size = history_after(member, oldest).await?;
+        let age = Duration::from_millis(now.ms().saturating_sub(oldest.ms()));
+        let is_within_retention =
+            age <= changelog.time && size.largest_changelog_bytes <= changelog.size_bytes;
+        if is_within_retention || size.total_bytes <= limit_bytes {
+            set_metrics(age, size.total_bytes);
+            break;
+        }
+        protections = member.call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest)).await?;
+        reached("protection_revoked");
+        for (owner, _) in protections.by_owner().iter().filter(|(_, protection)| protection.ts == oldest) {
+            tracing::warn!(
+                owner,
+                size_bytes = size.total_bytes,
+                limit_bytes,
+                "revoked a protected timestamp, because its history needs too much space"
+            );
+        }
+    }
+    let oldest = protections.oldest(now);
+    if oldest.is_none() {
+        set_metrics(Duration::ZERO, 0);
+    }
+    update_gaps(member, &protections, now).await?;
+    Ok(oldest)
+}
+
+/// Returns the timestamp up to which shards may delete their history. `now` must have been issued before this call.
+/// An owner chooses its timestamp after it has stored its protection. So either this read finds the protection, or the
+/// owner's timestamp is after `now`.
+pub async fn deletable_through(member: &Member, now: Timestamp) -> Result<Timestamp> {
+    let protections = member.call_system_leader(CALL, &ProtectionsCall::ReadLatest).await?;
+    reached("protections_read");
+    Ok(protections.oldest(now).unwrap_or(now).min(now))
+}
+
+fn set_metrics(age: Duration, size_bytes: u64) {
+    metrics::gauge!("kvorum_protected_history_seconds").set(age);
+    metrics::gauge!("kvorum_protected_history_bytes").set(size_bytes as f64);
+}
+
+struct HistorySize {
+    total_bytes: u64,
+    largest_changelog_bytes: u64,
+}
+
+/// Estimates the size of the history after `ts` in this node's replicas.
+async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
+    let groups = member.multiraft().groups();
+    let measure = move || {
+        // After a split, several shards share a history.
+        let mut histories = BTreeMap::<ShardId, u64>::new();
+        let mut largest_changelog_bytes = 0;
+        for group in groups {
+            let replica = group.replica();
+            let state = replica.state();
+            let changelogs =
+                replica.view().and_then(|view| kvorum_shard::change_bytes_after(&*view, &state, ts));
+            // A replica that is being replaced must not stop the garbage collection of the others.
+            let changelogs = changelogs.unwrap_or_else(|error| {
+                tracing::debug!(shard = %group.id(), %error, "can't measure the protected history");
+                BTreeMap::new()
+            });
+            largest_changelog_bytes = changelogs.values().sum::<u64>().max(largest_changelog_bytes);
+            for (shard, change_bytes) in changelogs {
+                // Indexes and sagas have old versions, but no changelog.
+                let rows = shard_history::between(shard, ts, Timestamp::MAX);
+                let version_bytes = group.engine().approximate_bytes(Family::History, &rows);
+                let size_bytes = histories.entry(shard).or_default();
+                *size_bytes = change_bytes.max(version_bytes).max(*size_bytes);
+            }
+        }
+        Ok(HistorySize { total_bytes: histories.values().sum(), largest_changelog_bytes })
+    };
+    run_blocking("measuring the protected history", measure).await
+}
+
+async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestamp) -> Result<()> {
+    let replicas = member.replicas().overlapping(&keyspace::user_range(&KeyRange::all()));
+    let truncated =
+        replicas.iter().map(|replica| replica.group().state().truncated).max().unwrap_or_default();
+    if known.gaps(truncated, now) == *member.protections.gaps.lock() {
+        return Ok(());
+    }
+    // The schedule may have advanced, and this node has applied only the truncation that followed.
+    let latest = member.call_system_leader(CALL, &ProtectionsCall::ReadLatest).await?;
+    *member.protections.gaps.lock() = latest.gaps(truncated, now);
+    Ok(())
+}
+
+pub fn problems(member: &Member) -> Vec<Problem> {
+    member.protections.gaps.lock().iter().map(problem).collect()
+}
+
+fn problem(ScheduleGap { owner, after, before }: &ScheduleGap) -> Problem {
+    let time =
+        |ts: &Timestamp| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ts.unix_ms()));
+    match before {
+        None => Problem::new(
+            ProblemKind::BackupGap,
+            format!(
+                "the changes after the last backup of {owner} were deleted, so the time from {} until its next full \
+                 backup can't be restored",
+                time(after)
+            ),
+            format!(
+                "make sure that `kvorum backup schedule` is running. If this schedule is no longer used, run `kvorum \
+                 cluster protections --release {owner}`"
+            ),
+        ),
+        Some(before) => Problem::new(
+            ProblemKind::BackupGap,
+            format!("the backups of {owner} can't restore the time from {} to {}", time(after), time(before)),
+            "add disk space, or run `kvorum backup schedule` with a shorter --every or a longer --protect-for. This \
+             warning ends after a day",
+        ),
+    }
+}

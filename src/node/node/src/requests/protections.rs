@@ -1,0 +1,155 @@
+//! Reads and changes the record with the protected timestamps. [`kvorum_changelog::protection`] has the rules.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Duration, Instant, timeout_at};
+
+use crate::internal_rows::{InternalRows, local_rows};
+use kvorum_changelog::protection::ProtectedTimestamps;
+use kvorum_platform::reached;
+use kvorum_protocol::v1::protection_request::Action;
+use kvorum_protocol::{v1, validate};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_replica::replica::Replica;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+/// The call with which garbage collection reads and revokes protections.
+pub const CALL: PeerCall<ProtectionsCall, ProtectedTimestamps> = PeerCall::new(CallKind::Protections);
+
+kvorum_replica::peer_calls!(CALL);
+
+const RECORD: &str = "the record of protected timestamps";
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum ProtectionsCall {
+    /// Doesn't wake the system shard, but the result may be outdated.
+    ReadApplied,
+    ReadLatest,
+    RevokeThrough(Timestamp),
+}
+
+/// Handles [`CALL`].
+pub async fn answer(rows: Arc<InternalRows>, call: ProtectionsCall) -> Result<ProtectedTimestamps> {
+    let deadline = Instant::now() + CALL_TIMEOUT;
+    match call {
+        ProtectionsCall::ReadApplied => read_applied(&*rows.system()?).await,
+        ProtectionsCall::ReadLatest => read_latest(&rows, deadline).await,
+        ProtectionsCall::RevokeThrough(ts) => {
+            let revoke = |all: &mut ProtectedTimestamps, _| {
+                all.revoke(ts);
+                Ok(())
+            };
+            Ok(change(&rows, deadline, &revoke).await?.new)
+        }
+    }
+}
+
+/// Returns the protections as this replica of the system shard has applied them.
+pub async fn read_applied(system: &Replica) -> Result<ProtectedTimestamps> {
+    match local_rows(system, KeyRange::single(keyspace::PROTECTED_TIMESTAMPS.into()), 1).await?.pop() {
+        Some((_, value)) => codec::decode(&value, RECORD),
+        None => Ok(ProtectedTimestamps::default()),
+    }
+}
+
+async fn read_latest(rows: &InternalRows, deadline: Instant) -> Result<ProtectedTimestamps> {
+    let system = rows.system()?;
+    let found = rows.records(&system, deadline).find(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD).await?;
+    Ok(found.unwrap_or_default())
+}
+
+/// Handles the request of a client.
+///
+/// # Errors
+///
+/// `Moved` unless this node leads the system shard. The errors of [`ProtectedTimestamps::protect`].
+pub async fn handle(
+    rows: &InternalRows,
+    request: v1::ProtectionRequest,
+    deadline: Instant,
+) -> Result<v1::BackupReply> {
+    let action = Action::try_from(request.action).map_err(|_| {
+        Error::invalid(format!("unknown action {} for a protection. Nothing was changed", request.action))
+    })?;
+    let edit = |all: &mut ProtectedTimestamps, now| apply(all, &request, now);
+    let mut all = match action {
+        Action::Unspecified => read_latest(rows, deadline).await?,
+        Action::Protect | Action::Advance => change(rows, deadline, &edit).await?.new,
+        Action::Release => change(rows, deadline, &edit).await?.old,
+    };
+    let now = rows.now().await?;
+    all.remove_expired(now);
+    let mut reply = v1::BackupReply::default();
+    for (owner, protection) in all.by_owner() {
+        if action == Action::Unspecified || *owner == request.owner {
+            reply.protections.push(v1::ProtectedTimestamp {
+                owner: owner.clone(),
+                ts: protection.ts.0,
+                expires_ts: protection.expires.0,
+                state: protection.state(now).name().to_owned(),
+            });
+        }
+    }
+    Ok(reply)
+}
+
+fn apply(all: &mut ProtectedTimestamps, request: &v1::ProtectionRequest, now: Timestamp) -> Result<()> {
+    let ts = Timestamp(request.ts).min(now);
+    let expires = Timestamp::from_ms(now.ms().saturating_add(request.ttl_ms).min(Timestamp::MAX.ms()));
+    match request.action() {
+        Action::Unspecified => {}
+        Action::Protect => all.protect(&request.owner, ts, expires, now)?,
+        Action::Advance => all.advance(&request.owner, ts, expires),
+        Action::Release => all.release(&request.owner, ts),
+    }
+    if let Some(gap) = request.gap {
+        let after = validate::timestamp("after_ts", gap.after_ts)?;
+        let before = validate::timestamp("before_ts", gap.before_ts)?;
+        all.record_gap(&request.owner, after, before, now);
+    }
+    Ok(())
+}
+
+/// Releases the protection of a sink whose consumer is being dropped.
+pub async fn release_sink(rows: &InternalRows, name: &str, deadline: Instant) -> Result<()> {
+    validate::name("a consumer", name)?;
+    let release = |all: &mut ProtectedTimestamps, now| {
+        all.release(&format!("sink/{name}"), now);
+        Ok(())
+    };
+    change(rows, deadline, &release).await.map(drop)
+}
+
+/// Changes the protections, given the current timestamp.
+type ProtectionsEdit<'a> = &'a (dyn Fn(&mut ProtectedTimestamps, Timestamp) -> Result<()> + Sync);
+
+struct ProtectionsChange {
+    old: ProtectedTimestamps,
+    new: ProtectedTimestamps,
+}
+
+async fn change(
+    rows: &InternalRows,
+    deadline: Instant,
+    edit: ProtectionsEdit<'_>,
+) -> Result<ProtectionsChange> {
+    let system = rows.system()?;
+    let records = rows.records(&system, deadline);
+    records.check_leads()?;
+    let member = rows.router.member()?;
+    let _changing = timeout_at(deadline, member.protections.changing.lock()).await.map_err(|_| {
+        Error::unavailable(format!("other requests kept changing {RECORD}. Nothing was done: retry"))
+    })?;
+    let replace = |old: Option<ProtectedTimestamps>, now| {
+        let mut all = old.unwrap_or_default();
+        all.remove_expired(now);
+        edit(&mut all, now)?;
+        Ok(if all.by_owner().is_empty() { None } else { Some(all) })
+    };
+    let (old, new) = records.change(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD, replace).await?;
+    reached("protection_stored");
+    Ok(ProtectionsChange { old: old.unwrap_or_default(), new: new.unwrap_or_default() })
+}
