@@ -292,6 +292,8 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("has the prefix"));
     assert!(later.fail(on(&cluster), "create", unavailable).contains("--allow-unfinished"));
     later.run(on(&cluster), "create --allow-unfinished");
+    let partial = Backups::new();
+    partial.run(on(&cluster), "create --allow-unfinished");
     // This older timestamp would be ignored if that backup had counted.
     let old = Timestamp::from_ms(client.timestamp().await.expect("a timestamp").ms() - 60 * 3_600_000);
     client.connection().record_backup(old).await.expect("recorded");
@@ -306,5 +308,8 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     assert_eq!(backups.run(on(&cluster), "restore")["writes"], 160);
     wait_for_backup_age(&cluster, None).await;
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("no restore is unfinished"));
+    assert_eq!(partial.run(on(&cluster), "restore --prefix other")["may_lack_keys"], true);
+    client.delete("other").await.expect("deleted");
+    assert_eq!(later.run(on(&cluster), "restore --prefix other")["may_lack_keys"], false);
     wait_until_healthy(&cluster.nodes).await;
 }

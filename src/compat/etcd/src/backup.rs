@@ -76,6 +76,7 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
         files: Vec::new(),
         resume: None,
         mark: None,
+        lacks_keys: false,
     })
 }
 

@@ -114,6 +114,9 @@ pub struct Manifest {
     pub resume: Option<ResumePoint>,
     /// A number that the backup has stored in the cluster. Only a cluster that still has it can continue the backup.
     pub mark: Option<u64>,
+    /// Whether an import, or the restore of a prefix, was unfinished at `ts`.
+    #[serde(default)]
+    pub lacks_keys: bool,
 }
 
 /// The part of a manifest that all releases can read.

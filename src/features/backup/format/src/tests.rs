@@ -130,6 +130,7 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
         files: vec![data],
         resume: None,
         mark: None,
+        lacks_keys: false,
     };
     let intact = [archive::header(ts), content.clone(), archive::trailer(&manifest).unwrap()].concat();
     let is_intact = |archive: &[u8]| {

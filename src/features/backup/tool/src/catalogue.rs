@@ -190,6 +190,7 @@ mod tests {
                 files: Vec::new(),
                 resume: None,
                 mark: None,
+                lacks_keys: false,
             };
             let (id, ts, kind) = (manifest.id(), manifest.ts, manifest.kind());
             entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });

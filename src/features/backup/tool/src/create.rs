@@ -59,21 +59,15 @@ pub async fn create(
 ) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
-    let copy = async |manifest, has_all_keys| {
-        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }
-            .run(has_all_keys)
-            .await
+    let copy = async |manifest| {
+        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }.run().await
     };
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
     let newest = entries.iter().rfind(|entry| {
         entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
     });
     if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
-        let has_all_keys = match check_no_restore(source, manifest.ts, true).await {
-            Err(error) if error.kind == ErrorKind::TooOld => false,
-            checked => checked?,
-        };
-        match copy(manifest.clone(), has_all_keys).await {
+        match copy(manifest.clone()).await {
             Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
             copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
         }
@@ -99,8 +93,9 @@ pub async fn create(
         files: Vec::new(),
         resume: Some(resume),
         mark,
+        lacks_keys: !has_all_keys,
     };
-    copy(manifest, has_all_keys).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+    copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
 }
 
 /// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
@@ -156,7 +151,7 @@ struct BackupWriter<'a> {
 }
 
 impl BackupWriter<'_> {
-    async fn run(mut self, has_all_keys: bool) -> Result<Manifest> {
+    async fn run(mut self) -> Result<Manifest> {
         let id = self.manifest.id();
         let failure = match self.copy_all().await {
             Ok(()) => None,
@@ -167,7 +162,7 @@ impl BackupWriter<'_> {
         };
         let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
         let manifest = decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))?;
-        if has_all_keys {
+        if !manifest.lacks_keys {
             self.source.record(&manifest).await?;
         }
         Ok(manifest)

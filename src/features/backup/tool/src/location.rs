@@ -300,6 +300,7 @@ mod tests {
                 files: Vec::new(),
                 resume: None,
                 mark: None,
+                lacks_keys: false,
             };
             let id = manifest.id();
             manifest.files.push(location.write_rows(&id, Section::Keys, Vec::new()).await.unwrap());

@@ -40,6 +40,8 @@ pub struct RestoreReport {
     pub writes: u64,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
+    /// Whether the restored state may be from the middle of an import, or of the restore of a prefix.
+    pub may_lack_keys: bool,
     /// The names of the indexes that the cluster builds in the background.
     pub indexes: Vec<String>,
     /// A message for each unique index that could not be built.
@@ -113,7 +115,9 @@ pub async fn restore(
         writer.begin(&state, checked_ts).await?;
     }
     let backups = chain.iter().map(|one| one.id()).collect();
-    let report = RestoreReport { at, backups, was_resumed, advanced_ms, ..Default::default() };
+    let at_or_before = chain.iter().rfind(|manifest| manifest.ts <= at);
+    let may_lack_keys = last.lacks_keys || at_or_before.is_some_and(|manifest| manifest.lacks_keys);
+    let report = RestoreReport { at, backups, was_resumed, may_lack_keys, advanced_ms, ..Default::default() };
     RunningRestore { writer, location, state, report }.run(remaining, progress).await
 }
 

@@ -63,6 +63,10 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     if !report.indexes.is_empty() {
         text += &format!("\nthese indexes are being built: {}", report.indexes.join(", "));
     }
+    if report.may_lack_keys {
+        text += "\nwarning: keys may be missing, because an import or the restore of a prefix was unfinished during the \
+                 backup. Repeat that import or restore";
+    }
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");
     }
@@ -81,7 +85,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         let time = output::duration(*advanced_ms);
         text += &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
     }
-    let object = fields!(report => backups, writes, indexes, index_warnings, advanced_ms)
+    let object = fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
         .and(fields!(collisions => kept_users, renamed_roles))
         .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
     context.print(text, object)
