@@ -14,6 +14,7 @@ pub const MAX_PAUSED_SAGAS: usize = 100;
 const NEW_BACKUP: &str = "docs/runbooks/backup-failed.md#create-a-new-backup";
 const NODES: &str = "docs/guides/operations.md#replace-a-node";
 const SHARDS: &str = "docs/guides/operations.md#shards";
+const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
 const CONSUMERS: &str = "docs/guides/retention.md#consumers";
 const SINKS: &str = "docs/guides/sinks.md#monitoring";
 const BAD_ROWS: &str = "docs/guides/indexes.md#rows-that-cant-be-indexed";
@@ -21,8 +22,8 @@ const INDEX_LAG: &str = "docs/guides/indexes.md#freshness";
 const SAGA_OPERATIONS: &str = "docs/guides/sagas.md#operations-on-sagas";
 
 /// The documents to which problems refer.
-pub const DOCUMENTS: [&str; 8] =
-    [NEW_BACKUP, NODES, SHARDS, CONSUMERS, SINKS, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS];
+pub const DOCUMENTS: [&str; 9] =
+    [NEW_BACKUP, NODES, SHARDS, OVERLOAD, CONSUMERS, SINKS, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS];
 
 /// Something that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,14 +107,40 @@ pub fn of_applications(facts: &ApplicationFacts) -> Vec<FoundProblem> {
     problems
 }
 
-/// `placement` is `None` if it can't be read, and `backup_age_ms` if there has never been a backup.
-pub fn of_cluster(
-    placement: Option<&v1::GetPlacementReply>,
-    backup_age_ms: Option<u64>,
-) -> Vec<FoundProblem> {
-    let mut problems = placement.map(of_placement).unwrap_or_default();
-    problems.extend(backup_age_ms.and_then(of_backup));
+/// The input of [`of_cluster`].
+pub struct ClusterFacts<'a> {
+    /// `None` if it can't be read.
+    pub placement: Option<&'a v1::GetPlacementReply>,
+    /// `None` if there has never been a backup.
+    pub backup_age_ms: Option<u64>,
+    /// The nodes that have recently rejected requests.
+    pub overloaded_nodes: Vec<u64>,
+}
+
+pub fn of_cluster(facts: &ClusterFacts<'_>) -> Vec<FoundProblem> {
+    let mut problems = Vec::new();
+    if let Some(placement) = facts.placement {
+        problems.extend(of_placement(placement));
+        problems.extend(of_failed_changes(&placement.shards));
+    }
+    for node in &facts.overloaded_nodes {
+        let message =
+            format!("node {node} rejects requests, because it is overloaded or a quota is exceeded");
+        problems.push(FoundProblem::warning("overloaded", "nodes", message, "cluster shards", OVERLOAD));
+    }
+    problems.extend(facts.backup_age_ms.and_then(of_backup));
     problems
+}
+
+fn of_failed_changes(shards: &[v1::PlacedShard]) -> Option<FoundProblem> {
+    let failed: Vec<_> = shards.iter().filter(|shard| !shard.last_error.is_empty()).collect();
+    let subject = match failed[..] {
+        [] => return None,
+        [shard] => format!("shard {} has", shard.id),
+        _ => format!("{} shards have", failed.len()),
+    };
+    let message = format!("{subject} had a failed move, split or merge");
+    Some(FoundProblem::warning("shard_change_failed", "shards", message, "cluster shards", SHARDS))
 }
 
 fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
@@ -231,6 +258,16 @@ fn of_sagas(paused: Option<usize>) -> Option<FoundProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_moves_and_rejected_requests_are_problems() {
+        let shard = v1::PlacedShard { last_error: "no space".to_owned(), ..Default::default() };
+        let placement = v1::GetPlacementReply { shards: vec![shard], ..Default::default() };
+        let facts =
+            ClusterFacts { placement: Some(&placement), backup_age_ms: None, overloaded_nodes: vec![2] };
+        let kinds: Vec<_> = of_cluster(&facts).iter().map(|problem| problem.kind).collect();
+        assert_eq!(kinds, ["shard_change_failed", "overloaded"]);
+    }
 
     #[test]
     fn a_daily_backup_may_be_late_but_not_missing() {

@@ -5497,6 +5497,9 @@ pub struct GetStatusReply {
     /// Whether every shard would keep its majority without this node, as of a few seconds ago. Unset if unknown.
     #[prost(bool, optional, tag = "12")]
     pub safe_to_stop: ::core::option::Option<bool>,
+    /// Whether the node has rejected several requests within the last ten seconds, because of overload or a quota.
+    #[prost(bool, tag = "13")]
+    pub rejects_requests: bool,
 }
 /// A reason why a node is not healthy. Its texts never contain keys or values.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6,6 +6,7 @@ use crate::placement::redundancy;
 use crate::replica_problems;
 use kvorum_health::{Problem, ProblemKind, Severity};
 use kvorum_multiraft::{Group, Role};
+use kvorum_node::measurements::now_unix_ms;
 use kvorum_node::member::Member;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::replica::Replica;
@@ -84,6 +85,7 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     status.tolerated_failures = redundancy::tolerated_failures(member);
     status.safe_to_stop = redundancy::check_stop(member).map(|checked| checked.is_ok());
     status.backup_age_ms = backup_age_ms(member);
+    status.rejects_requests = member.traffic.shows_overload(now_unix_ms());
     let serving = member.multiraft().serving_shards();
     for group in member.multiraft().groups() {
         let replica = member.replicas().of(group.id());

@@ -18,6 +18,9 @@ const MAX_INTERVALS: usize = (HISTORY_S * 1000 / INTERVAL_MS) as usize;
 const BUCKETS: usize = 96;
 const CLASSES: usize = TrafficClass::Failed as usize + 1;
 
+/// How long a node counts as overloaded after it has rejected requests.
+const OVERLOAD_MS: u64 = 10_000;
+
 /// A class of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrafficClass {
@@ -56,6 +59,11 @@ impl TrafficInterval {
 
     pub fn per_s(&self, class: TrafficClass) -> f64 {
         f64::from(self.counts[class as usize]) * 1000.0 / INTERVAL_MS as f64
+    }
+
+    /// Returns whether the interval is recent, and has more than one rejected request per second.
+    pub fn shows_overload(&self, now_unix_ms: u64) -> bool {
+        self.start_unix_ms + OVERLOAD_MS >= now_unix_ms && self.per_s(TrafficClass::Rejected) > 1.0
     }
 
     /// Estimates a quantile of the latency. Returns `None` if there were no requests.
@@ -118,6 +126,12 @@ impl TrafficRecorder {
             .collect()
     }
 
+    /// Returns whether any interval [shows overload](TrafficInterval::shows_overload).
+    pub fn shows_overload(&self, now_unix_ms: u64) -> bool {
+        self.advance(now_unix_ms);
+        self.closed.lock().iter().any(|interval| interval.shows_overload(now_unix_ms))
+    }
+
     /// Closes the current interval if it has ended. Concurrent requests may be counted in either interval.
     fn advance(&self, now_unix_ms: u64) {
         let start_unix_ms = now_unix_ms - now_unix_ms % INTERVAL_MS;
@@ -149,6 +163,16 @@ impl TrafficRecorder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rejected_requests_show_overload_for_a_while() {
+        let recorder = TrafficRecorder::default();
+        for _ in 0..10 {
+            recorder.record(10_000, TrafficClass::Rejected, Duration::ZERO);
+        }
+        assert!(recorder.shows_overload(15_000));
+        assert!(!recorder.shows_overload(25_000));
+    }
 
     #[test]
     fn quantiles_of_several_nodes_are_close_to_the_exact_values() {

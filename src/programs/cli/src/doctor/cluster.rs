@@ -8,12 +8,15 @@ use crate::admin;
 use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
+use kvorum_client::Client;
 use kvorum_client::checks::{
-    self, ApplicationFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
+    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
 };
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
 use kvorum_types::{Error, ErrorKind, Result};
+
+const APPLICATIONS: &str = "consumers, indexes and sagas";
 
 pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis> {
     let (mut map, statuses) = match admin::get_map(context).await {
@@ -26,15 +29,22 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     status::check_permitted(&statuses)?;
     status::confirm_leaders(&mut map, &statuses);
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
-    problems.extend(of_shards(&map));
+    let unavailable = of_shards(&map);
+    let has_all_leaders = unavailable.is_none();
+    problems.extend(unavailable);
     let placement = match placement::get_once(context).await {
         Ok(placement) => Some(placement),
         Err(error) if problems.is_empty() => return Err(error),
         // The other problems explain the error.
         Err(_) => None,
     };
-    let backup_age_ms = statuses.iter().flatten().filter_map(|status| status.backup_age_ms).min();
-    problems.extend(checks::of_cluster(placement.as_ref(), backup_age_ms).into_iter().map(reported));
+    let overloaded = statuses.iter().flatten().filter(|status| status.rejects_requests);
+    let facts = ClusterFacts {
+        placement: placement.as_ref(),
+        backup_age_ms: statuses.iter().flatten().filter_map(|status| status.backup_age_ms).min(),
+        overloaded_nodes: overloaded.filter_map(|status| Some(status.node.as_ref()?.id)).collect(),
+    };
+    problems.extend(checks::of_cluster(&facts).into_iter().map(reported));
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
     // While shards are unavailable, further requests would only wait for their deadlines.
     if problems.iter().all(|(problem, _)| problem.is_warning) {
@@ -45,18 +55,19 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         }
         problems.extend(report.problem);
     }
-    if problems.iter().all(|(problem, _)| problem.is_warning) {
-        match application_facts(context).await {
-            Ok(facts) => problems.extend(checks::of_applications(&facts).into_iter().map(reported)),
-            Err(error) => checked += &format!(", consumers, indexes and sagas not checked: {}", error.kind),
-        }
+    let mut diagnosis = Diagnosis { checked, problems, files: Vec::new() };
+    if has_all_leaders && placement.is_some() {
+        examine_applications(context, &mut diagnosis).await;
+    } else {
+        diagnosis.checked += &format!(", {APPLICATIONS} not checked");
     }
-    problems.sort_by_key(|(problem, _)| problem.is_warning);
-    let nodes = map.nodes.iter().zip(&statuses).filter(|_| with_files);
-    let files = join_all(nodes.map(|(node, status)| archive::files_of_node(context, &map, node, status)))
-        .await
-        .concat();
-    Ok(Diagnosis { checked, problems, files })
+    diagnosis.problems.sort_by_key(|(problem, _)| problem.is_warning);
+    if with_files {
+        let nodes = map.nodes.iter().zip(&statuses);
+        let files = nodes.map(|(node, status)| archive::files_of_node(context, &map, node, status));
+        diagnosis.files = join_all(files).await.concat();
+    }
+    Ok(diagnosis)
 }
 
 /// Asks the endpoints themselves, for example because they wait for a cluster. Fails if they don't explain `error`.
@@ -97,30 +108,49 @@ fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
     Some(problems::own(Problem::new(ProblemKind::NoQuorum, message, fix)))
 }
 
-async fn application_facts(context: &CliContext) -> Result<ApplicationFacts> {
-    let client = context.client().await?;
-    let mut facts = ApplicationFacts { consumers: Vec::new(), indexes: Vec::new(), paused_sagas: None };
+/// Checks each kind separately, because the user may be allowed to read only some of them.
+async fn examine_applications(context: &CliContext, diagnosis: &mut Diagnosis) {
+    let Some(client) = diagnosis.note_failure(APPLICATIONS, context.client().await) else { return };
+    let (consumers, indexes, paused_sagas) =
+        tokio::join!(consumer_facts(&client), index_facts(&client), count_paused_sagas(&client));
+    let facts = ApplicationFacts {
+        consumers: diagnosis.note_failure("consumers", consumers).unwrap_or_default(),
+        indexes: diagnosis.note_failure("indexes", indexes).unwrap_or_default(),
+        paused_sagas: diagnosis.note_failure("sagas", paused_sagas).or(Some(0)),
+    };
+    diagnosis.problems.extend(checks::of_applications(&facts).into_iter().map(reported));
+}
+
+async fn consumer_facts(client: &Client) -> Result<Vec<ConsumerFacts>> {
+    let mut facts = Vec::new();
     for consumer in client.consumers().list().all().await? {
         let lag = lag_of(consumer.lag_ms, consumer.lag_entries, consumer.truncated);
-        facts.consumers.push(ConsumerFacts { name: consumer.name, lag, sink: consumer.sink });
+        facts.push(ConsumerFacts { name: consumer.name, lag, sink: consumer.sink });
     }
+    Ok(facts)
+}
+
+async fn index_facts(client: &Client) -> Result<Vec<IndexFacts>> {
+    let mut facts = Vec::new();
     for index in client.connection().indexes().await?.into_iter().filter(|index| !index.dropped) {
         for version in index.active.iter().chain(&index.building) {
             let mut progress = client.connection().index_progress(index.id, version.number).await?;
             progress.version = version.number;
             let lag = lag_of(progress.lag_ms, progress.lag_entries, false);
-            facts.indexes.push(IndexFacts { name: index.name.clone(), lag, progress });
+            facts.push(IndexFacts { name: index.name.clone(), lag, progress });
         }
     }
+    Ok(facts)
+}
 
+async fn count_paused_sagas(client: &Client) -> Result<usize> {
     let mut paused =
         client.connection().sagas(SagaFilter { status: "paused".into(), ..SagaFilter::default() });
     let mut count = 0;
     while count <= MAX_PAUSED_SAGAS && paused.next().await?.is_some() {
         count += 1;
     }
-    facts.paused_sagas = Some(count);
-    Ok(facts)
+    Ok(count)
 }
 
 fn lag_of(lag_ms: Option<u64>, changes: Option<u64>, is_truncated: bool) -> Lag {
@@ -138,4 +168,42 @@ pub struct Diagnosis {
     pub checked: String,
     pub problems: Vec<ReportedProblem>,
     pub files: Vec<ArchivedFile>,
+}
+
+impl Diagnosis {
+    /// Returns the input of a check. If it can't be read, that is a problem, unless the user merely lacks the permission.
+    fn note_failure<T>(&mut self, what: &str, input: Result<T>) -> Option<T> {
+        let kind = match input {
+            Ok(input) => return Some(input),
+            Err(error) => error.kind,
+        };
+        if kind == ErrorKind::Denied {
+            self.checked += &format!(", {what} not checked: {kind}");
+            return None;
+        }
+        let problem = NodeProblem {
+            kind: "check_failed".to_owned(),
+            is_warning: true,
+            shard: None,
+            message: format!("the {what} could not be checked: {kind}"),
+            fix: "fix any other problems, and repeat this command with a longer --deadline".to_owned(),
+        };
+        self.problems.push((problem, Vec::new()));
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_that_fails_is_a_problem_unless_it_is_denied() {
+        let mut diagnosis = Diagnosis { checked: String::new(), problems: Vec::new(), files: Vec::new() };
+        diagnosis.note_failure::<()>("sagas", Err(Error::denied("no grant")));
+        assert!(diagnosis.checked.contains("sagas not checked"));
+        assert!(diagnosis.problems.is_empty());
+        diagnosis.note_failure::<()>("consumers", Err(Error::unavailable("no reply")));
+        assert_eq!(diagnosis.problems.len(), 1);
+    }
 }

@@ -12,18 +12,16 @@ use crate::handlers::sagas::NewestSagas;
 use crate::request::ApiRequest;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::checks::{
-    self, ApplicationFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
+    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
 };
 use kvorum_client::sink::SinkReport;
 use kvorum_health::ProblemKind;
-use kvorum_node::measurements::{LagPoint, LagSource, TrafficClass};
+use kvorum_node::measurements::{LagPoint, LagSource};
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 
 const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
 const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
-const SHARDS: &str = "docs/guides/operations.md#shards";
-const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
 
 #[derive(Serialize, Debug)]
 pub struct ConsoleProblem {
@@ -64,9 +62,12 @@ fn critical(topic: &'static str, message: String, command: &str, document: &str)
 /// Returns the problems of nodes and shards, the critical ones first.
 pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleProblem> {
     let mut problems = of_nodes(sample);
-    let placement = cached.report.as_ref().map(|report| &report.placement);
-    problems
-        .extend(checks::of_cluster(placement, sample.backup_age_ms()).into_iter().map(ConsoleProblem::from));
+    let facts = ClusterFacts {
+        placement: cached.report.as_ref().map(|report| &report.placement),
+        backup_age_ms: sample.backup_age_ms(),
+        overloaded_nodes: overloaded_nodes(sample),
+    };
+    problems.extend(checks::of_cluster(&facts).into_iter().map(ConsoleProblem::from));
     if let Some(error) = &cached.error {
         let message = format!("The state of the shards can't be read: {}.", error.message);
         problems.push(critical("shards", message, "status", HEALTH_CHECKS));
@@ -95,17 +96,23 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
             let message = format!("Node {node}{state}: {}.", problem.message);
             problems.push(severity("nodes", message, "doctor", &document));
         }
-        let mut recent =
-            reply.traffic.iter().filter(|interval| interval.start_unix_ms + 10_000 >= sample.unix_ms);
-        if recent.any(|interval| interval.per_s(TrafficClass::Rejected) > 1.0) {
-            let message =
-                format!("Node {node} rejects requests, because it is overloaded or a quota is exceeded.");
-            problems.push(warning("nodes", message, "cluster shards", OVERLOAD));
-        }
     }
     problems
 }
 
+fn overloaded_nodes(sample: &ClusterSample) -> Vec<u64> {
+    let mut overloaded = Vec::new();
+    for (node, reply) in &sample.nodes {
+        let Ok(reply) = reply else { continue };
+        if reply.traffic.iter().any(|interval| interval.shows_overload(sample.unix_ms)) {
+            overloaded.push(node.id.0);
+        }
+    }
+    overloaded
+}
+
+/// Shows which shards are affected by the nodes' problems `no_quorum`, `replica_stopped`, `node_down` and `catching_up`.
+/// New checks belong in [`checks`], so that `kvorum doctor` has them too.
 fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleProblem> {
     let down =
         |shard: &v1::PlacedShard| shard.voters.iter().filter(|node| unreachable.contains(node)).count();
@@ -133,8 +140,6 @@ fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleP
             .map(|message| warning("shards", message, "status --watch", REPLACE_NODE)),
         matching("a replica that lags behind its leader", &lags)
             .map(|message| warning("shards", message, "status", HEALTH_CHECKS)),
-        matching("had a failed move, split or merge", &|shard| !shard.last_error.is_empty())
-            .map(|message| warning("shards", message, "cluster shards", SHARDS)),
     ];
     found.into_iter().flatten().collect()
 }
@@ -174,7 +179,8 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     if can_read(GrantScope::Saga) {
         let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
         let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS + 1).await?;
-        facts.paused_sagas = Some(paused.sagas.len()).filter(|count| *count > 0 || !paused.is_partial);
+        let is_unknown = paused.is_partial && paused.sagas.is_empty();
+        facts.paused_sagas = if is_unknown { None } else { Some(paused.sagas.len()) };
     }
     let problems: Vec<ConsoleProblem> =
         checks::of_applications(&facts).into_iter().map(ConsoleProblem::from).collect();
@@ -224,7 +230,7 @@ mod tests {
 
     #[test]
     fn the_documents_have_the_linked_sections() {
-        for link in [HEALTH_CHECKS, REPLACE_NODE, SHARDS, OVERLOAD].into_iter().chain(checks::DOCUMENTS) {
+        for link in [HEALTH_CHECKS, REPLACE_NODE].into_iter().chain(checks::DOCUMENTS) {
             let (file, anchor) = link.split_once('#').unwrap();
             let text = std::fs::read_to_string(format!("../../../{file}")).unwrap();
             let mut headings = text.lines().filter_map(|line| line.strip_prefix("## "));
