@@ -5,7 +5,7 @@ mod consumers;
 mod killed;
 mod projections;
 mod retention;
-mod sinks;
+pub mod sinks;
 mod writers;
 
 use bytes::Bytes;

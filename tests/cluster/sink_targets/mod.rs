@@ -17,6 +17,7 @@ use kvorum_types::ErrorKind;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::changes::sinks::second_cluster;
 use crate::documents;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
@@ -29,6 +30,12 @@ struct Source {
 impl Source {
     async fn start() -> Self {
         let cluster = Cluster::start_single().await;
+        Self { client: cluster.client().await, cluster }
+    }
+
+    /// Starts a test's second source, which must not wait for the limit of clusters.
+    async fn start_another() -> Self {
+        let cluster = second_cluster().await;
         Self { client: cluster.client().await, cluster }
     }
 

@@ -350,7 +350,7 @@ async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
     source.put(&[("k/a", "1")]).await;
     source.run(nats.sink(&source)).await.stop().await;
 
-    let other = Source::start().await;
+    let other = Source::start_another().await;
     assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
     assert_fails(nats.sink(&other).rebuild(), Invalid, "last copy").await;
     other.put(&[("k/b", "1")]).await;
@@ -361,5 +361,10 @@ async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
     nats.jetstream().await.get_stream("shop").await.unwrap().purge().await.unwrap();
     assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
     other.run(nats.sink(&other).rebuild()).await;
+    assert_eq!(nats.events().await, ["t", "r k/b"]);
+
+    // The first cluster still has a checkpoint for this stream.
+    source.put(&[("k/b", "2")]).await;
+    assert_fails(nats.sink(&source), TooOld, "is from the cluster").await;
     assert_eq!(nats.events().await, ["t", "r k/b"]);
 }

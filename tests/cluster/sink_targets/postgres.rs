@@ -1,5 +1,6 @@
 //! PostgreSQL as a target.
 
+use kvorum::client::Batch;
 use kvorum::client::sink::{Difference, SinkBuilder};
 use kvorum_launcher::Postgres;
 use kvorum_sinks::{Options, Table};
@@ -369,10 +370,123 @@ async fn an_empty_source_erases_the_target_only_on_request() {
     let (source, server) = start().await;
     source.put(&[("k/a", "1")]).await;
     source.run(shop(&source, &server, &[])).await.stop().await;
-    let empty = Source::start().await;
+    let empty = Source::start_another().await;
     assert_fails(shop(&empty, &server, &[]), TooOld, "may be the last copy").await;
     assert_fails(shop(&empty, &server, &[]).rebuild(), Invalid, "--allow-empty-source").await;
     assert_eq!(rows(&server).await, "k/a=1");
     empty.run(shop(&empty, &server, &[]).rebuild().allow_empty_source()).await;
     assert_eq!(rows(&server).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn a_nearly_empty_source_neither_starts_nor_continues_a_rebuild() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")]).await;
+    source.run(shop(&source, &server, &[])).await.stop().await;
+    let other = Source::start_another().await;
+    other.put(&[("k/new", "1")]).await;
+    assert_fails(shop(&other, &server, &[]).rebuild(), Invalid, "fewer than half").await;
+
+    // The rehearsal succeeds. The real deletion fails, after the checkpoint has recorded the rebuild.
+    let interrupt = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                       IF (SELECT watermark IS NULL FROM kvorum_sinks) THEN RAISE 'interrupted'; END IF; RETURN NULL;
+                     END $$; CREATE TRIGGER fail AFTER DELETE ON shop EXECUTE FUNCTION fail()";
+    server.sql(interrupt).await.unwrap();
+    assert_fails(shop(&source, &server, &[]).rebuild(), Invalid, "interrupted").await;
+    server.sql("DROP TRIGGER fail ON shop").await.unwrap();
+    assert_fails(shop(&other, &server, &[]), Invalid, "fewer than half").await;
+    assert_eq!(rows(&server).await, "k/a=1 k/b=1 k/c=1");
+
+    source.client.delete("k/c").await.unwrap();
+    source.run(shop(&source, &server, &[])).await;
+    assert_eq!(rows(&server).await, "k/a=1 k/b=1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn foreign_keys_accept_consistent_transactions_and_never_change_copied_rows() {
+    let (source, server) = start().await;
+    // In key order, one referencing table precedes the customers, and the other follows them.
+    let tables = [("bills", "k/"), ("customers", "k/c"), ("orders", "k/o")]
+        .map(|(name, prefix)| Table { name: name.to_owned(), keys: KeyRange::prefix(prefix) });
+    let columns = tables.iter().map(|table| format!("{}.id:integer", table.name).parse().unwrap()).collect();
+    let options = Options { tables: tables.into(), columns, ..Options::default() };
+    let running = source.run(source.sink("shop", &server.url(), &options)).await;
+    server.sql("ALTER TABLE customers ADD UNIQUE (id)").await.unwrap();
+    for table in ["bills", "orders"] {
+        let key = "FOREIGN KEY (id) REFERENCES customers (id) ON DELETE CASCADE ON UPDATE CASCADE";
+        server.sql(&format!("ALTER TABLE {table} ADD {key}")).await.unwrap();
+    }
+    let query = "SELECT string_agg(key || '=' || id, ' ' ORDER BY key)
+                   FROM (TABLE bills UNION ALL TABLE customers UNION ALL TABLE orders) AS copied";
+
+    source.put(&["k/b1", "k/c1", "k/o1"].map(|key| (key, r#"{"id":1}"#))).await;
+    source.put(&["k/b2", "k/c2", "k/o2"].map(|key| (key, r#"{"id":2}"#))).await;
+    source.catch_up(&running).await;
+    let deletion = Batch::new().then_delete("k/b1").then_delete("k/c1").then_delete("k/o1");
+    source.client.batch(deletion).await.unwrap();
+    source.put(&[("k/c2", r#"{"id":2,"name":"Ada"}"#)]).await;
+    source.catch_up(&running).await;
+    assert_eq!(server.sql(query).await.unwrap(), "k/b2=2 k/c2=2 k/o2=2");
+
+    // In the source, the bill and the order keep the old id.
+    source.put(&[("k/c2", r#"{"id":3}"#)]).await;
+    assert_ends(&running, Invalid, "has updated the key \"k/c2\"").await;
+    assert_eq!(server.sql(query).await.unwrap(), "k/b2=2 k/c2=2 k/o2=2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn an_exchange_of_unique_values_fires_no_trigger_for_insertions() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", "1"), ("k/b", "2")]).await;
+    let running = source.run(shop(&source, &server, &["n:integer=$"])).await;
+    let additions = "CREATE UNIQUE INDEX ON shop (n);
+                     CREATE FUNCTION welcome() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+                     CREATE TRIGGER welcome AFTER INSERT ON shop FOR EACH ROW EXECUTE FUNCTION welcome()";
+    server.sql(additions).await.unwrap();
+    source.put(&[("k/a", "2"), ("k/b", "1")]).await;
+    assert_ends(&running, Invalid, "the trigger welcome").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn neither_a_comment_nor_an_unreadable_value_leaves_outdated_data() {
+    let (source, server) = start().await;
+    source.put(&[("k/a", r#"{"n":1}"#), ("k/b", r#"{"n":1}"#)]).await;
+    let running =
+        source.run(shop(&source, &server, &["n:integer"]).omit("hash").dead_letters("refused/")).await;
+    server.sql("COMMENT ON COLUMN shop.n IS 'the number of items'").await.unwrap();
+    source.put(&[("k/a", r#"{"n":2}"#), ("k/b", r#"{"hash":"secret""#)]).await;
+    source.catch_up(&running).await;
+    assert_eq!(server.sql("SELECT key, n FROM shop").await.unwrap(), "k/a|2");
+    let (_, letters) = command(&source.cluster.nodes[0], &["scan", "--prefix", "refused/"]).await;
+    assert!(letters.contains("be omitted") && !letters.contains("secret"), "{letters}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn an_open_report_sees_no_part_of_a_later_transfer() {
+    let (source, server) = start().await;
+    let sink = |columns: &[&str]| {
+        let tables = [("payers", "k/"), ("sellers", "k/s")]
+            .map(|(name, prefix)| Table { name: name.to_owned(), keys: KeyRange::prefix(prefix) });
+        let columns = columns.iter().map(|column| column.parse().unwrap()).collect();
+        source.sink("shop", &server.url(), &Options { tables: tables.into(), columns, ..Options::default() })
+    };
+    source.put(&[("k/payer", "100"), ("k/seller", "0")]).await;
+    let running = source.run(sink(&[])).await;
+    let (report, socket) = tokio_postgres::connect(&server.url(), tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(socket);
+    report
+        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT watermark FROM kvorum_sinks")
+        .await
+        .unwrap();
+    source.put(&[("k/payer", "70"), ("k/seller", "30")]).await;
+    source.catch_up(&running).await;
+    running.stop().await;
+    source.run(sink(&["payers.balance:integer=$"])).await;
+    let query = "SELECT concat(payers.value, ' ', sellers.value) FROM payers, sellers";
+    assert_eq!(report.query_one(query, &[]).await.unwrap().get::<_, String>(0), "100 0");
 }

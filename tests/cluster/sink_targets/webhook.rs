@@ -221,3 +221,19 @@ async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
     source.client.delete("refused/shop/00").await.unwrap();
     assert_eq!(source.run(sink()).await.status().dead_letters, 10_000);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_rebuild_keeps_the_checkpoint_and_requests_name_their_source() {
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
+    source.put(&[("k/a", "1")]).await;
+    source.run(receiver.sink(&source, SECRET)).await.stop().await;
+    source.client.delete("k/a").await.unwrap();
+    assert_fails(receiver.sink(&source, SECRET).rebuild(), Invalid, "last copy").await;
+    source.run(receiver.sink(&source, SECRET)).await;
+
+    let requests = receiver.requests.lock();
+    let events: Vec<_> = requests.iter().map(|(_, body)| summary(body)).collect();
+    assert_eq!(events, ["r k/a", "d k/a"]);
+    assert_eq!(requests[0].0["kvorum-cluster"], source.client.connection().cluster_id());
+}

@@ -6,7 +6,8 @@
 //! - `Nats-Msg-Id`, with which the server and the consumers drop duplicates.
 //! - `Nats-Expected-Last-Sequence`, so that the server refuses late messages of a paused process.
 //! - `Kvorum-Position`. After any failure, the sink reads this header from the last message, and continues after it. This
-//!   also works when the server has forgotten the ids.
+//!   also works when the server has forgotten the ids. The header names the source cluster, so that the events of two
+//!   clusters are not mixed.
 
 use std::error::Error as StdError;
 use std::sync::{Arc, OnceLock};
@@ -181,14 +182,24 @@ impl Session {
         )))
     }
 
+    /// Fails if the last event is from another cluster, unless a rebuild replaces it.
     async fn last_position(&self, stream: &Stream, sink: &SinkInfo) -> Result<Option<Position>> {
-        match stream.get_last_raw_message_by_subject(&self.subject).await {
-            Ok(last) => {
-                Ok(last.headers.get(POSITION_HEADER).and_then(|text| Position::decode(text.as_str(), sink)))
-            }
-            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => Ok(None),
-            Err(error) => Err(self.error(&error)),
+        let last = match stream.get_last_raw_message_by_subject(&self.subject).await {
+            Ok(last) => last,
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
+            Err(error) => return Err(self.error(&error)),
+        };
+        let Some(header) = last.headers.get(POSITION_HEADER) else { return Ok(None) };
+        if let Some(cluster) = Position::cluster_of(header.as_str())
+            && cluster != sink.cluster.to_string()
+            && !sink.rebuild
+        {
+            return Err(errors::needs_rebuild(format!(
+                "the last event with the subject {} is from the cluster {cluster}, but the source is the cluster {}",
+                self.subject, sink.cluster
+            )));
         }
+        Ok(Position::decode(header.as_str(), sink))
     }
 
     /// Returns whether the stream has, or may have had, a message with the sink's subject.
@@ -321,8 +332,11 @@ impl Target for Nats {
         let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
         let session = self.session.as_mut().ok_or_else(errors::not_open)?;
         session.stored = None;
-        let published =
-            session.publish(PublishMessage::build().message_id(batch.id()).payload(body.into())).await;
+        let message = PublishMessage::build()
+            .message_id(batch.id())
+            .header(POSITION_HEADER, Position::encode_truncation(batch.sink()))
+            .payload(body.into());
+        let published = session.publish(message).await;
         published.map_err(|error| session.error(&error))
     }
 

@@ -20,6 +20,16 @@ impl Position {
         format!("{} {} {} {} {}", sink.cluster, sink.name, self.ts, self.snapshot, self.index)
     }
 
+    /// Returns the text for a truncation event, which has a source but no position.
+    pub fn encode_truncation(sink: &SinkInfo) -> String {
+        format!("{} {}", sink.cluster, sink.name)
+    }
+
+    /// Returns the source cluster in an encoded position or truncation.
+    pub fn cluster_of(text: &str) -> Option<&str> {
+        text.split_once(' ').map(|(cluster, _)| cluster)
+    }
+
     /// Returns `None` unless the text is a position of this sink and cluster.
     pub fn decode(text: &str, sink: &SinkInfo) -> Option<Self> {
         let mut words = text.strip_prefix(&format!("{} {} ", sink.cluster, sink.name))?.split(' ');

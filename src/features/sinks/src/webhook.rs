@@ -19,6 +19,8 @@ use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
 use crate::{Options, destination, parse_url};
 
+/// Names the source. The sink can't read a webhook, so only the receiver can notice that the source has changed.
+const CLUSTER_HEADER: &str = "kvorum-cluster";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 /// A connection is closed instead of reused if a response is longer.
@@ -51,7 +53,7 @@ impl Webhook {
         Ok(Self { url, options, signers, client: None, delivered: None })
     }
 
-    async fn post(&self, id: &str, body: String) -> Result<Response> {
+    async fn post(&self, sink: &SinkInfo, id: &str, body: String) -> Result<Response> {
         // Receivers reject old timestamps, so each attempt has its own signature.
         let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
         let signatures: Result<Vec<_>, _> =
@@ -61,6 +63,7 @@ impl Webhook {
         let request = self.client.as_ref().ok_or_else(errors::not_open)?.post(self.url.clone());
         let request = request
             .header(CONTENT_TYPE, "application/json")
+            .header(CLUSTER_HEADER, sink.cluster.to_string())
             .header(HEADER_WEBHOOK_ID, id)
             .header(HEADER_WEBHOOK_TIMESTAMP, now_s)
             .header(HEADER_WEBHOOK_SIGNATURE, signatures.join(" "));
@@ -140,7 +143,8 @@ impl Target for Webhook {
                 if position <= self.delivered {
                     continue;
                 }
-                let response = self.post(&event.id(), envelope.message(&batch.sink().name, event)).await?;
+                let body = envelope.message(&batch.sink().name, event);
+                let response = self.post(batch.sink(), &event.id(), body).await?;
                 // 400 is not a refusal of this event, because many receivers also use it for a wrong signature.
                 if matches!(
                     response.status(),
@@ -159,7 +163,7 @@ impl Target for Webhook {
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         self.delivered = None;
         let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
-        check_status(&self.post(&batch.id(), body).await?, "the truncation event")
+        check_status(&self.post(batch.sink(), &batch.id(), body).await?, "the truncation event")
     }
 
     fn receipt(&self) -> Bytes {

@@ -95,7 +95,7 @@ impl Replica {
 }
 
 /// Starts a node with three shards. It doesn't count towards the limit of clusters, or tests could wait for each other.
-async fn second_cluster() -> Cluster {
+pub async fn second_cluster() -> Cluster {
     static UNLIMITED: Semaphore = Semaphore::const_new(Semaphore::MAX_PERMITS);
     let dir = tempfile::tempdir().expect("a directory");
     let mut node = Process::new(dir.path(), "node-1");

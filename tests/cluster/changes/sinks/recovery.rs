@@ -165,3 +165,16 @@ async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
     assert!(letters.contains(r#""key":"a/2""#), "{letters}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nearly_empty_source_replaces_another_cluster_only_on_request() {
+    let source = Cluster::start_single().await;
+    let replica = Replica::cluster().await;
+    let Replica::Cluster(_, target) = &replica else { unreachable!() };
+    put_all(target, ["a", "b", "z"].iter(), "1").await;
+    put_all(&source.client().await, ["new"].iter(), "1").await;
+    assert!(replica.sink(&source, "run --once --rebuild", 2).await.contains("last copy"));
+    assert_eq!(replica.sum().await, 3);
+    replica.sink(&source, "run --once --rebuild --allow-empty-source", 0).await;
+    replica.assert_equal(&source).await;
+}

@@ -26,6 +26,8 @@ pub struct SinkEvent {
     /// Whether this is the last change of its transaction. Always false in the snapshot.
     pub last: bool,
     sink: Arc<str>,
+    /// Why the omitted fields can't be removed from the value. The value is then empty.
+    pub(super) unreadable: Option<String>,
 }
 
 impl SinkEvent {
@@ -72,12 +74,12 @@ impl SinkBatch<'_> {
     ///
     /// The errors of [`Client::changes_at`] and of [`refuse`](Self::refuse). Roll back, and return them unchanged.
     pub async fn next_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
-        while let Some(events) = self.read_events().await? {
+        while let Some(events) = self.next_json_events().await? {
             let mut accepted = Vec::with_capacity(events.len());
-            for mut event in events {
-                match self.sink.omitted.remove_from_change(&mut event.change) {
-                    Ok(()) => accepted.push(event),
-                    Err(reason) => self.refuse(&event, &reason).await?,
+            for event in events {
+                match &event.unreadable {
+                    None => accepted.push(event),
+                    Some(reason) => self.refuse(&event, reason).await?,
                 }
             }
             if !accepted.is_empty() {
@@ -85,6 +87,17 @@ impl SinkBatch<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`next_events`](Self::next_events), for a target that refuses all values that are not JSON. If fields can't be
+    /// omitted from a value, the target receives an empty one, so that it can remove the key's outdated row.
+    #[doc(hidden)]
+    pub async fn next_json_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
+        let Some(mut events) = self.read_events().await? else { return Ok(None) };
+        for event in &mut events {
+            event.unreadable = self.sink.omitted.remove_from_change(&mut event.change).err();
+        }
+        Ok(Some(events))
     }
 
     async fn read_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
@@ -124,7 +137,15 @@ impl SinkBatch<'_> {
             match &delivery.event {
                 ChangeEvent::Row(row) => {
                     let (change, sink) = (row_change(row), Arc::clone(sink));
-                    events.push(SinkEvent { change, ts, snapshot: true, index, last: false, sink });
+                    events.push(SinkEvent {
+                        change,
+                        ts,
+                        snapshot: true,
+                        index,
+                        last: false,
+                        sink,
+                        unreadable: None,
+                    });
                     index += 1;
                 }
                 ChangeEvent::Changes(changes) => {
@@ -183,6 +204,7 @@ impl SinkBatch<'_> {
     /// `Invalid`, with the key and the reason, if there is no list or it is full. Also the errors of a write to the source.
     /// Roll back, and return them unchanged.
     pub async fn refuse(&self, event: &SinkEvent, reason: &str) -> Result<()> {
+        let reason = event.unreadable.as_deref().unwrap_or(reason);
         let Some(dead_letters) = self.dead_letters else {
             return Err(Error::invalid(format!(
                 "the target refuses the key {} at {}: {reason}. Nothing was skipped. Change the target so that it \
@@ -224,7 +246,7 @@ fn change_events(
     let end = first + changes.len() as u64;
     changes.into_iter().zip(first..).map(move |(change, index)| {
         let last = is_end && index + 1 == end;
-        SinkEvent { change, ts, snapshot: false, index, last, sink: Arc::clone(sink) }
+        SinkEvent { change, ts, snapshot: false, index, last, sink: Arc::clone(sink), unreadable: None }
     })
 }
 

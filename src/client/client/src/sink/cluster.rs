@@ -94,6 +94,15 @@ impl Target for ClusterTarget {
         txn.commit(Vec::new(), &txn.ranges(batch.sink()), batch).await
     }
 
+    async fn count_rows(&mut self, sink: &SinkInfo) -> Result<Option<u64>> {
+        let txn = self.begin(sink).await?;
+        let mut count = 0;
+        for range in txn.ranges(sink) {
+            count += txn.client.count(ScanOptions::within(range)).await.map_err(of_target)?;
+        }
+        Ok(Some(count))
+    }
+
     async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
         let txn = self.begin(sink).await?;
         comparison.expired_unix_ms = txn.ts.unix_ms();

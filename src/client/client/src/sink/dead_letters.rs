@@ -59,7 +59,10 @@ impl DeadLetters {
         }
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let mut letter = json!({ "ts": event.ts.0, "reason": reason, "deleted": change.value.is_none() });
-        let value = change.value.as_ref().filter(|value| value.len() <= MAX_VALUE_BYTES);
+        let value = match &change.value {
+            Some(value) if value.len() <= MAX_VALUE_BYTES && event.unreadable.is_none() => Some(value),
+            _ => None,
+        };
         for (field, bytes) in [("key", &change.key)].into_iter().chain(value.map(|value| ("value", value))) {
             match std::str::from_utf8(bytes) {
                 Ok(text) => letter[field] = text.into(),

@@ -147,7 +147,9 @@ impl Driver {
         self.sink.is_new = saved.is_none();
         let state = self.target.open(&self.sink).await?;
         self.is_untracked = state == TargetState::Untracked;
-        if let Some(registration) = self.registration.as_ref().filter(|_| state == TargetState::Untracked) {
+        if self.is_untracked
+            && let Some(registration) = &self.registration
+        {
             registration.wait_for_replaced().await;
         }
         if let Some(dead_letters) = &self.dead_letters {
@@ -160,18 +162,19 @@ impl Driver {
             TargetState::Empty | TargetState::Occupied => None,
         };
         let (position, rows) = match self.expected.as_deref().map(Checkpoint::decode) {
-            Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => (found.position, 0),
+            Some(Ok(found)) if matches!(found.position, Position::Clearing(_)) => {
+                // An interrupted rebuild of a sink may have had another source.
+                if self.registration.is_some() && !self.sink.rebuild {
+                    self.check_source_can_replace_target().await?;
+                }
+                (found.position, 0)
+            }
             Some(found) if !self.sink.rebuild => {
                 let found = found?;
                 found.check(&self.sink)?;
                 (found.position, found.rows)
             }
-            _ if self.sink.rebuild => {
-                if state != TargetState::Empty && !self.allows_empty_source {
-                    self.check_source_has_keys().await?;
-                }
-                (Position::Clearing(self.client.timestamp().await?), 0)
-            }
+            _ if self.sink.rebuild => (Position::Clearing(self.client.timestamp().await?), 0),
             _ if state == TargetState::Empty || self.is_untracked => (self.start_position().await?, 0),
             _ => {
                 return Err(Error::new(
@@ -191,18 +194,27 @@ impl Driver {
         Ok(self.write(&[], checkpoint).await?)
     }
 
-    /// Fails if a rebuild would replace the target's rows with nothing. They may be the last copy.
-    async fn check_source_has_keys(&mut self) -> Result<()> {
-        for range in &self.sink.ranges {
-            let first = ScanOptions::within(range.clone()).keys_only().limit_rows(1);
-            if !self.client.scan(first).collect_rows().await?.is_empty() {
-                return Ok(());
-            }
+    /// Fails if a rebuild would lose all or most of the target's rows, which may be the last copy. A source that has lost
+    /// its data doesn't stay completely empty, because applications keep writing to it.
+    pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
+        if self.allows_empty_source {
+            return Ok(());
         }
+        let mut keys = 0;
+        for range in &self.sink.ranges {
+            keys += self.client.count(ScanOptions::within(range.clone())).await?;
+        }
+        let shortage = match self.target.count_rows(&self.sink).await? {
+            Some(rows) if keys < rows.div_ceil(2) => {
+                format!("fewer than half as many keys ({keys}) as the target has rows ({rows})")
+            }
+            None if keys == 0 => "none of the sink's keys".to_owned(),
+            _ => return Ok(()),
+        };
         Err(Error::invalid(format!(
-            "the source cluster {} has none of the sink's keys, so a rebuild would only delete the target's rows, which \
-             may be the last copy. Nothing was deleted: check the source's address and the prefixes, restore the source, \
-             or add --allow-empty-source",
+            "the source cluster {} has {shortage}. A rebuild would delete the target's rows, which may be the last \
+             copy. Nothing was deleted: check the source's address and the prefixes, restore the source, or use \
+             --rebuild --allow-empty-source",
             self.sink.cluster
         )))
     }

@@ -116,7 +116,8 @@ impl SinkBuilder {
         self
     }
 
-    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has none of the sink's keys.
+    /// Lets a [`rebuild`](Self::rebuild) delete the target's rows even if the source has none of the sink's keys, or
+    /// fewer than half as many as the target.
     pub fn allow_empty_source(mut self) -> Self {
         self.allows_empty_source = true;
         self
@@ -143,7 +144,7 @@ impl SinkBuilder {
     /// `Invalid` if an option is invalid. Temporary errors are retried. [`SinkHandle::ended`] returns the others:
     ///
     /// - `TooOld` if the target needs a [`rebuild`](Self::rebuild), for example because the changelog was truncated,
-    /// - `Invalid` if the target refuses a row, if the sink had other prefixes, or if a rebuild finds the source empty,
+    /// - `Invalid` if the target refuses a row, if the sink had other prefixes, or if a rebuild would lose most rows,
     /// - `Denied` if either side rejects the credentials.
     pub fn start(self) -> Result<SinkHandle> {
         if !(1000..=limits::MAX_DEADLINE_MS.into()).contains(&self.lease.as_millis()) {

@@ -9,25 +9,25 @@ use kvorum_types::{BeforeImage, Change, Error, Result};
 
 /// The limit for the nested lists and objects on the way to a field.
 const MAX_DEPTH: usize = 64;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The fields that a sink leaves out. Each is a path of names.
+/// The fields that a sink leaves out. Each is a path of names, which are separated by dots.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct OmittedFields(Vec<Vec<String>>);
+pub(crate) struct OmittedFields(Vec<String>);
 
 impl OmittedFields {
     /// Parses paths such as `password` and `$.login.hash`.
     pub(super) fn parse(paths: &[String]) -> Result<Self> {
         let mut fields = Vec::new();
         for path in paths {
-            let names: Vec<String> =
-                path.strip_prefix("$.").unwrap_or(path).split('.').map(str::to_owned).collect();
-            if names.iter().any(|name| name.is_empty() || name.contains(['[', ']', '*', '"', '$'])) {
+            let names = path.strip_prefix("$.").unwrap_or(path);
+            if names.split('.').any(|name| name.is_empty() || name.contains(['[', ']', '*', '"', '$', ','])) {
                 return Err(Error::invalid(format!(
                     "can't omit the field {path:?}: give names that are separated by dots, such as login.hash. Lists \
-                     need no brackets"
+                     need no brackets, and each field needs its own --omit"
                 )));
             }
-            fields.push(names);
+            fields.push(names.to_owned());
         }
         fields.sort_unstable();
         fields.dedup();
@@ -39,12 +39,11 @@ impl OmittedFields {
         if self.0.is_empty() {
             return 0;
         }
-        let paths: Vec<String> = self.0.iter().map(|names| names.join(".")).collect();
-        xxhash_rust::xxh3::xxh3_64(paths.join("*").as_bytes())
+        xxhash_rust::xxh3::xxh3_64(self.0.join("*").as_bytes())
     }
 
-    /// Removes the fields from a change. Fails if its new value may contain them, but can't be parsed. The change then
-    /// has no values.
+    /// Removes the fields from a change. Fails if its new value may contain them, but can't be parsed. The new value
+    /// is then empty.
     pub(super) fn remove_from_change(&self, change: &mut Change) -> Result<(), String> {
         if let BeforeImage::Value(value) = &change.before {
             change.before = self.remove(value).map_or(BeforeImage::TooLarge, BeforeImage::Value);
@@ -56,19 +55,20 @@ impl OmittedFields {
 
     /// Returns a value without the fields. Other values than JSON objects and lists have no fields.
     pub(super) fn remove(&self, value: &Bytes) -> Result<Bytes, String> {
-        if self.0.is_empty() || !matches!(value.trim_ascii_start().first(), Some(b'{' | b'[')) {
+        let text = value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value);
+        if self.0.is_empty() || !matches!(text.trim_ascii_start().first(), Some(b'{' | b'[')) {
             return Ok(value.clone());
         }
         let unreadable =
             |error| format!("fields can't be omitted from a value that is not valid JSON: {error}");
         let json: &RawValue = serde_json::from_slice(value).map_err(unreadable)?;
-        let paths: Vec<&[String]> = self.0.iter().map(Vec::as_slice).collect();
+        let paths: Vec<&str> = self.0.iter().map(String::as_str).collect();
         Ok(without(json, &paths, 0).map_err(unreadable)?.map_or_else(|| value.clone(), Bytes::from))
     }
 }
 
 /// Returns the text of `json` without the paths, or `None` if it can stay as it is.
-fn without(json: &RawValue, paths: &[&[String]], depth: usize) -> serde_json::Result<Option<String>> {
+fn without(json: &RawValue, paths: &[&str], depth: usize) -> serde_json::Result<Option<String>> {
     if depth > MAX_DEPTH {
         return Err(serde::de::Error::custom(format!("it has more than {MAX_DEPTH} levels")));
     }
@@ -82,12 +82,11 @@ fn without(json: &RawValue, paths: &[&[String]], depth: usize) -> serde_json::Re
         }
         Some(b'{') => {
             let members: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-            if !paths.iter().any(|path| members.contains_key(&path[0])) {
+            if members.keys().all(|name| paths_within(name, paths).is_empty()) {
                 return Ok(None);
             }
             for (name, member) in members {
-                let rests: Vec<&[String]> =
-                    paths.iter().filter(|path| path[0] == name).map(|path| &path[1..]).collect();
+                let rests = paths_within(&name, paths);
                 if rests.iter().any(|rest| rest.is_empty()) {
                     continue;
                 }
@@ -102,6 +101,12 @@ fn without(json: &RawValue, paths: &[&[String]], depth: usize) -> serde_json::Re
         }
         _ => Ok(None),
     }
+}
+
+/// Returns the rest of each path that begins with a member's name. The name may contain dots itself.
+fn paths_within<'a>(name: &str, paths: &[&'a str]) -> Vec<&'a str> {
+    let rests = paths.iter().filter_map(|path| path.strip_prefix(name));
+    rests.filter_map(|rest| if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }).collect()
 }
 
 #[cfg(test)]
@@ -123,6 +128,7 @@ mod tests {
             (r#"{"keys": [{"id": 1, "secret": 2}, [{"secret": 3}], 4]}"#, r#"{"keys":[{"id":1},[{}],4]}"#),
             (r#"[{"hash": 1}]"#, "[{}]"),
             (r#"{"other": {"hash": 1}, "secret": 2}"#, r#"{"other": {"hash": 1}, "secret": 2}"#),
+            (r#"{"keys.secret": 1, "has": 2, "": 3}"#, r#"{"":3,"has":2}"#),
             ("hash", "hash"),
         ] {
             assert_eq!(remove(value).as_deref(), Ok(expected.as_bytes()), "{value}");
@@ -133,7 +139,8 @@ mod tests {
     fn a_value_that_may_hide_a_field_is_an_error() {
         assert!(remove(r#"{"hash": "x",}"#).is_err());
         assert!(remove(&format!("{}{}", "[".repeat(100), "]".repeat(100))).is_err());
-        for path in ["", "a..b", "keys[*].secret", "$"] {
+        assert!(remove("\u{feff}{\"hash\": 1}").is_err());
+        for path in ["", "a,b", "a..b", "keys[*].secret", "$"] {
             assert!(OmittedFields::parse(&[path.to_owned()]).is_err(), "{path}");
         }
     }

@@ -65,6 +65,9 @@ impl Registration {
     /// Runs the driver whenever this process has the lease, until there is a permanent error.
     pub(super) async fn supervise(&self, driver: &mut Driver) -> Result<Infallible> {
         let mut reset = driver.sink.rebuild;
+        if reset {
+            self.check_rebuild(driver).await?;
+        }
         loop {
             let expiry = Instant::now() + self.lease;
             match self.acquire(&driver.sink, reset).await {
@@ -84,6 +87,20 @@ impl Registration {
                 Err(error) => return Err(error),
             }
             sleep(self.interval()).await;
+        }
+    }
+
+    /// Runs before the takeover, so that a refused rebuild changes nothing, and doesn't disturb the active process.
+    async fn check_rebuild(&self, driver: &mut Driver) -> Result<()> {
+        loop {
+            match driver.check_source_can_replace_target().await {
+                Err(error) if is_transient(&error) => {
+                    tracing::warn!(sink = self.name, %error, "can't count the rows before the rebuild; retrying");
+                    self.status.lock().retry_error = Some(error);
+                }
+                checked => return checked,
+            }
+            sleep(driver.options.backoff.next_delay()).await;
         }
     }
 

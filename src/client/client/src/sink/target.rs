@@ -61,6 +61,12 @@ pub trait Target: Send {
         Bytes::new()
     }
 
+    /// Returns the number of rows that [`clear`](Self::clear) would delete, or `None` if it is unknown. With it, the driver
+    /// refuses a rebuild that would lose most rows. May be called without `open`. Must not write.
+    async fn count_rows(&mut self, _sink: &SinkInfo) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
     /// Reads the checkpoint and all rows from one snapshot of the target, and passes them to [`Comparison::start`] and
     /// [`Comparison::row`]. Called without `open`, possibly while another process runs the sink. Must not write.
     async fn verify(&mut self, _sink: &SinkInfo, _comparison: &mut Comparison) -> Result<()> {

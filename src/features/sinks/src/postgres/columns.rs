@@ -20,7 +20,8 @@ pub struct TableColumns {
 }
 
 impl TableColumns {
-    pub async fn read(connection: &Connection, table: &str) -> Result<Self> {
+    /// The `listed` columns are typed even if someone has replaced their comments.
+    pub async fn read(connection: &Connection, table: &str, listed: &[&Column]) -> Result<Self> {
         let query = "SELECT attname::text, col_description(attrelid, attnum) FROM pg_attribute
                       WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
         let mut columns = Self::default();
@@ -32,6 +33,8 @@ impl TableColumns {
                 comment.as_deref().and_then(|comment| comment.strip_prefix(COMMENT_PREFIX))
             {
                 columns.typed.push(format!("{name}:{definition}").parse()?);
+            } else if let Some(column) = listed.iter().copied().find(|column| column.name == name) {
+                columns.typed.push(column.clone());
             }
         }
         Ok(columns)
@@ -60,8 +63,8 @@ pub async fn add(connection: &Connection, table: &str, column: &Column) -> Resul
             return Ok(());
         }
         return Err(Error::invalid(format!(
-            "the column {name} of the table {table} has another definition. To replace it, run `ALTER TABLE {table} \
-             DROP COLUMN \"{name}\"`, and start the sink again"
+            "the column {name} of the table {table} has another definition in its comment. To replace it, run `ALTER \
+             TABLE {table} DROP COLUMN \"{name}\"`, and start the sink again"
         )));
     }
     let value = expression(column);

@@ -15,6 +15,7 @@
 
 mod columns;
 mod connection;
+mod foreign_keys;
 mod layout;
 mod rows;
 mod schema;
@@ -91,7 +92,7 @@ impl Target for Postgres {
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         let (connection, layout) = self.begin(batch).await?;
-        while let Some(events) = batch.next_events().await? {
+        while let Some(events) = batch.next_json_events().await? {
             rows::write(&connection, &layout, batch, &events).await?;
         }
         // This must be the last statement. It fails in an aborted transaction, whereas COMMIT would report success.
@@ -107,6 +108,12 @@ impl Target for Postgres {
         let update = "UPDATE kvorum_sinks SET layout = $2, watermark = NULL WHERE name = $1";
         connection.query(update, &[&batch.sink().name, &layout.describe()]).await?;
         self.commit(connection, layout).await
+    }
+
+    async fn count_rows(&mut self, sink: &SinkInfo) -> Result<Option<u64>> {
+        let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
+        let connection = self.server.connect(&self.options, sink).await?;
+        schema::count_rows(&connection, &layout).await.map(Some)
     }
 
     async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {

@@ -12,22 +12,52 @@ use tokio_postgres::error::SqlState;
 
 use super::columns::{EXACT_VALUE, TableColumns, expression, storable};
 use super::connection::{Connection, REQUEST_TIMEOUT, get, refusal, within};
-use super::layout::{FIXED_COLUMNS, Layout};
-use super::schema;
+use super::foreign_keys::ForeignKey;
+use super::layout::{FIXED_COLUMNS, Layout, Table};
 use crate::key_text;
 
-/// The effect of some events on one table.
+/// Bits of `pg_trigger.tgtype`.
+const ON_INSERT: i16 = 4;
+const ON_DELETE: i16 = 8;
+const ON_UPDATE: i16 = 16;
+
+/// The changes of one table that have not been applied yet.
 #[derive(Clone, Default)]
 struct TableChanges<'a> {
     deleted: Vec<String>,
     written: Vec<&'a SinkEvent>,
+    /// Why the last attempt has not applied `deleted`.
+    deletion_error: Option<Error>,
+    /// Why the last attempt has not applied `written`.
+    refused: Vec<RefusedRow<'a>>,
+}
+
+impl TableChanges<'_> {
+    fn count(&self) -> usize {
+        self.deleted.len() + self.written.len()
+    }
+
+    /// Returns whether another attempt could succeed after other rows have changed.
+    fn depends_on_other_rows(&self) -> bool {
+        !self.deleted.is_empty()
+            || self.violates(&SqlState::UNIQUE_VIOLATION)
+            || self.violates(&SqlState::EXCLUSION_VIOLATION)
+            || self.violates(&SqlState::FOREIGN_KEY_VIOLATION)
+    }
+
+    fn violates(&self, code: &SqlState) -> bool {
+        self.refused.iter().any(|(_, refusal)| refusal.code.as_ref() == Some(code))
+    }
 }
 
 /// Why PostgreSQL has refused a row.
+#[derive(Clone)]
 struct RowRefusal {
     reason: String,
-    is_duplicate: bool,
+    code: Option<SqlState>,
 }
+
+type RefusedRow<'a> = (&'a SinkEvent, RowRefusal);
 
 /// Gives each key its last value. If this value is refused, the key has no row.
 pub async fn write(
@@ -36,24 +66,40 @@ pub async fn write(
     batch: &SinkBatch<'_>,
     events: &[SinkEvent],
 ) -> Result<()> {
+    let mut tables = Vec::new();
     for (table, changes) in layout.tables.iter().zip(group(layout, events)?) {
-        if changes.deleted.is_empty() && changes.written.is_empty() {
-            continue;
+        if changes.count() > 0 {
+            tables.push((TableWriter::lock(connection, layout, table).await?, changes));
         }
-        let table = table.quoted();
-        // With this lock, nobody can add a column, a foreign key or a trigger until the commit.
-        connection.run(&format!("LOCK TABLE {table} IN ROW EXCLUSIVE MODE")).await?;
-        let writer =
-            TableWriter { connection, columns: TableColumns::read(connection, &table).await?, table };
-        if !changes.deleted.is_empty() {
-            schema::check_no_cascade(connection, &writer.table).await?;
-            writer.delete(&changes.deleted).await?;
-        }
-        for (event, refusal) in writer.write(&changes.written).await? {
+    }
+    apply_in_valid_order(&mut tables).await?;
+    for (writer, changes) in tables {
+        for (event, refusal) in writer.replace_refused(changes).await? {
             batch.refuse(event, &refusal.reason).await?;
         }
     }
     Ok(())
+}
+
+/// Repeats the remaining changes while this makes progress. Constraints that can't be deferred need a certain order: a
+/// customer is inserted before its orders and deleted after them, and a unique value is released before it is taken.
+async fn apply_in_valid_order(tables: &mut [(TableWriter<'_>, TableChanges<'_>)]) -> Result<()> {
+    loop {
+        let mut has_progressed = false;
+        for (writer, changes) in tables.iter_mut() {
+            let before = changes.count();
+            writer.delete_unreferenced(changes).await?;
+            writer.write_remaining(changes).await?;
+            has_progressed |= changes.count() < before;
+        }
+        if !has_progressed || !tables.iter().any(|(_, changes)| changes.depends_on_other_rows()) {
+            break;
+        }
+    }
+    match tables.iter_mut().find_map(|(_, changes)| changes.deletion_error.take()) {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChanges<'a>>> {
@@ -78,36 +124,88 @@ fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChange
     Ok(tables)
 }
 
+fn keys_of(rows: &[&SinkEvent]) -> Vec<String> {
+    rows.iter().map(|row| key_text(&row.change.key)).collect()
+}
+
 struct TableWriter<'a> {
     connection: &'a Connection,
     /// The quoted name.
     table: String,
     columns: TableColumns,
+    foreign_keys: Vec<ForeignKey>,
 }
 
-impl TableWriter<'_> {
+impl<'a> TableWriter<'a> {
+    /// Reads the definition of a table. Nobody can add a column, a foreign key or a trigger until the commit.
+    async fn lock(connection: &'a Connection, layout: &Layout, table: &Table) -> Result<Self> {
+        let name = table.quoted();
+        connection.run(&format!("LOCK TABLE {name} IN ROW EXCLUSIVE MODE")).await?;
+        let columns = TableColumns::read(connection, &name, &layout.columns_of(table)).await?;
+        let foreign_keys = ForeignKey::referencing(connection, &name).await?;
+        Ok(Self { connection, table: name, columns, foreign_keys })
+    }
+
+    /// Applies the deletions that affect no other row of a sink, and leaves the others in `changes`.
+    async fn delete_unreferenced(&self, changes: &mut TableChanges<'_>) -> Result<()> {
+        if changes.deleted.is_empty() {
+            return Ok(());
+        }
+        let mut unreferenced = std::mem::take(&mut changes.deleted);
+        changes.deletion_error = None;
+        for foreign_key in &self.foreign_keys {
+            if !foreign_key.reacts_to_deletions {
+                continue;
+            }
+            let referenced = foreign_key.referenced_rows(self.connection, &unreferenced).await?;
+            if let Some(key) = referenced.keys().next() {
+                changes.deletion_error = Some(foreign_key.error("deleted", key));
+            }
+            unreferenced.retain(|key| !referenced.contains_key(key));
+            changes.deleted.extend(referenced.into_keys());
+        }
+        self.delete(&unreferenced).await.map(drop)
+    }
+
     /// Returns the number of rows that existed.
     async fn delete(&self, keys: &[String]) -> Result<u64> {
         let statement = format!("DELETE FROM {} WHERE key = ANY($1)", self.table);
         within(REQUEST_TIMEOUT, self.connection.client.execute(&statement, &[&keys])).await
     }
 
-    /// Writes rows, and returns those that are refused.
-    async fn write<'e>(&self, rows: &[&'e SinkEvent]) -> Result<Vec<(&'e SinkEvent, RowRefusal)>> {
-        let mut refused = self.write_accepted(rows).await?;
-        // A row can take a unique value only after its previous owner has been updated.
-        while refused.iter().any(|(_, refusal)| refusal.is_duplicate) {
-            let rows: Vec<&SinkEvent> = refused.iter().rev().map(|(row, _)| *row).collect();
-            refused = self.write_accepted(&rows).await?;
-            if refused.len() == rows.len() {
-                break;
+    /// Writes the rows that PostgreSQL accepts, and leaves the others in `changes`.
+    async fn write_remaining(&self, changes: &mut TableChanges<'_>) -> Result<()> {
+        if changes.written.is_empty() {
+            return Ok(());
+        }
+        let mut references = Vec::new();
+        for foreign_key in &self.foreign_keys {
+            if foreign_key.reacts_to_updates {
+                let keys = keys_of(&changes.written);
+                references.push((foreign_key, foreign_key.referenced_rows(self.connection, &keys).await?));
             }
         }
-        let Some((first, refusal)) = refused.first() else { return Ok(refused) };
+        changes.refused = self.write_accepted(&changes.written).await?;
+        for (foreign_key, before) in references {
+            foreign_key.check_unchanged(self.connection, &before).await?;
+        }
+        // If each row depends on the next one, the reverse order needs only one more attempt.
+        changes.written = changes.refused.iter().rev().map(|(row, _)| *row).collect();
+        Ok(())
+    }
 
-        // A refused key must not keep its outdated row. And rows can only exchange unique values if they are inserted again.
-        let keys: Vec<String> = refused.iter().map(|(row, _)| key_text(&row.change.key)).collect();
-        if let Some(dependent) = self.find_dependent(&keys).await? {
+    /// Deletes the outdated rows of refused keys, and tries to insert the new ones, which lets rows exchange unique
+    /// values. Returns the rows that are still refused.
+    async fn replace_refused<'e>(&self, changes: TableChanges<'e>) -> Result<Vec<RefusedRow<'e>>> {
+        let mut operations = ON_DELETE;
+        if changes.violates(&SqlState::UNIQUE_VIOLATION) || changes.violates(&SqlState::EXCLUSION_VIOLATION) {
+            // An insertion may succeed in place of the update.
+            operations |= ON_INSERT | ON_UPDATE;
+        }
+        let refused = changes.refused;
+        let Some((first, refusal)) = refused.first() else { return Ok(refused) };
+        let keys = keys_of(&changes.written);
+        if let Some(dependent) = self.find_dependent(&keys, operations).await? {
             return Err(Error::invalid(format!(
                 "the table {} refuses the key {} at {}: {}. Its outdated row can't be removed, because that would affect \
                  {dependent}. Nothing was skipped. Change the table so that it accepts the row; if rows exchange unique \
@@ -124,15 +222,14 @@ impl TableWriter<'_> {
         self.write_accepted(&refused.iter().map(|(row, _)| *row).collect_vec()).await
     }
 
-    /// Describes something else that deleting the rows of these keys would change.
-    async fn find_dependent(&self, keys: &[String]) -> Result<Option<String>> {
-        // The bit 8 of a trigger's type stands for DELETE.
+    /// Describes something else that deleting the rows of these keys would change. Only triggers for `operations` count.
+    async fn find_dependent(&self, keys: &[String], operations: i16) -> Result<Option<String>> {
         let query = format!(
             "SELECT dependent FROM (
                SELECT format('the foreign key %s', conname) FROM pg_constraint
                 WHERE confrelid = to_regclass($1) AND NOT (condeferrable AND confdeltype = 'a')
                UNION ALL SELECT format('the trigger %s', tgname) FROM pg_trigger
-                WHERE tgrelid = to_regclass($1) AND NOT tgisinternal AND tgtype & 8 <> 0
+                WHERE tgrelid = to_regclass($1) AND NOT tgisinternal AND tgtype & {operations} <> 0
                UNION ALL SELECT format('the column %s', attname) FROM pg_attribute
                 WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
                   AND attname::text <> ALL($2::text[])
@@ -150,7 +247,7 @@ impl TableWriter<'_> {
     }
 
     /// Writes the rows that PostgreSQL accepts, and finds the others by bisection.
-    async fn write_accepted<'e>(&self, rows: &[&'e SinkEvent]) -> Result<Vec<(&'e SinkEvent, RowRefusal)>> {
+    async fn write_accepted<'e>(&self, rows: &[&'e SinkEvent]) -> Result<Vec<RefusedRow<'e>>> {
         let mut refused = Vec::new();
         let mut pending = vec![rows];
         while let Some(rows) = pending.pop() {
@@ -171,8 +268,8 @@ impl TableWriter<'_> {
         self.connection.run("SAVEPOINT attempt").await?;
         let attempt = async {
             let Err(error) = self.upsert(rows).await else { return Ok(None) };
-            let is_duplicate = error.code() == Some(&SqlState::UNIQUE_VIOLATION);
-            refusal(&error).map(|reason| Some(RowRefusal { reason, is_duplicate })).ok_or(error)
+            let code = error.code().cloned();
+            refusal(&error).map(|reason| Some(RowRefusal { reason, code })).ok_or(error)
         };
         let refusal = within(REQUEST_TIMEOUT, attempt).await?;
         let end = if refusal.is_some() { "ROLLBACK TO attempt; RELEASE attempt" } else { "RELEASE attempt" };
@@ -181,13 +278,16 @@ impl TableWriter<'_> {
     }
 
     async fn upsert(&self, rows: &[&SinkEvent]) -> Result<u64, tokio_postgres::Error> {
-        let keys: Vec<String> = rows.iter().map(|row| key_text(&row.change.key)).collect();
+        let keys = keys_of(rows);
         let mut replaced = Vec::new();
         let mut timestamps = Vec::new();
         let mut key_bytes = Vec::new();
         for (SinkEvent { change, ts, .. }, key) in rows.iter().copied().zip(&keys) {
-            replaced
-                .push(change.value.as_deref().filter(|_| self.columns.has_exact_value).and_then(storable));
+            if self.columns.has_exact_value {
+                replaced.push(change.value.as_deref().and_then(storable));
+            } else {
+                replaced.push(None);
+            }
             timestamps.push(change.original_ts.unwrap_or(*ts).0.cast_signed());
             key_bytes.push((change.key != *key).then_some(&change.key[..]));
         }

@@ -8,7 +8,7 @@ use super::connection::{Connection, LOCK_CLASS, TABLE_TIMEOUT, get, within};
 use super::layout::{FIXED_COLUMNS, Layout, Table};
 use crate::errors;
 
-/// `layout` is null if the tables don't match the checkpoint, until a rebuild has cleared them.
+/// `layout` and `watermark` are null if the tables don't match the checkpoint, until a rebuild has cleared them.
 const SINK_COLUMNS: &str =
     "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
 const ROW_COLUMNS: &str = r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea, value_bytes bytea"#;
@@ -44,7 +44,8 @@ pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) 
     }
     let names: Vec<&str> = layout.tables.iter().map(|table| table.name.as_str()).collect();
     let claim = "INSERT INTO kvorum_sinks (name, tables, layout) VALUES ($1, $2, $3)
-                 ON CONFLICT (name) DO UPDATE SET tables = $2, layout = $3";
+                 ON CONFLICT (name) DO UPDATE SET tables = $2, layout = $3,
+                   watermark = CASE WHEN excluded.layout IS NOT NULL THEN kvorum_sinks.watermark END";
     connection.query(claim, &[&sink.name, &names, &description]).await?;
     Ok(match stored {
         Some(stored) => TargetState::Checkpoint(stored.checkpoint.into()),
@@ -123,20 +124,18 @@ async fn create_table(connection: &Connection, table: &str, columns: &str) -> Re
     Ok(is_missing)
 }
 
-/// Fails if deleting a row of the table would also change a row that belongs to a sink.
-pub async fn check_no_cascade(connection: &Connection, table: &str) -> Result<()> {
-    const CASCADES: &str = "
-        WITH RECURSIVE reached (id, name) AS (
-            SELECT conrelid, conname FROM pg_constraint WHERE confrelid = to_regclass($1) AND confdeltype IN ('c', 'n', 'd')
-            UNION SELECT conrelid, name FROM pg_constraint, reached WHERE confrelid = id AND confdeltype IN ('c', 'n', 'd')
-        ) SELECT format('the foreign key %s would also change the table %s', name, id::regclass) FROM reached
-           WHERE id IN (SELECT to_regclass(quote_ident(owned)) FROM kvorum_sinks, unnest(tables) AS owned)";
-    let Some(cascade) = connection.query(CASCADES, &[&table]).await?.pop() else { return Ok(()) };
-    Err(Error::invalid(format!(
-        "the source has deleted a row of the table {table}, but {}, whose rows come from a sink. Nothing was skipped: \
-         make this key DEFERRABLE, without an action ON DELETE, and run the sink again",
-        get::<String>(&cascade, 0)?
-    )))
+/// Returns the number of rows in those tables that exist.
+pub async fn count_rows(connection: &Connection, layout: &Layout) -> Result<u64> {
+    let mut count = 0;
+    for table in &layout.tables {
+        let name = table.quoted();
+        if exists(connection, &name).await? {
+            let query = format!("SELECT count(*) FROM {name}");
+            let row = within(TABLE_TIMEOUT, connection.client.query_one(&query, &[])).await?;
+            count += get::<i64>(&row, 0)?.cast_unsigned();
+        }
+    }
+    Ok(count)
 }
 
 /// Rejects tables that belong to someone else, or that could lose rows unnoticed.

@@ -44,8 +44,9 @@ pub async fn compare(
 async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
     let mut queries = Vec::new();
     for (index, table) in layout.tables.iter().enumerate() {
+        let listed = layout.columns_of(table);
         let table = table.quoted();
-        let typed = TableColumns::read(connection, &table).await?.typed;
+        let typed = TableColumns::read(connection, &table, &listed).await?.typed;
         let checks = typed
             .iter()
             .map(|column| format!(" AND \"{}\" IS NOT DISTINCT FROM {}", column.name, expression(column)));

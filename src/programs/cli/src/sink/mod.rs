@@ -64,7 +64,7 @@ pub struct RunArgs {
     /// Take over at once, delete the target's rows, and copy them again.
     #[arg(long)]
     rebuild: bool,
-    /// Rebuild even if the source has none of the sink's keys, so that the target is empty afterwards.
+    /// Rebuild even if the source has none of the sink's keys, or fewer than half as many as the target.
     #[arg(long, requires = "rebuild")]
     allow_empty_source: bool,
     /// Don't stop at rows that the target refuses, but list them in the source cluster, under this prefix.

@@ -48,9 +48,12 @@ impl ConsumerState {
             }
             let replaced_until = if is_held { lease_end(&last, old.acknowledged) } else { Timestamp::ZERO };
             report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
+            // A rebuild can fail before it clears the target. Without the checkpoint, the next run would miss deletions.
+            report.checkpoint = last.checkpoint;
+            report.receipt = last.receipt;
             if !open.reset {
-                (report.checkpoint, report.receipt) = (last.checkpoint, last.receipt);
-                (report.snapshot_rows, report.dead_letters) = (last.snapshot_rows, last.dead_letters);
+                report.snapshot_rows = last.snapshot_rows;
+                report.dead_letters = last.dead_letters;
             }
         }
         Self::open(old, open, ranges, now).with_report(&report, reached)
@@ -161,7 +164,7 @@ mod tests {
             (&held, false, 150, "2"),
             (&released, false, 60, "3"),
             (&released, false, 55, "3"),
-            (&held, true, 60, ""),
+            (&held, true, 60, "2"),
         ] {
             let new = open(Some(old), 2, reset, ms);
             let report = new.sink_report().unwrap().unwrap();
