@@ -87,6 +87,9 @@ impl ScheduleRecord {
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
         let has_new_times = definition.spec != self.definition.spec || !self.is_active();
+        if has_new_times && !definition.state.paused {
+            self.check_overdue_actions_fit(now_ms)?;
+        }
         if has_new_times || definition.state.paused {
             // After an outage, actions can be overdue.
             self.enqueue_due_times(now_ms);
@@ -101,6 +104,23 @@ impl ScheduleRecord {
         self.revision += 1;
         self.remember(&request.request_id);
         Ok(())
+    }
+
+    /// Fails if more actions are overdue than one step can enqueue. New times would drop the others.
+    fn check_overdue_actions_fit(&self, now_ms: u64) -> ApiResult<()> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        let mut trial = self.clone();
+        trial.enqueue_due_times(now_ms);
+        let next = trial.compiled_spec().after(trial.handled_until_ms).next();
+        if next.is_none_or(|time| time.due_ms > now_ms) {
+            return Ok(());
+        }
+        Err(ApiError::unavailable(
+            "the schedule is catching up with overdue actions, which new times would drop. Nothing was changed: retry \
+             later, or pause the schedule to skip them",
+        ))
     }
 
     pub fn patch(&mut self, patch: SchedulePatch, request_id: &str, now_ms: u64) -> ApiResult<()> {

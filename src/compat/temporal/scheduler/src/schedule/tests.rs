@@ -309,3 +309,17 @@ fn an_import_finds_the_start_that_was_buffered_while_the_original_was_late() {
     copy.release();
     assert_eq!(drain(&mut copy, 57), drain(&mut original, 57));
 }
+
+#[test]
+fn new_times_are_refused_while_they_would_drop_overdue_actions() {
+    let mut record = create(AllowAll);
+    let update = |record: &mut ScheduleRecord| {
+        let spec = Some(ScheduleSpec { cron_string: vec!["@every 1h".to_owned()], ..Default::default() });
+        let schedule = Some(Schedule { spec, ..definition(AllowAll) });
+        let request = service::UpdateScheduleRequest { schedule, ..Default::default() };
+        record.update(request, &Namespace::default_namespace(), 3_000_000).map_err(|error| error.code)
+    };
+    assert_eq!(update(&mut record), Err(ApiCode::Unavailable));
+    assert_eq!(run(&mut record, 3_000).len(), 300);
+    assert_eq!(update(&mut record), Ok(()));
+}
