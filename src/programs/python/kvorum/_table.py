@@ -1,6 +1,5 @@
 """The name and the types of a table, and the encoding of its rows."""
 
-import contextlib
 import json
 from dataclasses import dataclass
 from datetime import date
@@ -173,21 +172,27 @@ class Table(Generic[K, V]):
         stored_fields, known_fields, merged = (
             json.loads(text, parse_float=_parse_fraction) for text in (old.value, known, changed)
         )
+
+        def reread(text: str) -> Any:
+            return json.loads(self.encode_value(self._parse(text)), parse_float=_parse_fraction)
+
+        intended = reread(changed)
+
+        def is_intended(candidate: object) -> bool:
+            try:
+                return _update.agrees(reread(_json.dumps(candidate)), intended, reread(changed))
+            except ValueError:
+                return False
+
         try:
             parts = list(_update.unknown_parts(stored_fields, known_fields, merged))
+            parts = [part for part in parts if not _update.is_set_by_validator(part, merged, intended)]
+            merged = _update.merge(merged, parts, is_intended)
         except ValueError as error:
             raise InvalidError(
                 f"in row {self.decode_key(old.key)!r} of table {self.name!r}, {error}, so changing it could lose them. "
                 "Nothing was written: add these fields to the type, or replace the value with `put`"
             ) from error
-
-        # A field that changes the decoded value is not unknown: it is an old name of a known field.
-        intended = self.encode_value(self._parse(changed))
-        for path, value in parts:
-            candidate = _update.with_part(merged, path, value)
-            with contextlib.suppress(ValueError):
-                if self.encode_value(self._parse(_json.dumps(candidate))) == intended:
-                    merged = candidate
         return _json.dumps(merged)
 
     def _wrong_key(self, key: object) -> TypeError:

@@ -5,7 +5,7 @@ import enum
 from dataclasses import dataclass, make_dataclass, replace
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -182,3 +182,33 @@ def test_an_index_on_a_tuple_covers_only_whole_elements(client):
     client.indexes.ensure("mails", "unique", prefix=("t", b"\x01"), on=["$.mail"])
     client.put(("t", b"\x01\x00", 3), '{"mail": "a"}')
     assert [kvorum.tuples.unpack(item.key) for item in client.query("mails")] == [("t", b"\x01", 1)]
+
+
+def test_an_update_loses_nothing_through_conversions_or_validators(client):
+    class Line(pydantic.BaseModel):
+        id: UUID = pydantic.Field(default_factory=uuid4)
+
+    class User(pydantic.BaseModel):
+        name: str
+        debt: float = 0
+        etag: str = ""
+        lines: list[Line] = []
+
+        @pydantic.model_validator(mode="after")
+        def stamp(self):
+            self.etag = str(uuid4())
+            return self
+
+    users = Table("users", int, User)
+
+    def rename(stored):
+        client.put(users.key(1), stored)
+        client.table(users).update(1, lambda old: old.model_copy(update={"name": "b"}))
+        return client.get(users.key(1)).value.decode()
+
+    renamed = rename('{"name":"a","debt":0.50000000000000000001,"etag":"old","banned":true}')
+    assert '"name":"b","debt":0.50000000000000000001' in renamed
+    assert '"banned":true' in renamed
+    assert '"old"' not in renamed
+    with pytest.raises(kvorum.InvalidError, match=r"\$\.lines"):
+        rename('{"name":"a","lines":[{"gift":true}]}')

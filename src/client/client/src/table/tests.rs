@@ -136,3 +136,27 @@ async fn an_update_keeps_the_fields_that_its_type_lacks() {
     let refused = update(|user| user.lines[0].n = 9).await.unwrap_err();
     assert!(refused.kind == ErrorKind::Invalid && refused.message.contains("$.lines"), "{refused}");
 }
+
+#[tokio::test]
+async fn an_update_keeps_the_values_that_its_type_cannot_represent() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum State {
+        Active,
+        #[serde(other)]
+        Other,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct User {
+        debts: Vec<f64>,
+        logins: u32,
+        state: State,
+    }
+    const USERS: Table<u64, User> = Table::new("users");
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    let row =
+        |logins: u32| format!(r#"{{"debts":[0.50000000000000000001],"logins":{logins},"state":"Banned"}}"#);
+    client.put(USERS.key(1), row(1)).await.unwrap();
+    client.table(USERS).update(1, |user| User { logins: 2, ..user.unwrap() }).await.unwrap();
+    assert_eq!(client.get(USERS.key(1)).await.unwrap().unwrap().value, row(2));
+}

@@ -40,29 +40,46 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
         return Ok(UpdatedValue { value, encoded: changed });
     }
 
-    let changed = parse(&changed)?;
-    let mut kept = Vec::new();
-    find_unknown(&parse(&old.value)?, &parse(&known)?, &changed, &[], &mut kept).map_err(|list| {
+    let would_lose = |list: Vec<String>| {
         Error::invalid(format!(
-            "in the row {}, the list {list} has elements with fields that the type {} lacks, so changing it could lose \
+            "in the row {}, the list {} has elements with fields that the type {} lacks, so changing it could lose \
              them. Nothing was written: add these fields to the type, or replace the value with `put`",
             printable(key),
+            [vec!["$".to_owned()], list].concat().join("."),
             std::any::type_name::<V>()
         ))
-    })?;
+    };
+    let mut merged = parse(&changed)?;
+    let mut kept = Vec::new();
+    find_unknown(&parse(&old.value)?, &parse(&known)?, &merged, &[], &mut kept).map_err(would_lose)?;
 
-    // A field that changes the decoded value is not unknown: it is an old name of a known field.
     let reread = |json: &JsonValue| parse(&encode(key, &json.decode::<V>()?)?).map(sorted);
-    let intended = reread(&changed)?;
-    let mut merged = changed;
-    for part in kept {
-        let mut candidate = merged.clone();
-        part.write_to(&mut candidate);
-        if reread(&candidate).is_ok_and(|read| read == intended) {
-            merged = candidate;
-        }
-    }
+    let intended = reread(&merged)?;
+    let is_intended = |json: &JsonValue| reread(json).is_ok_and(|read| read == intended);
+    merge(&mut merged, &kept, &is_intended).map_err(would_lose)?;
     Ok(UpdatedValue { value, encoded: merged.to_string().into() })
+}
+
+/// Writes the parts to `target`, except those that change its decoded value, such as the old name of a known field. It finds
+/// these by bisection, because each test decodes the whole value. Fails with the path of a required part among them.
+fn merge(
+    target: &mut JsonValue,
+    parts: &[KeptPart],
+    is_intended: &dyn Fn(&JsonValue) -> bool,
+) -> Result<(), Vec<String>> {
+    let mut candidate = target.clone();
+    for part in parts {
+        part.write_to(&mut candidate);
+    }
+    if is_intended(&candidate) {
+        *target = candidate;
+        return Ok(());
+    }
+    match parts {
+        [only] if only.is_required => Err(only.path.clone()),
+        [] | [_] => Ok(()),
+        _ => parts.chunks(parts.len().div_ceil(2)).try_for_each(|half| merge(target, half, is_intended)),
+    }
 }
 
 fn parse(json: &[u8]) -> Result<JsonValue> {
@@ -89,15 +106,17 @@ struct KeptPart {
     /// The names of the members that lead to it.
     path: Vec<String>,
     value: JsonValue,
+    /// Whether it is a list whose elements have unknown fields.
+    is_required: bool,
 }
 
 impl KeptPart {
-    fn write_to(self, mut target: &mut JsonValue) {
-        for name in self.path {
+    fn write_to(&self, mut target: &mut JsonValue) {
+        for name in &self.path {
             let JsonValue::Object(members) = target else { return };
-            target = members.entry(name).or_default();
+            target = members.entry(name.clone()).or_default();
         }
-        *target = self.value;
+        *target = self.value.clone();
     }
 }
 
@@ -108,13 +127,13 @@ fn find_unknown(
     changed: &JsonValue,
     path: &[String],
     kept: &mut Vec<KeptPart>,
-) -> Result<(), String> {
+) -> Result<(), Vec<String>> {
     match (stored, known, changed) {
         (JsonValue::Object(stored), JsonValue::Object(known), JsonValue::Object(changed)) => {
             for (name, value) in stored {
                 let path = [path, std::slice::from_ref(name)].concat();
                 match (known.get(name), changed.get(name)) {
-                    (None, None) => kept.push(KeptPart { path, value: value.clone() }),
+                    (None, None) => kept.push(KeptPart { path, value: value.clone(), is_required: false }),
                     (Some(known), Some(changed)) => find_unknown(value, known, changed, &path, kept)?,
                     // The change has set or removed the member.
                     (None, Some(_)) | (Some(_), None) => {}
@@ -122,13 +141,19 @@ fn find_unknown(
             }
         }
         (JsonValue::Array(elements), JsonValue::Array(known_elements), JsonValue::Array(changed))
-            if !changed.is_empty() && has_unknown(stored, known) =>
+            if !changed.is_empty() && stored != known =>
         {
-            let Some(appended) = changed.strip_prefix(&known_elements[..]) else {
-                return Err(["$".to_owned()].iter().chain(path).cloned().collect::<Vec<_>>().join("."));
-            };
-            let value = JsonValue::Array([&elements[..], appended].concat());
-            kept.push(KeptPart { path: path.to_vec(), value });
+            let is_required = has_unknown(stored, known);
+            if let Some(appended) = changed.strip_prefix(&known_elements[..]) {
+                let value = JsonValue::Array([&elements[..], appended].concat());
+                kept.push(KeptPart { path: path.to_vec(), value, is_required });
+            } else if is_required {
+                return Err(path.to_vec());
+            }
+        }
+        // The type can't represent this untouched value exactly: it rounds a number, or lacks a variant.
+        _ if changed == known && stored != known => {
+            kept.push(KeptPart { path: path.to_vec(), value: stored.clone(), is_required: false });
         }
         _ => {}
     }
