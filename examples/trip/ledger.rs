@@ -149,7 +149,7 @@ impl Ledger {
                 let reason = format!("{key} already has a booking");
                 (EntryKind::Repeated, String::new(), ServiceReply::Rejected { reason })
             }
-            // Make the booking even if an earlier booking with the same key was cancelled: a saga that was
+            // Make the booking even if an earlier booking of this trip was cancelled: a saga that was
             // reset repeats its steps. The fencing token shows that this request is newer than the
             // cancellation.
             (ServiceAction::Book, _) => {

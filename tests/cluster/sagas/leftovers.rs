@@ -8,6 +8,8 @@ use kvorum::saga::{RetryPolicy, Saga, SagaSpec, Step, Timeouts};
 use kvorum::testing::TestStore;
 use kvorum::{Client, ErrorKind};
 use kvorum_protocol::v1;
+use kvorum_protocol::v1::changelog_client::ChangelogClient;
+use kvorum_protocol::v1::index_client::IndexClient;
 use kvorum_protocol::v1::leases_client::LeasesClient;
 use kvorum_protocol::v1::saga_client::SagaClient;
 use tokio_util::sync::CancellationToken;
@@ -181,6 +183,73 @@ async fn the_request_id_in_the_header_is_honoured_or_refused() {
         v1::LeasedPut { key: "key".into(), lease: ids.pop_first().expect("a lease"), ..Default::default() };
     let refused = leases.put_with_lease(v1::PutWithLeaseRequest { header: header(6), put: Some(put) }).await;
     assert!(refused.expect_err("it can't recognise retries").message().contains("request_id"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_call_that_could_undo_a_later_change_ignores_a_request_id() {
+    let cluster = Cluster::start(1, 1).await;
+    let seen_ts = cluster.client().await.timestamp().await.expect("a timestamp").0;
+    let request_id = Some(v1::RequestId { seen_ts, unique: vec![1; 16].into() });
+    let header = Some(v1::Header { request_id, ..Default::default() });
+    let address = format!("http://{}", cluster.nodes[0].grpc);
+    let mut sagas = SagaClient::connect(address.clone()).await.expect("connected");
+    let mut indexes = IndexClient::connect(address.clone()).await.expect("connected");
+    let mut changelog = ChangelogClient::connect(address).await.expect("connected");
+
+    macro_rules! with_id {
+        ($request:ident) => {
+            v1::$request { header: header.clone(), ..Default::default() }
+        };
+    }
+    for error in [
+        sagas.set_queue(with_id!(SetSagaQueueRequest)).await.err(),
+        sagas.put_schedule(with_id!(PutSagaScheduleRequest)).await.err(),
+        sagas.drop_schedule(with_id!(NamedSagaScheduleRequest)).await.err(),
+        indexes.drop_index(with_id!(DropIndexRequest)).await.err(),
+        indexes.rebuild_index(with_id!(RebuildIndexRequest)).await.err(),
+        indexes.swap_index(with_id!(SwapIndexRequest)).await.err(),
+        indexes.cancel_index_build(with_id!(CancelIndexBuildRequest)).await.err(),
+        indexes.resume_index(with_id!(ResumeIndexRequest)).await.err(),
+        changelog.drop_consumer(with_id!(DropConsumerRequest)).await.err(),
+    ] {
+        let error = error.expect("refused");
+        assert!(error.message().contains("request_id"), "{error}");
+    }
+
+    let open = Some(v1::OpenConsumer { name: "mail".into(), reset: true, ..Default::default() });
+    let request = v1::OpenConsumerRequest { header, open };
+    let first = changelog.open_consumer(request.clone()).await.expect("opened").into_inner();
+    let second = changelog.open_consumer(request).await.expect("recognised").into_inner();
+    assert_eq!(first.epoch, second.epoch);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_gives_new_idempotency_keys_only_to_the_steps_that_it_has_undone() {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let saga = Saga::define("pay", 1)
+        .step(Step::activity("charge").compensate_with("refund"))
+        .step(Step::activity("mail"))
+        .step(Step::signal("wait", "go"));
+    define(&client, saga).await;
+    client.sagas().start(SagaStart::new("pay", "1")).await.expect("started");
+    let execute = async |handler: &str| {
+        let task = client.sagas().poll_tasks("pay", "worker", 1).await.expect("polled").remove(0);
+        assert_eq!(task.handler, handler);
+        client.sagas().complete_task(&task.token, "").await.expect("completed");
+        task.idempotency_key
+    };
+
+    let mut payments = BTreeSet::new();
+    let mut mails = BTreeSet::new();
+    for _ in 0..2 {
+        payments.insert(execute("charge").await);
+        mails.insert(execute("mail").await);
+        client.sagas().reset("1", "charge").await.expect("reset");
+        payments.insert(execute("refund").await);
+    }
+    assert_eq!(payments.len(), 4, "{payments:?}");
+    assert_eq!(mails.len(), 1, "{mails:?}");
 }
 
 /// A new call must be added to the table about retries in the guide.

@@ -125,7 +125,7 @@ async fn the_data_of_a_saga_is_bounded() {
 async fn a_result_that_cannot_be_stored_fails_its_step() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
-    let steps = [Step::activity("activity"), Step::txn("txn"), Step::child("child", "none")];
+    let steps = [Step::activity("activity"), Step::txn("txn")];
     for step in steps {
         let name = step.name.clone();
         let saga = Saga::define(name, 1).queue("odd").step(step);
@@ -154,7 +154,6 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
         ("huge", "activity", "over the limit of 262144"),
         ("failure", "activity", "xxxxxxxx"),
         ("txn", "txn", "the step's output has 262145 bytes, over the limit of 262144"),
-        ("child", "child", "the child saga can't be started"),
     ] {
         client.sagas().start(SagaStart::new(saga, id)).await.expect("started");
         let ended = client.sagas().wait(id).await.expect("waited");
@@ -208,6 +207,39 @@ async fn a_saga_accepts_only_the_signals_that_its_steps_will_consume() {
     assert_invalid("a second signal for one step", &send("later").await.expect_err("refused"));
     send("go").await.expect("the signal for a later step doesn't block this one");
     assert_eq!(client.sagas().wait("1").await.expect("waited").status, SagaStatus::Completed);
+    store.close().await.expect("closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_saga_has_room_for_the_signal_that_it_awaits() {
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    let saga =
+        Saga::define("waiting", 1).step(Step::signal("first", "go")).step(Step::signal("second", "later"));
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().start(SagaStart::new("waiting", "1")).await.expect("started");
+    client.sagas().pause("1", "").await.expect("paused");
+    for name in ["later", "go"] {
+        client.sagas().signal("1", name, vec![b'x'; 256 * KIB]).await.expect("stored");
+    }
+    client.sagas().resume("1").await.expect("resumed");
+    assert_eq!(client.sagas().wait("1").await.expect("waited").status, SagaStatus::Completed);
+    store.close().await.expect("closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saga_with_an_undefined_child_does_not_start() {
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    for (name, child) in [("middle", "none"), ("top", "middle")] {
+        let saga = Saga::define(name, 1).step(Step::child("step", child));
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+        let alone = client.sagas().start(SagaStart::new(name, "1")).await.expect_err("refused");
+        let in_txn = client.transact(|txn| async move { txn.start_saga(SagaStart::new(name, "1")) }).await;
+        for error in [alone, in_txn.expect_err("refused")] {
+            assert!(error.message.contains("there is no saga definition none"), "{error}");
+        }
+    }
     store.close().await.expect("closed");
 }
 

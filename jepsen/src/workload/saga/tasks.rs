@@ -84,7 +84,11 @@ fn unknown() -> Failure {
 /// Executes an activity as a handler of the client library's worker.
 pub(super) async fn activity(shared: Arc<WorkerContext>, task: SagaTask) -> Result<Bytes, Failure> {
     let invoke = shared.begins(&task);
-    let done = attempt(&shared, &task).await;
+    // The worker never drops a handler, so a hanging attempt would block its slot and its compensation forever.
+    let time_limit = Duration::from_millis(task.lease_ms) + random_duration(REPEAT_DELAY_MS);
+    let Ok(done) = tokio::time::timeout(time_limit, attempt(&shared, &task)).await else {
+        return Err(unknown());
+    };
     shared.ends(invoke, &done);
     if rand::rng().random_ratio(1, 5) {
         // Report the result a second time, as a duplicated message would.

@@ -49,6 +49,6 @@ pub use route::{
 };
 pub use service::{
     GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into,
-    refuse_request_id, request_id, required, status,
+    default_to_header_id, refuse_request_id, request_id, required, status,
 };
 pub use work::{LIGHT_WORK_BYTES, run_work};

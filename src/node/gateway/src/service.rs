@@ -68,6 +68,16 @@ pub fn request_id(header: Option<&v1::Header>) -> Result<Option<RequestId>> {
     Ok(validate::header(header)?.id)
 }
 
+/// Uses the request id of the header if a request has no id of its own.
+pub fn default_to_header_id(id: &mut Bytes, header: Option<&v1::Header>) -> Result<()> {
+    if id.is_empty()
+        && let Some(of_header) = request_id(header)?
+    {
+        *id = Bytes::copy_from_slice(&of_header.unique.to_be_bytes());
+    }
+    Ok(())
+}
+
 /// Rejects a request id for a call whose retry would have a second effect. `advice` says what to do instead.
 pub fn refuse_request_id(header: Option<&v1::Header>, advice: &str) -> Result<()> {
     if request_id(header)?.is_none() {

@@ -1,6 +1,8 @@
 """Saga workers."""
 
 import asyncio
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -82,3 +84,48 @@ def test_a_saga_needs_no_input(client):
 
     worker.run()
     assert inputs == [None]
+
+
+def test_a_late_step_is_compensated_after_its_handler_has_returned(client):
+    step = {"name": "hotel", "activity": "book", "compensation": {"activity": "cancel"}}
+    limits = {"timeouts": {"start_to_close_ms": 3000}, "retry": {"max_attempts": 1}}
+    client.sagas.define({"name": "trip", "version": 1, "steps": [step | limits]})
+    client.sagas.start("trip", "1")
+    worker = client.sagas.worker("trip", grace_s=60)
+    calls = []
+    compensated = threading.Event()
+
+    @worker.activity("book")
+    def book(task):
+        while not task.cancelled:
+            time.sleep(0.01)
+        # Give the compensation a chance to overtake this handler.
+        compensated.wait(0.5)
+        calls.append("booked")
+
+    @worker.activity("cancel")
+    def cancel(task):
+        calls.append("cancelled")
+        compensated.set()
+        worker.stop()
+
+    worker.run()
+    assert calls == ["booked", "cancelled"]
+    assert client.sagas.wait("1").status == "compensated"
+
+
+def test_a_task_without_heartbeats_learns_that_it_is_cancelled(client, aio_client):
+    step = {"name": "wait", "activity": "wait", "timeouts": {"start_to_close_ms": 3_600_000}}
+    client.sagas.define({"name": "trip", "version": 1, "steps": [step]})
+    client.sagas.start("trip", "1")
+    worker = aio_client.sagas.worker("trip")
+
+    @worker.activity("wait")
+    async def wait(task):
+        await aio_client.sagas.cancel("1")
+        while not task.cancelled:
+            await asyncio.sleep(0.01)
+        worker.stop()
+
+    asyncio.run(asyncio.wait_for(worker.run(), 120))
+    assert client.sagas.wait("1").status == "cancelled"

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use kvorum_definitions::saga::TaskKind;
 use kvorum_protocol::v1::SagaTask;
 
 #[derive(Default)]
@@ -24,6 +25,23 @@ struct Attempt {
     kind: String,
     fencing_token: u64,
     ended: CancellationToken,
+}
+
+impl Attempt {
+    fn precedes(&self, task: &SagaTask) -> bool {
+        // Attempts at the same task are idempotent, so they may overlap.
+        if self.kind == task.kind {
+            return false;
+        }
+        // A compensation can also undo the effects of later steps and of child sagas, as the deletion of an order does.
+        let may_be_undone =
+            self.kind == TaskKind::Action.name() && task.kind == TaskKind::Compensation.name();
+        match self.saga_id.strip_prefix(&task.saga_id) {
+            Some("") => self.fencing_token < task.fencing_token && (self.step == task.step || may_be_undone),
+            Some(suffix) => suffix.starts_with("/child-") && may_be_undone,
+            None => false,
+        }
+    }
 }
 
 /// An attempt counts as running until this value is dropped.
@@ -45,16 +63,10 @@ impl RunningAttempts {
         AttemptGuard { attempts: self, token: &task.token }
     }
 
-    /// Returns the ends of the earlier attempts that `task` must not overtake: those of the same step, but of another kind.
-    /// Attempts of the same kind are idempotent, so they may overlap.
+    /// Returns the ends of the earlier attempts that `task` must not overtake.
     pub(super) fn preceding(&self, task: &SagaTask) -> Vec<CancellationToken> {
-        let precedes = |other: &&Attempt| {
-            other.saga_id == task.saga_id
-                && other.step == task.step
-                && other.kind != task.kind
-                && other.fencing_token < task.fencing_token
-        };
-        self.by_token.lock().values().filter(precedes).map(|other| other.ended.clone()).collect()
+        let attempts = self.by_token.lock();
+        attempts.values().filter(|other| other.precedes(task)).map(|other| other.ended.clone()).collect()
     }
 }
 
@@ -62,6 +74,43 @@ impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
         if let Some(attempt) = self.attempts.by_token.lock().remove(self.token) {
             attempt.ended.cancel();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use TaskKind::{Action, Check, Compensation};
+
+    fn task(saga_id: &str, step: &str, kind: TaskKind, fencing_token: u64) -> SagaTask {
+        SagaTask {
+            saga_id: saga_id.into(),
+            step: step.into(),
+            kind: kind.name().into(),
+            fencing_token,
+            ..SagaTask::default()
+        }
+    }
+
+    #[test]
+    fn a_task_waits_for_the_handlers_that_it_must_not_overtake() {
+        for (running, next, waits) in [
+            (task("1", "a", Action, 1), task("1", "a", Compensation, 2), true),
+            (task("1", "a", Action, 1), task("1", "a", Check, 2), true),
+            (task("1", "a", Compensation, 1), task("1", "a", Action, 2), true),
+            (task("1", "b", Action, 1), task("1", "a", Compensation, 2), true),
+            (task("1/child-0-66351a2b3c4d5", "b", Action, 9), task("1", "a", Compensation, 2), true),
+            (task("1", "a", Action, 1), task("1", "a", Action, 2), false),
+            (task("1", "a", Action, 3), task("1", "a", Compensation, 2), false),
+            (task("12", "a", Action, 1), task("1", "a", Compensation, 2), false),
+        ] {
+            let attempts = RunningAttempts::default();
+            let guard = attempts.begin(&running);
+            let ends = attempts.preceding(&next);
+            assert_eq!(ends.len(), usize::from(waits), "{running:?} and {next:?}");
+            drop(guard);
+            assert!(ends.iter().all(CancellationToken::is_cancelled));
         }
     }
 }

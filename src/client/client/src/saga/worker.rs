@@ -139,7 +139,7 @@ impl SagaWorker {
     /// different workers: pass [`Task::idempotency_key`] to external services to avoid repeated effects.
     ///
     /// A timeout doesn't interrupt the handler: watch [`Task::cancelled`], and give its requests their own timeouts. Until
-    /// it returns, it occupies one of the worker's slots, and this worker doesn't compensate or check the step.
+    /// it returns, it occupies one of the worker's slots, and this worker doesn't compensate the saga or check the step.
     pub fn activity<F, Fut>(mut self, handler: impl Into<String>, run: F) -> Self
     where
         F: Fn(Task) -> Fut + Send + Sync + 'static,
@@ -400,13 +400,13 @@ impl RunningWorker {
         lease_end: Instant,
     ) -> Result<Bytes, Failure> {
         for earlier in self.attempts.preceding(task) {
-            tracing::debug!(
+            tracing::warn!(
                 saga = task.saga_id,
                 step = task.step,
                 "waiting for the handler of an earlier attempt"
             );
             if cancelled.run_until_cancelled(earlier.cancelled()).await.is_none() {
-                return Err(Failure::new("an earlier handler of this step is still running").did_nothing());
+                return Err(Failure::new("an earlier handler of this saga is still running").did_nothing());
             }
         }
 

@@ -30,6 +30,7 @@ pub fn methods() -> Vec<GrpcMethod> {
             found.ok_or_else(|| no_index(&request.name))
         })
         .unary("DropIndex", |call, request: v1::DropIndexRequest| async move {
+            refuse_request_id(request.header.as_ref(), CHECK_BEFORE_RETRY)?;
             let existed =
                 call.client_for(request.header).await?.connection().drop_index(&request.name).await?;
             Ok(v1::DropIndexReply { existed })
@@ -40,9 +41,11 @@ pub fn methods() -> Vec<GrpcMethod> {
             call.client_for(request.header).await?.connection().rebuild_index(&name, spec, hold).await
         })
         .unary("SwapIndex", |call, request: v1::SwapIndexRequest| async move {
+            refuse_request_id(request.header.as_ref(), CHECK_BEFORE_RETRY)?;
             call.client_for(request.header).await?.connection().swap_index(&request.name).await
         })
         .unary("CancelIndexBuild", |call, request: v1::CancelIndexBuildRequest| async move {
+            refuse_request_id(request.header.as_ref(), CHECK_BEFORE_RETRY)?;
             call.client_for(request.header).await?.connection().cancel_index_build(&request.name).await
         })
         .unary("ResumeIndex", |call, request: v1::ResumeIndexRequest| async move {

@@ -17,8 +17,8 @@ use super::{
     TaskToken,
 };
 
-/// The number of idempotency keys that a saga remembers.
-const MAX_SEEN_REQUESTS: usize = 1_000;
+/// The number of idempotency keys that a saga or a schedule remembers.
+pub(super) const MAX_SEEN_REQUESTS: usize = 1_000;
 
 /// The options of a new saga, besides its definition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

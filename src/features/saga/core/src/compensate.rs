@@ -143,6 +143,9 @@ impl SagaMachine<'_> {
         let first = self.definition.stage(stage).start;
         for step in self.state.steps.iter_mut().skip(first) {
             step.output_bytes = 0;
+            if step.compensation.status == TaskStatus::Done {
+                step.generation = step.generation.saturating_add(1);
+            }
             for kind in TaskKind::ALL {
                 let task = step.task_mut(kind);
                 if task.step(TaskEvent::Reset) {

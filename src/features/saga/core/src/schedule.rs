@@ -14,6 +14,7 @@ use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde::{Deserialize, Serialize};
 
+use super::apply::MAX_SEEN_REQUESTS;
 use super::{OverlapPolicy, check_name, check_payload};
 use kvorum_calendar::{ClockChanges, parse_cron};
 use kvorum_types::{Error, Result};
@@ -201,7 +202,6 @@ impl Schedule {
     ///
     /// `Unavailable` if another run is being started.
     pub fn trigger(&mut self, name: &str, request_id: u128, now_ms: u64) -> Result<()> {
-        const MAX_SEEN_REQUESTS: usize = 32;
         if self.seen_requests.contains(&request_id) {
             return Ok(());
         }

@@ -21,20 +21,32 @@ impl SagaMachine<'_> {
             )));
         }
 
+        // A paused saga consumes no signals, so the one that it is waiting for needs room of its own.
+        let mut max_waiting_bytes = limits::MAX_SAGA_PAYLOAD_BYTES;
+        if self.is_waiting_for(&signal.name) {
+            max_waiting_bytes += limits::MAX_SAGA_PAYLOAD_BYTES;
+        }
+
         self.record(None, HistoryEntryKind::Signalled { name: signal.name.clone() });
         self.state.signals.push(signal);
         self.advance();
 
         // Check this last, so that signals for later steps can't block the one that the saga is waiting for.
         let waiting_bytes: usize = self.state.signals.iter().map(|signal| signal.payload.len()).sum();
-        if waiting_bytes > limits::MAX_SAGA_PAYLOAD_BYTES {
+        if waiting_bytes > max_waiting_bytes {
             return Err(TransitionError::invalid_state(format!(
                 "with this signal, the signals that no step has consumed yet would have {waiting_bytes} bytes, over \
-                 the limit of {}: send it again when its step is waiting",
-                limits::MAX_SAGA_PAYLOAD_BYTES
+                 the limit of {max_waiting_bytes}: send it again when its step is waiting and the saga is not paused"
             )));
         }
         Ok(())
+    }
+
+    fn is_waiting_for(&self, name: &str) -> bool {
+        self.definition.steps().iter().zip(&self.state.steps).any(|(step, state)| {
+            let has_name = matches!(&step.kind, StepKind::Signal { signal, .. } if signal == name);
+            has_name && state.action.status == TaskStatus::Running
+        })
     }
 
     fn check_is_awaited(&self, name: &str) -> Result<(), TransitionError> {

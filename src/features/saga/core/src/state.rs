@@ -96,6 +96,8 @@ pub struct StepState {
     pub check: TaskState,
     /// The size of the action's output.
     pub output_bytes: u64,
+    /// How often a reset has compensated the step. Each time, its tasks get new idempotency keys.
+    pub generation: u32,
 }
 
 impl StepState {

@@ -1,6 +1,6 @@
 //! This node's cache of saga definitions. A definition is read from the catalogue when it is first needed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ const NEWEST_TTL: Duration = Duration::from_secs(1);
 /// The cache keeps at most this number of definitions, and this much memory, beyond the sagas that use them.
 const MAX_CACHED: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 16 * 1024 * 1024;
+/// The number of child definitions that one start looks up. The starts of the children look up further ones.
+const MAX_CHECKED_CHILDREN: usize = 256;
 const READ_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the tasks of a step that workers execute.
@@ -45,6 +47,13 @@ pub fn share_bytes(definition: &Arc<Definition>) -> usize {
 
 /// The name and the version of a definition.
 type DefinitionKey = (String, u32);
+
+fn children(definition: &Definition) -> impl Iterator<Item = DefinitionKey> {
+    definition.steps().iter().filter_map(|step| match &step.kind {
+        StepKind::Child { saga, version } => Some((saga.clone(), version.unwrap_or_default())),
+        StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
+    })
+}
 
 /// Weighs definitions by their memory. The minimum weight limits their number.
 #[derive(Clone)]
@@ -145,6 +154,26 @@ impl DefinitionCache {
         };
         let definition = Arc::new(Definition::from_json(&found.json)?);
         self.versions.lock().insert(&definition);
+        Ok(definition)
+    }
+
+    /// Like [`get`](Self::get), but also fails if the definition of a child saga, at any level, doesn't exist. The saga
+    /// would otherwise run until this step, and then be undone.
+    pub async fn get_for_start(&self, client: &Client, name: &str, version: u32) -> Result<Arc<Definition>> {
+        let definition = self.get(client, name, version).await?;
+        let mut seen: BTreeSet<_> = children(&definition).collect();
+        let mut unchecked = seen.clone();
+        while let Some((child, version)) = unchecked.pop_first() {
+            let child = self.get(client, &child, version).await.map_err(|mut error| {
+                error.message = format!("can't start {name}, because of a child saga: {}", error.message);
+                error
+            })?;
+            for key in children(&child) {
+                if seen.len() < MAX_CHECKED_CHILDREN && seen.insert(key.clone()) {
+                    unchecked.insert(key);
+                }
+            }
+        }
         Ok(definition)
     }
 

@@ -77,7 +77,7 @@ impl SagaEngine {
     ) -> Result<v1::SagaSchedules> {
         let spec = spec_from_proto(&request)?;
         search(&self.searches.clients, deadline, || spec.check()).await?;
-        self.definitions.get(&self.client, &spec.saga, spec.version).await?;
+        self.definitions.get_for_start(&self.client, &spec.saga, spec.version).await?;
         let change = |old: Option<Schedule>, now_ms| match old {
             None => Schedule::new(spec, now_ms).map(Some),
             Some(mut schedule) => schedule.update(spec, now_ms).map(|()| Some(schedule)),

@@ -1,10 +1,11 @@
 //! The public saga service, for callers in any language. Requests are handled by the node's internal client,
 //! which sends them to the right nodes.
 
-use bytes::Bytes;
 use futures::{Stream, StreamExt};
 
-use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, request_id, required};
+use kvorum_gateway::{
+    CallRoute, GrpcMethod, GrpcService, ServiceCall, default_to_header_id, refuse_request_id, required,
+};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_catalogue_request::What as Catalogue;
 use kvorum_protocol::v1::saga_task_report::What as End;
@@ -19,16 +20,6 @@ pub fn methods() -> Vec<GrpcMethod> {
     [catalogue, sagas, schedules, tasks].into_iter().flat_map(|add| add(service()).finish()).collect()
 }
 
-/// Uses the request id of the header if a request has no id of its own.
-fn default_to_header_id(id: &mut Bytes, header: Option<&v1::Header>) -> Result<()> {
-    if id.is_empty()
-        && let Some(of_header) = request_id(header)?
-    {
-        *id = Bytes::copy_from_slice(&of_header.unique.to_be_bytes());
-    }
-    Ok(())
-}
-
 fn catalogue(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("Define", |call, request: v1::DefineSagaRequest| async move {
@@ -39,6 +30,7 @@ fn catalogue(service: GrpcService<()>) -> GrpcService<()> {
             client.connection().saga_catalogue_request(Catalogue::Find(request.name)).await
         })
         .unary("SetQueue", |call, request: v1::SetSagaQueueRequest| async move {
+            refuse_request_id(request.header.as_ref(), "call `ListQueues` before you repeat the request")?;
             let queue = required(request.queue, "queue")?;
             let client = call.client_for(request.header).await?;
             client.connection().set_saga_queue(&queue.name, queue.rate_per_s).await?;
@@ -81,6 +73,7 @@ fn sagas(service: GrpcService<()>) -> GrpcService<()> {
 fn schedules(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("PutSchedule", |call, request: v1::PutSagaScheduleRequest| async move {
+            refuse_request_id(request.header.as_ref(), "call `ListSchedules` before you repeat the request")?;
             let schedule = required(request.schedule, "schedule")?;
             call.client_for(request.header).await?.connection().put_saga_schedule(schedule).await
         })
@@ -89,6 +82,7 @@ fn schedules(service: GrpcService<()>) -> GrpcService<()> {
             Ok(futures::stream::iter(schedules).map(Ok))
         })
         .unary("DropSchedule", |call, request: v1::NamedSagaScheduleRequest| async move {
+            refuse_request_id(request.header.as_ref(), "call `ListSchedules` before you repeat the request")?;
             let existed =
                 call.client_for(request.header).await?.connection().drop_saga_schedule(&request.name).await?;
             Ok(v1::SagaSchedules { existed, ..v1::SagaSchedules::default() })

@@ -29,7 +29,7 @@ impl SagaEngine {
     ) -> Result<v1::SagaStarted> {
         self.check_in_shard(&request.id)?;
         check_start(request)?;
-        let definition = self.definitions.get(&self.client, &request.name, request.version).await?;
+        let definition = self.definitions.get_for_start(&self.client, &request.name, request.version).await?;
         let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
         memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();

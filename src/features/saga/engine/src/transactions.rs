@@ -52,7 +52,7 @@ pub async fn add_to_commit(
     for request in &std::mem::take(&mut builder.operations.starts) {
         check_start(request)?;
         check_not_reserved(&request.id)?;
-        let definition = engines.definitions.get(client, &request.name, request.version).await?;
+        let definition = engines.definitions.get_for_start(client, &request.name, request.version).await?;
         let id = request.id.as_str();
         // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
         let created_ms = start_ts.unix_ms();

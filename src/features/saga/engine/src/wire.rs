@@ -20,6 +20,7 @@ pub(super) fn task_to_proto(
         let is_done = state.steps.get(*number)?.action.status == TaskStatus::Done;
         is_done.then(|| Some((definition.step(*number)?.name.clone(), output.clone())))?
     });
+    let generation = state.steps.get(at.step)?.generation;
     Some(v1::SagaTask {
         token: TaskToken { task: at, fence: task.fence }.to_text(id),
         saga_id: id.to_owned(),
@@ -36,7 +37,7 @@ pub(super) fn task_to_proto(
         lease_ms: task.started_ms.saturating_add(call.timeouts.start_to_close_ms).saturating_sub(now_ms),
         heartbeat_ms: call.timeouts.heartbeat_ms.unwrap_or_default(),
         // A later saga can have the same id.
-        idempotency_key: format!("{id}/{:x}/{}/{}", state.created_ms, step.name, at.kind.name()),
+        idempotency_key: format!("{id}/{:x}-{generation}/{}/{}", state.created_ms, step.name, at.kind.name()),
         queue: call.queue.clone(),
         lease_ts: dispatched.0,
     })

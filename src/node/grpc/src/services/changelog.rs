@@ -7,7 +7,8 @@ use futures::Stream;
 
 use kvorum_client::{ChangeEvent, ChangeStream, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_gateway::{
-    CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall, required,
+    CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall, default_to_header_id,
+    refuse_request_id, required,
 };
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::v1::subscribe_request::From;
@@ -29,7 +30,9 @@ pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Changelog", CallRoute::DATA, streams)
         .stream("Subscribe", subscribe)
         .unary("OpenConsumer", |call, request: v1::OpenConsumerRequest| async move {
-            let open = What::Open(required(request.open, "open")?);
+            let mut open = required(request.open, "open")?;
+            default_to_header_id(&mut open.opening, request.header.as_ref())?;
+            let open = What::Open(open);
             let mut records =
                 call.client_for(request.header).await?.connection().consumer_request(open).await?;
             records.pop().ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
@@ -50,6 +53,7 @@ pub fn methods() -> Vec<GrpcMethod> {
             Ok(v1::ListConsumersReply { consumers: consumers.collect() })
         })
         .unary("DropConsumer", |call, request: v1::DropConsumerRequest| async move {
+            refuse_request_id(request.header.as_ref(), "call `ListConsumers` before you repeat the request")?;
             let existed = call.client_for(request.header).await?.consumers().delete(&request.name).await?;
             Ok(v1::DropConsumerReply { existed })
         })

@@ -93,8 +93,8 @@ class Sagas:
         Raises:
             UndeterminedError: The signal may have been stored. Repeat the call only if the saga tolerates receiving the
                 signal twice.
-            InvalidError: The saga doesn't exist or has ended, the name is invalid, or the saga would have more than
-                1,000 unconsumed signals or 256 KiB of them.
+            InvalidError: The saga doesn't exist or has ended, no remaining step waits for this signal, or the signals
+                for later steps would exceed 256 KiB.
             TypeError, ValueError: `payload` can't be encoded as JSON.
         """
         await finish(self._native.signal_saga(id, name, _convert.saga_payload(payload)))
@@ -140,7 +140,7 @@ class SagaWorker:
 
     An exception in a handler fails the attempt, and the step's retry policy applies. `InvalidError`, `CorruptError` and
     a final `StepFailure` are not retried. A timeout doesn't interrupt a handler: check `Task.cancelled`. Until the
-    handler returns, this worker doesn't compensate or check its step.
+    handler returns, this worker doesn't compensate its saga or check its step.
     """
 
     def __init__(self, native: _native.Worker, concurrency: int) -> None:

@@ -99,3 +99,14 @@ fn long_expressions_are_rejected_before_they_are_parsed() {
     let error = ScheduleSpec { cron, ..hourly(OverlapPolicy::Skip).spec }.check().expect_err("too long");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("1024"), "{error}");
 }
+
+#[test]
+fn a_trigger_is_recognised_after_many_others() {
+    let mut schedule = hourly(OverlapPolicy::Skip);
+    for now_ms in 1..=1_000_u64 {
+        schedule.trigger("s", now_ms.into(), now_ms).expect("a new request");
+        due(&mut schedule, now_ms, false).expect("a run");
+    }
+    schedule.trigger("s", 1, 2_000).expect("a repeated request");
+    assert_eq!(schedule.starting, None);
+}
