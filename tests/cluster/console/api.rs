@@ -120,6 +120,11 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     assert_eq!(changes, keys.len() as u64 + 450);
     assert_eq!(api.get(&format!("changes?after_ts={after_ts}&wait_ms=500")).await["changes"], json!([]));
 
+    let tuple = |name: &str| kvorum::tuple::pack((name, 1));
+    client.batch(Batch::new().then_put(tuple("t"), "").then_put(tuple("t\0"), "")).await.expect("written");
+    let page = api.get(&format!("changes?after_ts={after_ts}&wait_ms=30000&prefix=(%22t%22)")).await;
+    assert_eq!(page["changes"].as_array().map(Vec::len), Some(1), "a tuple selects whole elements: {page}");
+
     client
         .sagas()
         .define_json(r#"{"name":"wait","version":1,"steps":[{"name":"go","signal":"go"}]}"#)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::client::{Credentials, SubscribeOptions};
+use kvorum::client::{Credentials, IndexKind, IndexSpec, SubscribeOptions};
 use kvorum_protocol::v1::access_client::AccessClient;
 use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::{convert, v1};
@@ -165,4 +165,15 @@ async fn a_grant_for_a_tuple_covers_only_whole_elements() {
     let key = |tenant: &[u8]| kvorum::tuple::pack(("t", tenant.to_vec(), 7));
     ada.put(key(b"\x01"), "own").await.expect("allowed");
     assert_denied(ada.put(key(b"\x01\x00"), "other").await, "no write permission");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_for_a_tuple_suffices_for_an_index_on_this_tuple() {
+    let cluster = SecureCluster::start(1, 1).await;
+    cluster.create_user("ada", r#"write keys ("t",b"\x01"), admin index own"#);
+    let ada = cluster.client("ada").await;
+    let prefix = kvorum::tuple::pack(("t", vec![1_u8]));
+    let spec = IndexSpec::new("own", IndexKind::Value).tuple_prefix(prefix).on("$.n");
+    ada.indexes().ensure(spec).await.expect("built");
+    ada.connection().index("own").await.expect("allowed to count the changes that the index lacks");
 }

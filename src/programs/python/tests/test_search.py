@@ -74,3 +74,9 @@ def test_stems_are_found_and_highlighted(client):
     assert hit.highlights == {"text": "<mark>Running</mark> &lt;fast&gt;", "tags": "<mark>shoes</mark>"}
     with pytest.raises(kvorum.InvalidError, match="text, tags"):
         client.query("notes", search="runs", weights={"title": 2}).page()
+
+
+def test_a_row_without_words_matches_an_exclusion(client):
+    client.put_json("note/1", {"text": "???"})
+    client.indexes.ensure("notes", "text", prefix="note/", on="$.text")
+    assert [item.key for item in client.query("notes", search="-red")] == [b"note/1"]

@@ -44,6 +44,8 @@ pub struct FieldPath {
     is_list: bool,
     /// The parts of the path before each wildcard and slice.
     containers: Vec<JsonPath>,
+    /// The parts of the path in which it looks up a name.
+    objects: Vec<JsonPath>,
     names: Option<Vec<String>>,
 }
 
@@ -87,6 +89,7 @@ impl FieldPath {
             compiled,
             is_list,
             containers: containers(text),
+            objects: objects(text),
             names: plain_names(text),
         })
     }
@@ -121,9 +124,19 @@ impl FieldPath {
         parts.find(|part| part.is_string() || part.is_number() || part.is_boolean())
     }
 
-    /// Returns the path of the outermost array or object whose elements the path selects: `$.items` for `$.items[*].sku`.
-    pub(super) fn container(&self) -> Option<&JsonPath> {
-        self.containers.first()
+    /// Whether `value` has a list of objects where the path expects one object. The path selects nothing in it.
+    pub fn lacks_wildcard_for(&self, value: &serde_json::Value) -> bool {
+        let parts = self.objects.iter().flat_map(|object| object.query(value).all());
+        parts.filter_map(serde_json::Value::as_array).flatten().any(serde_json::Value::is_object)
+    }
+
+    /// Returns the path of the outermost array or object whose elements the path selects: `$.items` for `$.items[*].sku`
+    /// and for `$.items..sku`.
+    pub(super) fn container(&self) -> Option<JsonPath> {
+        if let Some(first) = self.containers.first() {
+            return Some(first.clone());
+        }
+        self.text.match_indices("..").find_map(|(at, _)| compile(&self.text[..at]).ok())
     }
 
     /// Returns the steps of a path such as `$.address.country`, or `None` if the path has any other syntax.
@@ -139,6 +152,27 @@ fn containers(path: &str) -> Vec<JsonPath> {
     let containers = unquoted.filter_map(|before| Some(before[..before.rfind(['.', '['])?].trim_end()));
     // A wildcard after `..` applies to values of all types.
     containers.filter(|text| !text.ends_with('.')).filter_map(|text| compile(text).ok()).collect()
+}
+
+/// Returns `$.a` and `$.a.b[*].c` for the valid path `$.a.b[*].c['d']`.
+fn objects(path: &str) -> Vec<JsonPath> {
+    let mut objects = Vec::new();
+    for (at, separator) in path.match_indices(['.', '[']) {
+        let before = path[..at].trim_end();
+        let selector = path[at + 1..].trim_start();
+        let is_name = if separator == "." {
+            !selector.starts_with(['.', '*'])
+        } else {
+            selector.starts_with(['\'', '"'])
+        };
+        // Rows, and the values that a wildcard or `..` selects, can have any type.
+        let has_any_type = before == "$" || before.trim_end_matches(']').ends_with(['*', '.']);
+        if is_name && !has_any_type {
+            // This fails for a separator within a quoted name.
+            objects.extend(compile(before).ok());
+        }
+    }
+    objects
 }
 
 fn plain_names(path: &str) -> Option<Vec<String>> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::Destination;
+use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
 use kvorum_protocol::v1::index_version_request::What as RequestKind;
@@ -54,19 +55,19 @@ impl Connection {
         for version in record.active.iter().chain(&record.building) {
             let mut version_progress = self.index_progress(record.id, version.number).await?;
             if version_progress.watermark > 0 {
-                let prefix = version.spec.as_ref().map(|spec| spec.prefix.clone()).unwrap_or_default();
-                self.measure_lag(&mut version_progress, prefix).await?;
+                let keys = version.spec.as_ref().map_or_else(KeyRange::all, indexed_keys);
+                self.measure_lag(&mut version_progress, keys).await?;
             }
             progress.push(version_progress);
         }
         Ok(Some(IndexStatus { record: Some(record), progress }))
     }
 
-    async fn measure_lag(&self, progress: &mut IndexProgress, prefix: Bytes) -> Result<()> {
+    async fn measure_lag(&self, progress: &mut IndexProgress, keys: KeyRange) -> Result<()> {
         let watermark = Timestamp(progress.watermark);
         let now = self.timestamp().await?;
         progress.lag_ms = Some(now.ms().saturating_sub(watermark.ms()));
-        progress.lag_entries = match self.count_changes_after(&[KeyRange::prefix(prefix)], watermark).await {
+        progress.lag_entries = match self.count_changes_after(&[keys], watermark).await {
             Ok(entries) => Some(entries),
             // The number of changes is unknown, because the changelog was truncated or a shard is
             // unavailable.

@@ -65,6 +65,21 @@ pub(super) fn check<'d>(
     Ok(())
 }
 
+/// Whether a partial index leaves out a row with these comparable values in `on`, whatever its other fields are.
+pub(super) fn leaves_out(definition: &IndexDefinition, values: &[Datum]) -> bool {
+    let partial = definition.partial();
+    let may_meet = |condition: &FilterCondition| {
+        let Some(tested) = partial.field(&condition.field) else { return true };
+        let mut known = definition.spec().on.iter().zip(values);
+        known.all(|(field, value)| !has_same_value(field, tested) || condition.matches(value))
+    };
+    !partial.filter.matches(may_meet)
+}
+
+fn has_same_value(one: &Field, other: &Field) -> bool {
+    one.source.is_same(&other.source) && one.ignores_case == other.ignores_case
+}
+
 /// Returns the fields that a row must have to be in the index.
 fn required_fields(definition: &IndexDefinition) -> impl Iterator<Item = &Field> {
     let spec = definition.spec();
@@ -117,10 +132,7 @@ impl RowSearch<'_, '_> {
         let mut by_value: Vec<(&Field, Vec<&FilterCondition>)> = Vec::new();
         for condition in conditions {
             let field = (self.find)(&condition.field)?;
-            let is_same = |other: &Field| {
-                other.source.is_same(&field.source) && other.ignores_case == field.ignores_case
-            };
-            match by_value.iter_mut().find(|(other, _)| is_same(other)) {
+            match by_value.iter_mut().find(|(other, _)| has_same_value(other, field)) {
                 Some((_, group)) => group.push(condition),
                 None => by_value.push((field, vec![condition])),
             }

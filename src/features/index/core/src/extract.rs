@@ -226,7 +226,7 @@ impl UserRow<'_> {
         self.definition.spec().on.iter().map(strings).collect()
     }
 
-    /// Returns what a `text` index stores. Missing fields count as empty, and rows without words are left out.
+    /// Returns what a `text` index stores. Missing fields count as empty.
     fn document(&self) -> Result<RowContribution, RowError> {
         let (on, texts) = (&self.definition.spec().on, self.texts()?);
         let Some(words) = Analyser::of(self.definition).row_words(&texts) else {
@@ -237,7 +237,8 @@ impl UserRow<'_> {
                 format!("short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"),
             ));
         };
-        if !words.contains(' ') {
+        // A row without words still matches filters, and searches that only exclude words.
+        if !words.contains(' ') && self.definition.spec().missing == MissingFieldPolicy::Skip {
             return Ok(RowContribution::Nothing);
         }
         let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;

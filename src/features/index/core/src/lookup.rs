@@ -72,6 +72,10 @@ impl<'r> RowFields<'r> {
             Ok(document) => document,
             Err(error) => return Err((format!("in a value that is not JSON ({error})"), "in a JSON value")),
         };
+        if path.lacks_wildcard_for(document.value()) {
+            let expected = "in an object (to index the items, add [*] to the path)";
+            return Err(("in a list of objects".to_owned(), expected));
+        }
         if path.is_list() {
             return find_list(document, path);
         }

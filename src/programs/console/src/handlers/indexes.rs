@@ -9,8 +9,9 @@ use kvorum_access::AccessLevel;
 use kvorum_client::{JsonValue, QueryItem};
 use kvorum_gateway::AdmittedCall;
 use kvorum_node::measurements::{HISTORY_S, LagSource};
+use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
-use kvorum_types::{KeyRange, Result};
+use kvorum_types::Result;
 
 const HIGHLIGHT_WORDS: u32 = 20;
 
@@ -33,8 +34,7 @@ pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     for record in client.connection().indexes().await?.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
-            if caller.user.permissions.allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone()))
-            {
+            if caller.user.permissions.allows_range(AccessLevel::Read, &indexed_keys(&spec)) {
                 let mut progress = client.connection().index_progress(record.id, number).await?;
                 progress.version = number;
                 let spec = v1::IndexSpec { name: record.name.clone(), ..spec };

@@ -333,3 +333,15 @@ fn a_stored_entry_is_deleted_after_it_was_written_again() {
         assert!(matches!(batch.clone().into_entries()[..], [(_, None)]), "{batch:?}");
     }
 }
+
+#[test]
+fn a_lookup_of_a_value_that_a_partial_index_leaves_out_is_rejected() {
+    for field in ["$.total", "$.total[*]"] {
+        let plain = definition(IndexKind::Unique, &[field], &[], None);
+        let spec = ParsedIndexSpec { filter: "total > 100 and gone = null".into(), ..plain.spec().clone() };
+        let index = IndexDefinition::new(1, 1, spec).expect("a definition");
+        assert!(crate::UniqueValue::parse(&index, "101").is_ok());
+        let error = crate::UniqueValue::parse(&index, "60").err().expect("rejected");
+        assert!(error.message.contains("only contains rows with total > 100"), "{error}");
+    }
+}

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use super::limits::definition;
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    CombinedDeltas, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, Language, ParsedIndexSpec,
-    ProjectionBatch, Query, QueryText, RowError, SearchHit, SearchReader, checkpoint_key, manifest_key,
-    normalise_dump, plan, text_format_mismatch,
+    CombinedDeltas, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, Language, MissingFieldPolicy,
+    ParsedIndexSpec, ProjectionBatch, Query, QueryText, RowError, SearchHit, SearchReader, checkpoint_key,
+    manifest_key, normalise_dump, plan, text_format_mismatch,
 };
 use kvorum_types::limits::MAX_INTERNAL_TXN_KEYS;
 use kvorum_types::{BeforeImage, Change, ErrorKind, Expiry, Result, Timestamp, TxnWrite};
@@ -321,4 +321,21 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
     store.index.retain(|key, _| *key != checkpoint_key((1, 1)) && !key.ends_with(b"bad"));
     assert!(equals_a_scan(&store));
     assert_eq!((checkpoint.changed_rows, checkpoint.dead_letters), (8, 1));
+}
+
+#[test]
+fn rows_without_words_match_filters_and_exclusions() {
+    let spec = ParsedIndexSpec { missing: MissingFieldPolicy::Null, ..store().definition.spec().clone() };
+    let mut store = Store::new(IndexDefinition::new(1, 1, spec).unwrap());
+    let count = |store: &Store, text: &str| search(store, query(text, "n = 1", 10)).unwrap().0.len();
+    put(&mut store, "missing", json!({ "n": 1 })).unwrap();
+    put(&mut store, "signs", json!({ "a": "???", "n": 1 })).unwrap();
+    assert_eq!(count(&store, "red"), 0);
+    assert_eq!(count(&store, "-red"), 2);
+    assert_eq!(store.page(&query("", "n = 1", 10)).unwrap().items.len(), 2);
+
+    put(&mut store, "signs", json!({ "a": "red", "n": 1 })).unwrap();
+    assert_eq!(count(&store, "red"), 1);
+    assert_eq!(count(&store, "-red"), 1);
+    assert!(equals_a_scan(&store));
 }

@@ -24,7 +24,7 @@ use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::json::JsonDocument;
-use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, extract, layout};
+use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::json::JsonValue;
 use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
@@ -185,7 +185,15 @@ impl<'d> UniqueValue<'d> {
             };
             Err(invalid(format!("the field {} is {found}, but must be {expected}", field.name)))
         };
-        Ok(Self(definition, on.iter().zip(parts).map(datum).collect::<Result<_, Error>>()?))
+        let fields = on.iter().zip(parts).map(datum).collect::<Result<Vec<_>, Error>>()?;
+        if coverage::leaves_out(definition, &fields) {
+            return Err(invalid(format!(
+                "the index only contains rows with {}, so it would miss rows with this value; use an index without \
+                 this condition",
+                definition.partial().filter
+            )));
+        }
+        Ok(Self(definition, fields))
     }
 
     /// Whether a row has this value. Compares the fields, so that a collision of hashes can't return a wrong row.
