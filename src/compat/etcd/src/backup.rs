@@ -91,6 +91,7 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
         resume: None,
         mark: None,
         series: 0,
+        lacks_keys: false,
     })
 }
 

@@ -193,6 +193,8 @@ pub struct Manifest {
     pub mark: Option<u64>,
     /// A random number that the backups of a location share. It identifies their protected timestamps.
     pub series: u64,
+    /// Whether an import, or the restore of a prefix, was unfinished at `ts`.
+    pub lacks_keys: bool,
 }
 
 /// The part of a manifest that all releases can read.

@@ -131,6 +131,7 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
         resume: None,
         mark: None,
         series: 0,
+        lacks_keys: false,
     };
     let intact = [archive::header(ts), content.to_vec(), archive::trailer(&manifest).unwrap()].concat();
     let is_intact = |archive: &[u8]| {

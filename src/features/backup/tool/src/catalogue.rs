@@ -226,6 +226,7 @@ mod tests {
                 resume: None,
                 mark: None,
                 series: 0,
+                lacks_keys: false,
             };
             let (id, ts, kind) = (manifest.id(), manifest.ts, manifest.kind());
             entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });

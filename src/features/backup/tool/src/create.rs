@@ -76,8 +76,8 @@ pub(crate) async fn create_protected(
 ) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
-    let copy = async |manifest, has_all_keys| {
-        BackupWriter { source, location, manifest, options, progress }.run(has_all_keys).await
+    let copy = async |manifest| {
+        BackupWriter { source, location, manifest, options, progress }.run().await
     };
     let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
     let mut earlier = entries.iter().filter(|entry| (entry.ts, entry.kind) <= last);
@@ -86,11 +86,7 @@ pub(crate) async fn create_protected(
         entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
     });
     if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
-        let has_all_keys = match check_no_restore(source, manifest.ts, true).await {
-            Err(error) if error.kind == ErrorKind::TooOld => false,
-            checked => checked?,
-        };
-        match copy(manifest.clone(), has_all_keys).await {
+        match copy(manifest.clone()).await {
             Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
             copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
         }
@@ -123,8 +119,9 @@ pub(crate) async fn create_protected(
         resume: Some(resume),
         mark,
         series,
+        lacks_keys: !has_all_keys,
     };
-    copy(manifest, has_all_keys).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+    copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
 }
 
 /// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
@@ -185,7 +182,7 @@ struct BackupWriter<'a> {
 }
 
 impl BackupWriter<'_> {
-    async fn run(mut self, has_all_keys: bool) -> Result<Manifest> {
+    async fn run(mut self) -> Result<Manifest> {
         let id = self.manifest.id();
         let failure = match self.copy_all().await {
             Ok(()) => None,
@@ -199,7 +196,7 @@ impl BackupWriter<'_> {
             self.source.release(&self.manifest).await?;
             return Err(failure.unwrap_or_else(|| self.discarded()));
         };
-        if has_all_keys {
+        if !manifest.lacks_keys {
             self.source.record(&manifest).await?;
         }
         Ok(manifest)

@@ -317,6 +317,7 @@ mod tests {
                 resume: None,
                 mark: None,
                 series: 0,
+                lacks_keys: false,
             };
             let id = manifest.id();
             let rows = DataFileBuilder::new(BytesMut::new());
