@@ -108,6 +108,7 @@ impl AsyncRead for ConnectedSocket {
             let sender = &mut world.network.sockets[self.0 ^ 1];
             sender.unread_bytes -= count;
             wake(&mut sender.writer);
+            world.count_work("received_bytes", count as u64);
             Poll::Ready(Ok(()))
         })
     }

@@ -5,6 +5,7 @@ use kvorum_backup::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, ReportProgress, RestoreOptions,
 };
 use kvorum_client::{ChangeEvent, Client, ScanOptions, Since, SubscribeOptions};
+use kvorum_sim_hosts::Machine;
 use kvorum_types::{KeyPrefix, KeyRange, Result, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -127,25 +128,21 @@ fn assert_at_most_a_tenth_more(what: &str, victim: Victim, total_bytes: u64) {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --all"]
 fn an_interrupted_full_backup_reads_at_most_a_tenth_again() {
     run(|| async {
         let cluster = start().await;
         let client = cluster.client().await;
         fill(&client).await;
         let expected = rows(&client).await;
-        // This includes all messages between the nodes.
-        let take_sent_bytes = || -> u64 {
-            cluster.machines.iter().filter_map(|machine| machine.take_work().remove("bytes")).sum()
-        };
         for victim in VICTIMS {
             let location = BackupLocation::in_memory();
-            sleep(SECOND).await;
-            take_sent_bytes();
+            Machine::CONTROLLER.take_work();
             let command = async |progress: ReportProgress<'_>| {
                 create(&client, &location, BackupKind::Full, progress).await
             };
             interrupt(&cluster, victim, "writing", command).await;
-            assert_at_most_a_tenth_more("backup", victim, take_sent_bytes());
+            assert_at_most_a_tenth_more("backup", victim, Machine::CONTROLLER.take_work()["received_bytes"]);
             let entries = kvorum_backup::list(&location).await.expect("listed");
             assert_eq!(entries[0].manifest().expect("complete").rows(), ROWS);
             assert_eq!(client.connection().protections().await, Ok(Vec::new()));
@@ -209,11 +206,13 @@ async fn interrupt_restores(kind: BackupKind) {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --all"]
 fn an_interrupted_restore_of_a_snapshot_writes_at_most_a_tenth_again() {
     run(|| interrupt_restores(BackupKind::Full));
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn an_interrupted_restore_of_changes_writes_at_most_a_tenth_again() {
     run(|| interrupt_restores(BackupKind::Incremental));
 }

@@ -89,6 +89,7 @@ fn reported_gaps(cluster: &Scenario) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --all"]
 fn every_moment_since_the_first_backup_can_be_restored() {
     run(|| async {
         // One node has no replica of the system shard.
@@ -159,16 +160,19 @@ async fn outlive_a_schedule(configure: fn(&mut NodeConfig), time: Duration, stat
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn the_protection_of_a_dead_schedule_expires() {
     run(|| outlive_a_schedule(|_| {}, SCHEDULE.protect_for, "expired"));
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn the_protection_of_a_dead_schedule_is_revoked_at_the_limit_of_any_node() {
     run(|| outlive_a_schedule(|config| config.changelog.protected_bytes = Some(12_000), HOUR, "revoked"));
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --all"]
 fn the_protection_of_a_dead_schedule_is_revoked_before_any_disk_is_full() {
     // The disk has 16 GiB, so it is low on space, but not full.
     run(|| outlive_a_schedule(|config| config.min_free_disk_bytes = Some(12 << 30), HOUR, "revoked"));

@@ -74,9 +74,10 @@ impl HistoryProtection {
         self.connection.protection_request(request).await.map(drop)
     }
 
-    /// Keeps the history from `ts` on. Call this after each step of the work: it rarely sends a request.
+    /// Keeps the history from `ts` on. Call this after each step of the work: it rarely sends a request. It never
+    /// moves the protection back, because stalled work could then release that of its successor.
     pub async fn hold(&mut self, ts: Timestamp) -> Result<()> {
-        if self.is_fresh() || self.advance(ts, None).await? == Some(ts) {
+        if self.is_fresh() || self.advance(ts, None).await?.is_some() {
             return Ok(());
         }
         self.known = KnownState::Unknown;

@@ -76,9 +76,7 @@ pub(crate) async fn create_protected(
 ) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
-    let copy = async |manifest| {
-        BackupWriter { source, location, manifest, options, progress }.run().await
-    };
+    let copy = async |manifest| BackupWriter { source, location, manifest, options, progress }.run().await;
     let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
     let mut earlier = entries.iter().filter(|entry| (entry.ts, entry.kind) <= last);
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
@@ -93,6 +91,7 @@ pub(crate) async fn create_protected(
     }
     let series = series_of(&entries).unwrap_or_else(rand::random);
     if options.kind == BackupKind::Full
+        && options.at.is_none()
         && let Some(mut protection) = source.protection(series, options.kind)
     {
         protection.begin().await?;

@@ -3,7 +3,7 @@
 //! 1. Choose the backups, check that the target is empty, and store a progress record in the cluster.
 //! 2. Verify all files that are needed, and move the cluster's time past the backups.
 //! 3. Write the keys and the sagas, in steps. A step writes one file of each of several key ranges, or one file of
-//!    changes. After each step, update the progress record.
+//!    changes. Between steps, update the progress record.
 //! 4. Discard the cluster's history, and write the leases and the definitions.
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
 
@@ -33,6 +33,9 @@ const UNIQUE_BUILD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs
 const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
 /// The default number of replicas.
 const NODES_PER_RANGE: usize = 3;
+/// How often the progress is stored while a snapshot is written. Its record sorts before all restored keys, so a table
+/// file that contains it overlaps all earlier files, and can't be moved to the next level without a rewrite.
+const MAX_SNAPSHOT_CHECKPOINTS: usize = 64;
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -281,12 +284,18 @@ impl RunningRestore<'_> {
         let mut steps = independent.flat_map(|files| files.chunks(step_files));
         let mut step = steps.next().unwrap_or_default();
         let mut contents = self.read_step(step).await?;
+        let mut saved_files = self.state.files_done;
         while !step.is_empty() {
             let next_step = steps.next().unwrap_or_default();
             let writes = try_join_all(contents.iter().map(|rows| self.writer.write(rows)));
             let (_, next_contents) = try_join(writes, self.read_step(next_step)).await?;
             self.state.files_done += step.len();
-            self.writer.store(&self.state).await?;
+            let has_changes = step[0].file.section == Section::Changes;
+            if has_changes || (self.state.files_done - saved_files) * MAX_SNAPSHOT_CHECKPOINTS >= files.len()
+            {
+                self.writer.store(&self.state).await?;
+                saved_files = self.state.files_done;
+            }
             for (needed, rows) in step.iter().zip(contents) {
                 if needed.file.section != Section::Sagas {
                     self.report.writes += rows.len() as u64;

@@ -121,7 +121,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_CHANGELOG_MIB", value_name = "MIB")]
     changelog_mib: Option<u64>,
     /// The maximum size of the history that this node keeps for backups, index builds and the snapshots of sinks, in
-    /// MiB. [default and upper limit: half of the free disk space]
+    /// MiB. It is never more than half of the free disk space. [default: no further limit]
     #[arg(long, env = "KVORUM_PROTECTED_MIB", value_name = "MIB")]
     protected_mib: Option<u64>,
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
