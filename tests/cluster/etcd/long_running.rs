@@ -31,6 +31,26 @@ async fn an_idle_json_connection_stays_open() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_paused_grpc_client_keeps_its_connection() {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const PING_HEADER: &[u8] = b"\0\0\x08\x06\0\0\0\0\0";
+    const PAYLOAD: &[u8] = b"resuming";
+    let cluster = super::start(1, &[]).await;
+    connect(&cluster.nodes[0].etcd).await;
+    let mut connection = TcpStream::connect(&cluster.nodes[0].etcd).await.expect("connected");
+    connection.write_all(PREFACE_AND_SETTINGS).await.expect("sent");
+    // By default, a port sends a ping after 20 seconds, and waits as long for the reply.
+    tokio::time::sleep(Duration::from_secs(45)).await;
+
+    connection.write_all(&[PING_HEADER, PAYLOAD].concat()).await.expect("sent");
+    let mut frames = Vec::new();
+    while !frames.windows(PAYLOAD.len()).any(|bytes| bytes == PAYLOAD) {
+        assert_ne!(connection.read_buf(&mut frames).await.expect("read"), 0, "the connection is closed");
+    }
+}
+
 /// The unit tests of tokens cover a week of calls with such a token.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]

@@ -68,7 +68,9 @@ pub struct RenewedTokens(HashMap<Box<str>, u64>);
 impl RenewedTokens {
     /// Records a use of a token whose own expiry is `signed_unix_s`. Returns its current expiry.
     pub fn renew(&mut self, token: &str, signed_unix_s: u64, lifetime_s: u64, now_s: u64) -> u64 {
-        let expires_unix_s = self.0.get(token).copied().unwrap_or(signed_unix_s);
+        // A signature has many spellings in hexadecimal, with which one token could fill the map.
+        let claim = token.rsplit_once('.').map_or(token, |(claim, _)| claim);
+        let expires_unix_s = self.0.get(claim).copied().unwrap_or(signed_unix_s);
         // Most tokens are used only briefly. They need no entry.
         if expires_unix_s < now_s || expires_unix_s > now_s + lifetime_s / 2 {
             return expires_unix_s;
@@ -76,10 +78,10 @@ impl RenewedTokens {
         if self.0.len() >= MAX_RENEWED_TOKENS {
             self.0.retain(|_, expires_unix_s| *expires_unix_s >= now_s);
         }
-        if self.0.len() >= MAX_RENEWED_TOKENS && !self.0.contains_key(token) {
+        if self.0.len() >= MAX_RENEWED_TOKENS && !self.0.contains_key(claim) {
             return expires_unix_s;
         }
-        self.0.insert(token.into(), now_s + lifetime_s);
+        self.0.insert(claim.into(), now_s + lifetime_s);
         now_s + lifetime_s
     }
 }
@@ -95,6 +97,15 @@ mod tests {
         assert!((0..=7 * 86_400).step_by(120).all(&mut is_valid), "a call every two minutes, for a week");
         assert!(!is_valid(7 * 86_400 + 3_601));
         assert!(!is_valid(7 * 86_400 + 3_602), "an expired token stays invalid");
+    }
+
+    #[test]
+    fn all_spellings_of_a_token_share_one_renewal() {
+        let mut renewed = RenewedTokens::default();
+        for token in ["ada.60r60.ab", "ada.60r60.aB", "ada.60r60.AB"] {
+            assert_eq!(renewed.renew(token, 60, 60, 50), 110);
+        }
+        assert_eq!(renewed.0.len(), 1);
     }
 
     #[test]

@@ -27,6 +27,8 @@ use record::EtcdRecordCall;
 
 /// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
 const MAX_WINDOW_BYTES: u32 = 256 * 1024;
+/// As in etcd, so that a paused client keeps its streams. TCP's keep-alive finds the clients that have disappeared.
+const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 /// For this time, a timestamp is evidence that the system shard has a leader.
 const RECENT_TIMESTAMP_AGE: Duration = Duration::from_secs(1);
 
@@ -45,6 +47,7 @@ pub fn serve(
         stream_window_bytes: window_bytes.min(MAX_WINDOW_BYTES),
         // As in etcd. Otherwise, a request fails if its client sends it while the node closes the connection.
         idle_timeout: None,
+        keep_alive: PING_INTERVAL,
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });
