@@ -25,6 +25,20 @@ def test_a_lock_and_a_rate_limiter_need_one_call(client):
     assert client.get("lock").expiry == client.get("requests").expiry == LATER
 
 
+def test_additions_and_insertions_of_a_table_take_an_expiry(client):
+    table = kvorum.Table("limits", str, int)
+
+    def write(txn):
+        txn.table(table).add("c", 1, expiry=LATER)
+        txn.table(table).insert("d", 1, expiry=LATER)
+
+    limits = client.table(table)
+    limits.add("a", 1, expiry=LATER)
+    limits.insert("b", 1, expiry=LATER)
+    client.transact(write)
+    assert [limits.get_record(key).record.expiry for key in "abcd"] == [LATER] * 4
+
+
 def test_a_put_with_the_result_of_a_locking_read_keeps_the_lifetime(client):
     def rewrite(txn):
         old = txn.get_for_update("k")

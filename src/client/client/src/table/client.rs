@@ -138,6 +138,18 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         self.client.compare_and_swap(&key, expect, Some(encode(&key, value)?)).await
     }
 
+    /// Writes a row that expires if it meets the condition, like [`Client::compare_and_swap_with_expiry`].
+    pub async fn compare_and_swap_with_expiry(
+        &self,
+        key: impl AsKey<K>,
+        expect: Expect,
+        value: &V,
+        expiry: impl Into<Expiry>,
+    ) -> Result<CasResult> {
+        let key = self.table.key(key);
+        self.client.compare_and_swap_with_expiry(&key, expect, encode(&key, value)?, expiry).await
+    }
+
     /// Reads a value, changes it, and writes it back with a compare-and-swap. If another client has changed
     /// the row in the meantime, tries again, until the client's deadline. Returns the new value.
     ///
@@ -172,6 +184,16 @@ impl<K: TupleKey> TableClient<K, i64> {
     /// Adds to a counter, like [`Client::add`].
     pub async fn add(&self, key: impl AsKey<K>, delta: i64) -> Result<crate::AddResult> {
         self.client.add(self.table.key(key), delta).await
+    }
+
+    /// Adds to a counter that expires, like [`Client::add_with_expiry`].
+    pub async fn add_with_expiry(
+        &self,
+        key: impl AsKey<K>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Result<crate::AddResult> {
+        self.client.add_with_expiry(self.table.key(key), delta, expiry).await
     }
 }
 

@@ -151,4 +151,9 @@ impl<K: TupleKey> TableTxn<K, i64> {
     pub fn add(&self, key: impl AsKey<K>, delta: i64) -> Result<()> {
         self.txn.add(self.table.key(key), delta)
     }
+
+    /// Adds to a counter that expires, like [`Txn::add_with_expiry`].
+    pub fn add_with_expiry(&self, key: impl AsKey<K>, delta: i64, expiry: impl Into<Expiry>) -> Result<()> {
+        self.txn.add_with_expiry(self.table.key(key), delta, expiry)
+    }
 }

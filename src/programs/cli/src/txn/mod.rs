@@ -36,6 +36,7 @@ A script has one command per line:
   put-with-ttl KEY VALUE TIME    write a value that is deleted after a time, such as 30m
   delete KEY                     delete a key
   add KEY [N]                    add N to a counter; the default is 1
+  add-with-ttl KEY N TIME        add N, and let the counter expire unless it already has an expiry
   scan [--prefix P] [--start K] [--end K] [--limit ROWS] [--reverse] [--keys-only]
   take [OPTIONS OF SCAN]         print and delete the first rows that no other transaction has locked;
                                  the limit is 1 by default, and at most 256
@@ -144,6 +145,7 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
             }
             Command::Delete(key) => txn.delete(key)?,
             Command::Add(key, delta) => txn.add(key, *delta)?,
+            Command::AddWithTtl(key, delta, ttl) => txn.add_with_expiry(key, *delta, *ttl)?,
             Command::Scan(options) => {
                 let mut scan = txn.scan(options.clone());
                 let mut rows = Vec::new();

@@ -28,6 +28,7 @@ pub enum Command {
     PutWithTtl(Bytes, Bytes, Duration),
     Delete(Bytes),
     Add(Bytes, i64),
+    AddWithTtl(Bytes, i64, Duration),
     Scan(ScanOptions),
     Lookup(lookup::Args),
     /// Locks and deletes the first rows that others have not locked.
@@ -38,7 +39,15 @@ pub enum Command {
 
 impl Command {
     pub fn writes(&self) -> bool {
-        matches!(self, Self::Put(..) | Self::PutWithTtl(..) | Self::Take(_) | Self::Delete(_) | Self::Add(..))
+        matches!(
+            self,
+            Self::Put(..)
+                | Self::PutWithTtl(..)
+                | Self::Take(_)
+                | Self::Delete(_)
+                | Self::Add(..)
+                | Self::AddWithTtl(..)
+        )
     }
 }
 
@@ -67,6 +76,13 @@ enum ScriptLine {
         key: OsString,
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         delta: i64,
+    },
+    AddWithTtl {
+        key: OsString,
+        #[arg(allow_negative_numbers = true)]
+        delta: i64,
+        #[arg(value_parser = humantime::parse_duration)]
+        ttl: Duration,
     },
     Scan(ScanArgs),
     Take(ScanArgs),
@@ -180,8 +196,8 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         let message = lines.join(" ");
         let message = message.trim_start_matches("error: ");
         Error::invalid(format!(
-            "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl and take: \
-             see `kvorum txn --help`"
+            "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
+             add-with-ttl and take: see `kvorum txn --help`"
         ))
     })?;
     let key = |key: &OsStr| input::key(key, hex);
@@ -196,6 +212,7 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         }
         ScriptLine::Delete { key: of } => Command::Delete(key(&of)?),
         ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
+        ScriptLine::AddWithTtl { key: of, delta, ttl } => Command::AddWithTtl(key(&of)?, delta, ttl),
         ScriptLine::Scan(args) => Command::Scan(args.options(hex)?),
         ScriptLine::Take(args) => {
             Command::Take(ScanArgs { limit: args.limit.or(Some(1)), ..args }.options(hex)?)
@@ -255,6 +272,9 @@ mod tests {
         let put = Command::PutWithTtl("k".into(), "-1".into(), Duration::from_secs(60));
         assert!(take.writes() && put.writes());
         assert_eq!(commands("take --prefix job/\nput-with-ttl k -1 1m"), [(1, take), (2, put)]);
+        let add = Command::AddWithTtl("k".into(), -1, Duration::from_secs(60));
+        assert!(add.writes());
+        assert_eq!(commands("add-with-ttl k -1 1m"), [(1, add)]);
     }
 
     #[test]

@@ -98,18 +98,24 @@ class TableClient(_TableReader[K, V]):
             self._table.key(key), self._table.encode_value(value), lease=lease, ttl_s=ttl_s, expiry=expiry
         )
 
-    def insert(self, key: K, value: V) -> Written[bool]:
+    def insert(
+        self, key: K, value: V, *, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> Written[bool]:
         """Writes a row unless it exists, like `Client.compare_and_swap`. The result is true if it was written."""
-        return self._source.compare_and_swap(self._table.key(key), None, self._table.encode_value(value))
+        return self._source.compare_and_swap(
+            self._table.key(key), None, self._table.encode_value(value), ttl_s=ttl_s, expiry=expiry
+        )
 
     def update(self, key: K, change: Callable[[V | None], V]) -> Written[V]:
         """Runs `TableTxn.update` in its own transaction. `change` may be called several times."""
         committed = self._source.transact(lambda txn: txn.table(self._table).update(key, change))
         return Written(committed.value, committed.commit_ts)
 
-    def add(self: "TableClient[K, int]", key: K, delta: int) -> Written[int]:
+    def add(
+        self: "TableClient[K, int]", key: K, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> Written[int]:
         """Adds to a value in a table of integers, like `Client.add`."""
-        return self._source.add(self._table.key(key), delta)
+        return self._source.add(self._table.key(key), delta, ttl_s=ttl_s, expiry=expiry)
 
     def delete(self, key: K) -> Written[bool]:
         """Deletes a row, like `Client.delete`. The result is true if it existed."""
@@ -149,11 +155,11 @@ class TableTxn(_TableReader[K, V]):
         """Writes a row when the transaction commits, like `Txn.put`."""
         self._source.put(self._table.key(key), self._table.encode_value(value), lease=lease, ttl_s=ttl_s, expiry=expiry)
 
-    def insert(self, key: K, value: V) -> bool:
+    def insert(self, key: K, value: V, *, ttl_s: float | None = None, expiry: Expiry | None = None) -> bool:
         """Writes a row unless it exists, and returns whether it was written."""
         is_new = self._source.get(self._table.key(key)) is None
         if is_new:
-            self.put(key, value)
+            self.put(key, value, ttl_s=ttl_s, expiry=expiry)
         return is_new
 
     def update(self, key: K, change: Callable[[V | None], V]) -> V:
@@ -180,9 +186,11 @@ class TableTxn(_TableReader[K, V]):
         self._source.put(record.key, text, lease=record.lease, expiry=record.expiry)
         return value
 
-    def add(self: "TableTxn[K, int]", key: K, delta: int) -> None:
+    def add(
+        self: "TableTxn[K, int]", key: K, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+    ) -> None:
         """Adds to a value in a table of integers without reading it, like `Txn.add`."""
-        self._source.add(self._table.key(key), delta)
+        self._source.add(self._table.key(key), delta, ttl_s=ttl_s, expiry=expiry)
 
     def delete(self, key: K) -> None:
         """Deletes a row when the transaction commits. The row need not exist."""

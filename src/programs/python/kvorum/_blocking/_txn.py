@@ -191,8 +191,8 @@ class Txn:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease that was granted before the transaction's first read. The key is deleted when the
                 lease ends. The commit raises `InvalidError` if the lease doesn't exist.
-            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is usually
-                deleted within two seconds, and can be read until then. `add` keeps the time; other writes replace it.
+            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is absent
+                for every read and condition. `add` keeps the time; other writes replace it.
             expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
