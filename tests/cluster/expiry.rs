@@ -4,14 +4,24 @@ use std::time::Duration;
 
 use kvorum::client::{Batch, CasResult, Expect, Expiry, IndexKind, IndexSpec, Record, ScanOptions, Table};
 use kvorum::{Client, ErrorKind, Result};
+use kvorum_protocol::v1;
 
 use crate::backups::{Backups, on, replace};
 use crate::leases::{next_transaction, wait_for_keys};
+use crate::raw;
 use crate::shards::placement::command;
 use crate::support::{Cluster, TIMEOUT, eventually};
 
 const LONG: Duration = Duration::from_secs(3600);
 const NUMBERS: Table<u64, i64> = Table::new("numbers");
+
+/// Waits until the cluster's timestamps have reached a fixed expiry.
+async fn wait_until(client: &Client, expiry: Expiry) -> Result<()> {
+    while !expiry.has_passed(client.timestamp().await?) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(())
+}
 
 /// Reads a key in each way that returns a complete record.
 async fn read_in_all_ways(client: &Client, key: &[u8]) -> Result<Vec<Option<Record>>> {
@@ -215,6 +225,84 @@ async fn a_transaction_can_use_a_lease_that_was_granted_after_its_first_read() -
     });
     let lease = granted.await?.value;
     assert_eq!(client.get("owner").await?.and_then(|record| record.lease_id()), Some(lease));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_commit_with_a_newer_lease_is_told_to_set_its_timestamp() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let start_ts = client.timestamp().await?.0;
+    let lease = client.connection().grant_lease(LONG).await?.id;
+    let commit = |lease_ts| {
+        let put = v1::LeasedPut { key: "owner".into(), value: "me".into(), lease, lease_ts };
+        let writes = vec![v1::Write { write: Some(v1::write::Write::LeasedPut(put)) }];
+        v1::CommitRequest { start_ts, read_keys: vec!["owner".into()], writes, ..Default::default() }
+    };
+    let mut kv = raw::kv(&cluster.nodes[0].grpc).await;
+    raw::assert_rejected("commit", kv.commit(commit(0)).await, ErrorKind::Invalid, &["lease_ts"]);
+    kv.commit(commit(client.timestamp().await?.0)).await.expect("committed");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn after_an_outage_a_session_is_absent_and_a_counter_starts_again() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let ttl = Duration::from_millis(200);
+    let both =
+        Batch::new().then_put_with_expiry("session", "ada", ttl).then_add_with_expiry("requests", 100, ttl);
+    let expiry = Expiry::from(ttl).fixed(client.batch(both).await?.commit_ts);
+    cluster.kill(0);
+    cluster.restart(0);
+    wait_until(&client, expiry).await?;
+
+    assert_eq!(client.get("session").await?, None);
+    futures::future::try_join_all((0..8).map(|_| client.add_with_expiry("requests", 1, LONG))).await?;
+    eventually("the sweep has deleted the session", async || {
+        let stored = client.scan(ScanOptions::prefix("session").with_expired()).collect_rows().await;
+        if stored.as_ref().is_ok_and(Vec::is_empty) { Ok(()) } else { Err(format!("{stored:?}")) }
+    })
+    .await;
+    let requests = client.get("requests").await?.expect("the sweep keeps the new counter");
+    assert_eq!(requests.counter()?, 8);
+    assert_eq!(requests.expiry, Expiry::from(LONG).fixed(requests.create_ts));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_row_is_neither_a_result_of_a_query_nor_a_duplicate() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    client.indexes().ensure(IndexSpec::new("numbers", IndexKind::Unique).on("number=$")).await?;
+    let ttl = Duration::from_millis(300);
+    let expiry = Expiry::from(ttl).fixed(client.put_with_expiry("old", "7", ttl).await?.commit_ts);
+    // After this query, the client knows that the index has its write.
+    client.query("numbers").page().await?;
+    wait_until(&client, expiry).await?;
+    assert!(client.query("numbers").with_rows().page().await?.items.is_empty());
+    assert_eq!(client.lookup("numbers", 7).await?, None);
+
+    client.put("new", "7").await.expect("the value is free");
+    // A sink or a restore copies rows with their expiries.
+    client.put_with_expiry("old", "7", expiry).await.expect("an expired row takes no value");
+    assert!(client.put("third", "7").await.expect_err("the new row has the value").is_duplicate());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn additions_and_conditional_puts_of_a_table_take_an_expiry() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let table = client.table(NUMBERS);
+    let expiry = Expiry::from(LONG).fixed(client.timestamp().await?);
+    table.add_with_expiry(1_u64, 1, expiry).await?;
+    table.compare_and_swap_with_expiry(2_u64, Expect::Absent, &1, expiry).await?;
+    client.transact(async |txn| txn.table(NUMBERS).add_with_expiry(3_u64, 1, expiry)).await?;
+    for id in 1..=3_u64 {
+        assert_eq!(table.get_record(id).await?.expect("written").expiry, expiry);
+    }
     Ok(())
 }
 

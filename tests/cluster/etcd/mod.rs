@@ -4,6 +4,7 @@ mod budgets;
 mod clients;
 mod conformance;
 mod deletions;
+mod expiry;
 mod import;
 mod kubernetes;
 mod leader;

@@ -14,8 +14,8 @@ pub enum BeforeImage {
     Absent,
     /// The previous value.
     Value(Bytes),
-    /// The previous value was left out because the transaction's before-images exceed the size limit. Read
-    /// the key at the timestamp before the commit ([`Timestamp::prev`]) to get it.
+    /// The previous value was left out because the transaction's before-images exceed the size limit.
+    /// `Client::value_before` returns it.
     TooLarge,
 }
 

@@ -43,9 +43,25 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Condition, Expect, KeyRange, RequestId, Result, Timestamp, TxnWrite};
+use kvorum_types::{Condition, Error, Expect, KeyRange, RequestId, Result, Timestamp, TxnWrite};
 
 pub use lessor::LeaseFeature;
+
+/// Returns the error for a commit whose lease did not exist at the timestamp `at`.
+async fn missing_lease_error(client: &kvorum_client::Client, lease: u64, at: Timestamp) -> Error {
+    let current = async {
+        let now = client.timestamp().await?;
+        client.connection().lease_request(lease, What::ExistsAtTs(now.0)).await
+    };
+    match current.await {
+        Ok(reply) if !reply.leases.is_empty() => Error::invalid(format!(
+            "lease {lease} was granted at {}, after the transaction's timestamp {at}. Nothing was written: set \
+             `lease_ts` of the put to a new timestamp, and commit with a new request id",
+            reply.ts
+        )),
+        _ => not_found(lease),
+    }
+}
 
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
@@ -133,7 +149,7 @@ impl Feature for LeaseFeature {
             for (lease, at) in leases {
                 let reply = client.connection().lease_request(lease, What::ExistsAtTs(at.0)).await?;
                 if reply.leases.is_empty() {
-                    return Err(not_found(lease));
+                    return Err(missing_lease_error(&client, lease, at).await);
                 }
                 let key = keyspace::lease_record(lease);
                 if at > commit.start_ts() {

@@ -22,6 +22,12 @@ pub struct ActiveIndex {
     stored_watermark: Timestamp,
 }
 
+struct QueriedPage {
+    page: v1::IndexPage,
+    /// The first expiry among the rows of the page, if they were read.
+    first_expiry: Option<Timestamp>,
+}
+
 impl Connection {
     /// Returns a page of results that include all writes up to `at_least`, and those that `freshness` selects. Ignores
     /// the request's `watermark`, because the sender may have set it to a wrong value.
@@ -40,12 +46,35 @@ impl Connection {
                  determine the timestamp",
             ));
         }
+        let may_be_old = has_timestamp || request.max_staleness_ms.is_some();
         let wanted = match freshness {
-            _ if has_timestamp || request.max_staleness_ms.is_some() => at_least,
+            _ if may_be_old => at_least,
             Freshness::Stale => at_least,
             Freshness::OwnWrites => at_least.max(self.shared.observed.last_write()),
             Freshness::Latest => at_least.max(self.timestamp().await?),
         };
+        let found = self.query_page(name, request, wanted, at_least).await?;
+        if may_be_old || !matches!(freshness, Freshness::OwnWrites) {
+            return Ok(found.page);
+        }
+
+        // Without writes, the watermark doesn't advance, so it can be from before the expiry of a row.
+        let Some(first_expiry) = found.first_expiry else { return Ok(found.page) };
+        let now = self.timestamp().await?;
+        if first_expiry > now {
+            return Ok(found.page);
+        }
+        Ok(Box::pin(self.query_page(name, request, now, at_least)).await?.page)
+    }
+
+    /// Returns a page with the writes up to `wanted`, or up to `at_least` if the index has halted.
+    async fn query_page(
+        &self,
+        name: &str,
+        request: &v1::IndexQuery,
+        wanted: Timestamp,
+        at_least: Timestamp,
+    ) -> Result<QueriedPage> {
         self.with_active_index(name, |index| async move {
             let page = match self.wait_for_index(name, &index, request.clone(), wanted).await {
                 Ok(request) => self.query_version(index.id, request).await?,
@@ -57,7 +86,11 @@ impl Connection {
                 }
                 Err(error) => return Err(error),
             };
-            if request.with_rows { self.add_rows(index.id, request.clone(), page).await } else { Ok(page) }
+            if request.with_rows {
+                self.add_rows(index.id, request.clone(), page).await
+            } else {
+                Ok(QueriedPage { page, first_expiry: None })
+            }
         })
         .await
     }
@@ -148,7 +181,7 @@ impl Connection {
         id: (u64, u32),
         mut request: v1::IndexQuery,
         mut page: v1::IndexPage,
-    ) -> Result<v1::IndexPage> {
+    ) -> Result<QueriedPage> {
         let keys: Vec<Bytes> = page.items.iter().filter_map(|item| item.key.clone()).collect();
         let records = self.get_first_at(&keys, Timestamp(page.watermark), PORTABLE_REPLY_BYTES).await?;
         if records.len() < keys.len() {
@@ -160,11 +193,12 @@ impl Connection {
             }
             page = self.query_version(id, request).await?;
         }
+        let first_expiry = records.iter().flatten().filter_map(|record| record.expiry.timestamp()).min();
         for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
             item.value = record.map(|record| record.value);
         }
         // A row that the index still lists is missing only if it has expired.
         page.items.retain(|item| item.key.is_none() || item.value.is_some());
-        Ok(page)
+        Ok(QueriedPage { page, first_expiry })
     }
 }

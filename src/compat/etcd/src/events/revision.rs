@@ -54,6 +54,8 @@ impl RevisionEvents {
         for change in changes {
             let prev_kv = match (change.before, change.replaced) {
                 (BeforeImage::Absent | BeforeImage::NotRequested, _) => None,
+                // The put has created the key again, before the expired version was deleted.
+                (_, Some(old)) if change.value.is_some() && old.expiry.has_passed(commit_ts) => None,
                 (BeforeImage::Value(value), Some(old)) => {
                     let (commit_ts, create_ts) = (old.commit_ts, old.create_ts);
                     let record = Record {

@@ -246,7 +246,9 @@ async fn respond(
         if !keys.is_empty() {
             let records = Box::pin(call.client.get_many_at(&keys, at.prev())).await.or_status()?.records;
             for (key, record) in keys.iter().zip(records) {
-                let found = record.map(|record| call.prefix().key_value(key, record));
+                // The command has not found a key that expires exactly at its timestamp.
+                let existing = record.filter(|record| !record.expiry.has_passed(at));
+                let found = existing.map(|record| call.prefix().key_value(key, record));
                 kvs.extend(found.map(|kv| (kv.key.clone(), kv)));
             }
         }

@@ -14,9 +14,10 @@ use crate::keys::detached;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
+use kvorum_client::{Client, Record, ScanOptions};
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::MAX_VALUE_BYTES;
-use kvorum_types::{ErrorKind, KeyRange};
+use kvorum_types::{ErrorKind, KeyRange, Timestamp};
 
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.
 pub const FRAGMENT_BYTES: usize = 1536 * 1024;
@@ -109,7 +110,7 @@ impl UnsentEvents {
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
         let mark = call.memory.mark();
         let before = timestamp(revision - 1);
-        let records = match call.client.connection().get_first_at(&keys, before, MAX_VALUE_BYTES - 1).await {
+        let records = match read_replaced(&call.client, &keys, before).await {
             Ok(records) => records,
             // As in etcd, an event has no previous value after a compaction.
             Err(error) if error.kind == ErrorKind::TooOld => vec![None; keys.len()],
@@ -127,4 +128,22 @@ impl UnsentEvents {
         }
         Ok(())
     }
+}
+
+/// Reads the first of some keys that were stored at the timestamp `at`, even if they had expired.
+async fn read_replaced(
+    client: &Client,
+    keys: &[Bytes],
+    at: Timestamp,
+) -> kvorum_types::Result<Vec<Option<Record>>> {
+    let records = client.connection().get_first_at(keys, at, MAX_VALUE_BYTES - 1).await?;
+    let mut records: Vec<_> = records.into_iter().take_while(Option::is_some).collect();
+    if records.is_empty()
+        && let Some(expired) = keys.first()
+    {
+        let options = ScanOptions::within(KeyRange::single(expired.clone())).at(at).with_expired();
+        let mut rows = Box::pin(client.scan(options).collect_rows()).await?;
+        records.push(rows.pop().map(|row| row.record));
+    }
+    Ok(records)
 }

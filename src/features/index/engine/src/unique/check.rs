@@ -62,7 +62,11 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
         }
         let value = new_value(snapshot, write).await?;
         let rows = snapshot.new_owner_rows(key, value.clone()).await;
-        let rows = rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
+        let mut rows = rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
+        // A sink or a restore can write a row that has already expired. Another row may have its values by now.
+        if write.value().is_some() && write.expiry().has_passed(snapshot.at) {
+            rows.clear();
+        }
         count += rows.len();
         check_count(snapshot.definition.name(), count)?;
         // If this sum has no unique value, no other sum has one, unless a filter decides.
