@@ -94,6 +94,29 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     add_two_nodes(&mut cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn a_unique_index_refuses_duplicates_right_after_a_recovery() {
+    let mut cluster = Cluster::start(1, 2).await;
+    let create = "index create names --prefix user/ --kind unique --on $.name --wait";
+    expect(&cluster.nodes[0], create, 0, "").await;
+    cluster.client().await.put("user/1", r#"{"name": "ann"}"#).await.expect("written");
+    cluster.terminate(0).await;
+    let node = &mut cluster.nodes[0];
+    let new = format!("{}-new", data(node));
+    expect(node, &format!("cluster recover --data {} --into {new} --yes", data(node)), 0, "").await;
+    node.data = new.into();
+    node.join.clear();
+
+    let client = serve(node).await;
+    eventually("the index is rebuilt", async || {
+        let error = client.put("user/2", r#"{"name": "ann"}"#).await.expect_err("a duplicate");
+        require(error.is_duplicate(), error.to_string())
+    })
+    .await;
+    client.put("user/2", r#"{"name": "bob"}"#).await.expect("written");
+}
+
 async fn check_history_is_gone(node: &Process, client: &Client, before: Timestamp) {
     assert!(client.put("a", "new").await.expect("written").commit_ts > before);
     assert_eq!(client.get_at("z", before).await.expect_err("too old").kind, ErrorKind::TooOld);

@@ -40,6 +40,15 @@ impl InstalledConstraint {
 }
 
 impl WriteConstraints {
+    /// Returns those of `constraints` that a shard of a recovered cluster needs, if it begins at `start`.
+    pub fn recovered(constraints: &[WriteConstraint], start: &Bytes, now: Timestamp) -> Self {
+        let mut all = Self::default();
+        for constraint in constraints {
+            all.install(constraint, now);
+        }
+        all.starting_at(start)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -2,6 +2,7 @@
 
 mod aggregate;
 mod catalogue;
+mod constraint;
 mod datum;
 mod definition;
 mod field;
@@ -19,6 +20,7 @@ mod tests;
 
 pub use aggregate::Aggregate;
 pub use catalogue::{CatalogueEntry, SpecVersion};
+pub use constraint::{recovery_marker_key, unique_constraint};
 pub use datum::{Datum, describe_number, string_prefix_range, type_range};
 pub use definition::{
     IndexDefinition, IndexKind, IndexVersionId, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,

@@ -29,6 +29,7 @@
 
 mod coverage;
 mod delta;
+mod expiries;
 mod explain;
 mod extract;
 mod fixed_decimal;
@@ -65,5 +66,5 @@ pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
 pub use text::{SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch};
 pub use unique::{
     DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, VALUE_HASH_BYTES, ValuesByKey,
-    owner_row, unique_constraint,
+    owner_row, recovery_marker_key, unique_constraint,
 };

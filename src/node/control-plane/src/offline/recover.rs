@@ -13,18 +13,21 @@ use super::directory::store_options;
 use super::survivors::SurvivingData;
 use crate::identity::{self, Identity, Membership};
 use crate::placement::PlacementRecord;
-use kvorum_definitions::index::CatalogueEntry;
+use kvorum_definitions::index::{
+    CatalogueEntry, IndexDefinition, IndexKind, recovery_marker_key, unique_constraint,
+};
 use kvorum_multiraft::{DiskSegments, SegmentLog};
 use kvorum_node::measurements::now_unix_ms;
 use kvorum_node::requests::consumers;
 use kvorum_oracle::{CEILING_AHEAD_MS, PhysicalMs};
-use kvorum_shard::ShardState;
+use kvorum_shard::{ShardState, WriteConstraints};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_storage_rocksdb::RocksEngine;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterId, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId, Timestamp,
+    ClusterId, ConstraintStage, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId,
+    Timestamp, WriteConstraint,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -70,8 +73,8 @@ impl SurvivingData {
         let _marker = prepare(target).map_err(failed)?;
         let cluster_id = ClusterId(rand::random());
         let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
-        self.copy_rows(&store, cluster_id, progress)?;
-        store.write(self.new_shards(), Durability::Synced)?;
+        let constraints = self.copy_rows(&store, cluster_id, progress)?;
+        store.write(self.new_shards(&constraints), Durability::Synced)?;
         drop(store);
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
@@ -84,7 +87,14 @@ impl SurvivingData {
         Ok(cluster_id)
     }
 
-    fn copy_rows(&self, store: &dyn Engine, cluster: ClusterId, progress: &dyn Fn(u64)) -> Result<()> {
+    /// Returns the constraints of the unique indexes, which must apply from the first write on.
+    fn copy_rows(
+        &self,
+        store: &dyn Engine,
+        cluster: ClusterId,
+        progress: &dyn Fn(u64),
+    ) -> Result<Vec<WriteConstraint>> {
+        let mut constraints = Vec::new();
         let nothing = MemoryEngine::new();
         let empty = nothing.view();
         let mut rows = Overlay::new(&*empty);
@@ -93,6 +103,17 @@ impl SurvivingData {
             [keyspace::system_range(), keyspace::user_range(&KeyRange::all()), keyspace::saga_range()]
         {
             self.visit_rows(&range, |key, version| {
+                if let Some(index) = recovered_unique_index(&key, &version)? {
+                    let marker = version.with_value(Some(Bytes::new()));
+                    mvcc::write(
+                        &mut rows,
+                        ShardId::SYSTEM,
+                        &recovery_marker_key(index.version_id()),
+                        None,
+                        &marker,
+                    )?;
+                    constraints.push(unique_constraint(&index, ConstraintStage::Announced));
+                }
                 if let Some(value) = recovered_value(&key, &version, cluster)? {
                     // No history is kept, so the id of the writing shard is irrelevant.
                     mvcc::write(&mut rows, ShardId::SYSTEM, &key, None, &version.with_value(Some(value)))?;
@@ -107,14 +128,15 @@ impl SurvivingData {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        store.write(rows.into_batch(), Durability::Buffered)
+        store.write(rows.into_batch(), Durability::Buffered)?;
+        Ok(constraints)
     }
 
     /// Returns the records of one shard for each range. Everything before the start of these shards is too old to read.
-    fn new_shards(&self) -> WriteBatch {
+    fn new_shards(&self, constraints: &[WriteConstraint]) -> WriteBatch {
         let (start, mut batch) = (self.start_ts(), WriteBatch::new());
         for ((range, source), id) in self.ranges.iter().zip((0..).map(ShardId)) {
-            let state = ShardState {
+            let mut state = ShardState {
                 closed: start,
                 safe_point: start,
                 truncated: start,
@@ -128,6 +150,9 @@ impl SurvivingData {
                     replicas: vec![NODE],
                 })
             };
+            if range.end.as_ref().is_none_or(|end| *end > keyspace::user_key(b"")) {
+                state.constraints = WriteConstraints::recovered(constraints, &range.start, start);
+            }
             kvorum_multiraft::put_group(&mut batch, state);
         }
         kvorum_multiraft::AddressBook::put_predecessor(&mut batch, self.cluster);
@@ -156,6 +181,20 @@ fn prepare(target: &Path) -> std::io::Result<File> {
     fs::create_dir_all(&store)?;
     fs::read_dir(store)?.try_for_each(|entry| fs::remove_file(entry?.path()))?;
     Ok(marker)
+}
+
+/// If a row is the record of an active unique index, returns the version that the new cluster builds.
+fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexDefinition>> {
+    if !keyspace::index_records().contains(key) {
+        return Ok(None);
+    }
+    let Some(value) = &version.value else { return Ok(None) };
+    let old: CatalogueEntry = codec::decode(value, "an index")?;
+    let Some(active) = old.active.filter(|active| active.spec.kind == IndexKind::Unique) else {
+        return Ok(None);
+    };
+    let new = CatalogueEntry::create(active.spec, old.created)?;
+    new.building.map(|building| IndexDefinition::new(new.id, building.number, building.spec)).transpose()
 }
 
 /// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.

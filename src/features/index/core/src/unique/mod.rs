@@ -28,10 +28,10 @@ use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, 
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::json::JsonValue;
 use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
-use kvorum_types::{ConstraintStage, Error, KeyRange, TxnPart, TxnWrite, WriteConstraint};
+use kvorum_types::{Error, KeyRange, TxnPart, TxnWrite};
 
-/// Shards store their constraints with each write, so a constraint covers more keys instead of having a longer prefix.
-const MAX_CONSTRAINT_PREFIX_BYTES: usize = 64;
+pub use kvorum_definitions::index::{recovery_marker_key, unique_constraint};
+
 const MAX_SHOWN_CHARS: usize = 100;
 const MAX_NAMED_DUPLICATES: usize = 10;
 
@@ -69,15 +69,6 @@ impl UniqueState {
         let (id, rest) = key.get(1..)?.split_first_chunk()?;
         Some((u64::from_be_bytes(*id), u32::from_be_bytes(*rest.first_chunk()?)))
     }
-}
-
-/// Returns the constraint for the keys of a unique index.
-pub fn unique_constraint(definition: &IndexDefinition, stage: ConstraintStage) -> WriteConstraint {
-    let prefix = &definition.spec().prefix;
-    let range = keyspace::user_range(&KeyRange::prefix(
-        prefix.slice(..prefix.len().min(MAX_CONSTRAINT_PREFIX_BYTES)),
-    ));
-    WriteConstraint { rule: UniqueState::key(definition.version_id()), range, stage }
 }
 
 /// Two keys with the same value.
