@@ -111,16 +111,21 @@ async fn expired_sagas_are_deleted_together_and_others_are_kept() {
     for group in 0..EXPIRED / 50 {
         join_all((0..50).map(|nth| start_and_end("brief", format!("{group}-{nth}")))).await;
     }
-    let before = count_commands(&cluster).await;
+    let before = std::cell::Cell::new(count_commands(&cluster).await);
     eventually("only the saga with the long retention is left", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
+        let commands = count_commands(&cluster).await;
         match &sagas.list(SagaFilter::all()).all().await.map_err(|error| error.to_string())?[..] {
             [only] if only.id == "kept" => Ok(()),
+            all if all.len() as u64 > EXPIRED => {
+                before.set(commands);
+                Err("no saga has been deleted".to_owned())
+            }
             others => Err(format!("there are {} sagas", others.len())),
         }
     })
     .await;
-    let entries = count_commands(&cluster).await - before;
+    let entries = count_commands(&cluster).await - before.get();
     println!("{entries} log entries have deleted {EXPIRED} sagas");
     assert!(entries < EXPIRED, "{entries} log entries");
 }

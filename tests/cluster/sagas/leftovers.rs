@@ -119,9 +119,12 @@ async fn a_saga_shares_no_keys_or_tokens_with_an_earlier_one_that_had_its_id() {
         client.sagas().poll_tasks("pay", "worker", 1).await.expect("polled").remove(0)
     };
 
+    let created_ms = async || client.connection().saga("1").await.expect("a saga").created_unix_ms;
     let first = start().await;
+    let first_created_ms = created_ms().await;
     client.sagas().complete_task(&first.token, "").await.expect("completed");
     let second = start().await;
+    assert!(created_ms().await >= first_created_ms + 60_000, "a retried start has run the saga again");
     assert_eq!(second.kind, TaskKind::Action);
     assert_ne!(first.idempotency_key, second.idempotency_key);
     assert!(second.fencing_token > first.fencing_token);

@@ -133,10 +133,13 @@ impl ConnectionState {
         mode: SendMode<'_>,
         destination: Destination<'_>,
         build: BuildRequest<'_>,
-        until: Instant,
+        mut until: Instant,
     ) -> Result<Reply> {
         let (mut id, read) = match &mode {
-            SendMode::LeaderRead | SendMode::Idempotent => (None, None),
+            SendMode::LeaderRead
+            | SendMode::Idempotent
+            | SendMode::IdempotentFor(_)
+            | SendMode::Unrepeatable => (None, None),
             SendMode::ReplicaRead(reading) => (None, Some(reading)),
             SendMode::Write => (Some(self.new_id(until).await?), None),
             SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => (Some(*id), None),
@@ -223,6 +226,9 @@ impl ConnectionState {
                     id = Some(self.observed.request_id());
                 }
                 RetryDecision::Fail(error) => return Err(error),
+            }
+            if let Some(window) = attempts.retry_window() {
+                until = until.min(now + window);
             }
         }
     }

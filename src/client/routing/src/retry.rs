@@ -54,6 +54,10 @@ pub enum SendMode<'a> {
     /// A write that needs no id, because repeating it has no further effect and returns the same result. So the result
     /// of any attempt is valid for all attempts.
     Idempotent,
+    /// A write that is idempotent only for this time after an attempt, so the retries end then.
+    IdempotentFor(Duration),
+    /// A write whose repetition could undo a concurrent change. It is retried only while it has certainly had no effect.
+    Unrepeatable,
     /// An idempotent write whose id passes a timestamp to the shard.
     IdempotentAs(RequestId),
     /// All attempts have the same new id, so the write takes effect at most once (rule R8 in
@@ -145,6 +149,13 @@ impl<'a> RetryState<'a> {
                 RetryDecision::Now
             }
             ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Conflict => self.back_off(jitter),
+            ErrorKind::Undetermined if matches!(self.mode, SendMode::Unrepeatable) => {
+                RetryDecision::Fail(Error::undetermined(format!(
+                    "the change may or may not have taken effect ({}). It was not retried, because that could \
+                     undo another change. Check the current state before you repeat it",
+                    error.message
+                )))
+            }
             ErrorKind::Undetermined => {
                 self.no_reply.get_or_insert_with(|| error.message.clone());
                 self.back_off(jitter)
@@ -163,6 +174,14 @@ impl<'a> RetryState<'a> {
         }
     }
 
+    /// Returns for how long after the start of the failed attempt a retry is safe, if there is a limit.
+    pub fn retry_window(&self) -> Option<Duration> {
+        match self.mode {
+            SendMode::IdempotentFor(window) if self.has_unknown_outcome() => Some(window),
+            _ => None,
+        }
+    }
+
     fn back_off(&mut self, jitter: f64) -> RetryDecision {
         self.hops = 0;
         RetryDecision::After(self.backoff.next_delay_with(jitter))
@@ -176,8 +195,10 @@ impl<'a> RetryState<'a> {
     /// `Undetermined` if an earlier attempt may have taken effect.
     pub fn final_error(&self, error: Error) -> Error {
         // A node with a full disk refuses a request without looking for the effect of an earlier attempt.
-        let holds_for_all =
-            matches!(self.mode, SendMode::Idempotent | SendMode::IdempotentAs(_)) && !error.disk_full;
+        let holds_for_all = matches!(
+            self.mode,
+            SendMode::Idempotent | SendMode::IdempotentFor(_) | SendMode::IdempotentAs(_)
+        ) && !error.disk_full;
         match &self.no_reply {
             Some(why) if self.has_unknown_outcome() && !holds_for_all => Error::undetermined(format!(
                 "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
@@ -285,6 +306,27 @@ mod tests {
             let decision = attempts.on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
         }
+    }
+
+    #[test]
+    fn an_unrepeatable_write_is_retried_only_while_it_has_had_no_effect() {
+        let mut attempts = RetryState::new(SendMode::Unrepeatable);
+        for kind in [ErrorKind::Unavailable, ErrorKind::Moved, ErrorKind::Conflict] {
+            assert!(matches!(attempts.on_failure(error_reply(kind), 0.5), RetryDecision::After(_)));
+        }
+        let decision = attempts.on_failure(no_reply(), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+    }
+
+    #[test]
+    fn the_retry_window_applies_only_after_an_unknown_outcome() {
+        let window = Duration::from_secs(30);
+        let mut attempts = RetryState::new(SendMode::IdempotentFor(window));
+        attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
+        assert_eq!(attempts.retry_window(), None);
+        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        assert_eq!(attempts.retry_window(), Some(window));
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
     }
 
     #[test]

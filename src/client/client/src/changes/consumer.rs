@@ -188,6 +188,7 @@ impl NamedConsumers<'_> {
     /// # Errors
     ///
     /// `Conflict` if the consumer is being changed at the same time.
+    /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn delete(self, name: &str) -> Result<bool> {
         Ok(!self.client.connection.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
     }

@@ -144,6 +144,7 @@ impl Indexes<'_> {
     /// # Errors
     ///
     /// `Invalid` if the index doesn't exist, if the definition is invalid, or if another version is being built.
+    /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn rebuild(
         self,
         name: &str,

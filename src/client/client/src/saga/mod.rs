@@ -231,6 +231,7 @@ impl Sagas<'_> {
     /// # Errors
     ///
     /// `Invalid` if the schedule is invalid, or if the saga's definition doesn't exist.
+    /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn put_schedule(self, schedule: SagaSchedule) -> Result<SagaScheduleStatus> {
         SagaScheduleStatus::decode(self.client.connection.put_saga_schedule(schedule.encode()).await?)
     }
@@ -250,6 +251,7 @@ impl Sagas<'_> {
     /// # Errors
     ///
     /// As for [`schedules`](Self::schedules).
+    /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn delete_schedule(self, name: &str) -> Result<bool> {
         self.client.connection.drop_saga_schedule(name).await
     }
@@ -270,6 +272,7 @@ impl Sagas<'_> {
     /// # Errors
     ///
     /// `Invalid` if the name or the rate is invalid.
+    /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn set_queue_rate(self, name: &str, rate_per_s: f64) -> Result<()> {
         self.client.connection.set_saga_queue(name, rate_per_s).await
     }

@@ -14,3 +14,6 @@ pub use spec::{
 };
 pub use status::{OverlapPolicy, SagaStatus, TaskStatus};
 pub use task::{Failure, TaskKind, TaskRef, TaskToken, check_payload};
+
+/// The minimum time from the start of a saga to its deletion, so that a retried start finds the saga.
+pub const MIN_LIFETIME_MS: u64 = 60_000;

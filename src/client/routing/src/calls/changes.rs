@@ -58,7 +58,7 @@ impl Connection {
     }
 
     /// Sends a request about consumers to the leader of the system shard. Opening an existing consumer with
-    /// different keys fails, unless the request also resets the consumer. Requests can safely be repeated. If
+    /// different keys fails, unless the request also resets the consumer. If
     /// there is no reply to a request that changes something, the error is `Undetermined`.
     pub async fn consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
         if let What::Open(open) = &what
@@ -71,7 +71,11 @@ impl Connection {
     }
 
     async fn send_consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
-        let mode = if matches!(what, What::List(_)) { SendMode::LeaderRead } else { SendMode::Write };
+        let mode = match what {
+            What::List(_) => SendMode::LeaderRead,
+            What::Drop(_) => SendMode::Unrepeatable,
+            _ => SendMode::Write,
+        };
         let request = Request::Consumer(v1::ConsumerRequest { header: None, what: Some(what) });
         Ok(expect_reply!(self.send(mode, Destination::System, &request).await?, Reply::Consumer)?.consumers)
     }

@@ -98,7 +98,8 @@ impl Connection {
         let after_version = found.active.iter().chain(&found.building).map(|version| version.number).max();
         let after_version = after_version.unwrap_or_default();
         let rebuild = v1::RebuildIndex { name: name.to_owned(), spec, hold, after_version };
-        self.change_index(CatalogueRequest::Rebuild(rebuild)).await
+        // A repetition would start another build if the first one has been cancelled or replaced.
+        first_index(self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild)).await?)
     }
 
     /// Switches queries to the new version of an index that was rebuilt with `hold`.
@@ -201,8 +202,7 @@ impl Connection {
 
     /// Changes the catalogue, and returns the new record of the index.
     pub async fn change_index(&self, change: CatalogueRequest) -> Result<IndexRecord> {
-        let first = self.index_catalogue_request(change).await?.into_iter().next();
-        first.ok_or_else(|| Error::corrupt("a node replied without the requested index"))
+        first_index(self.index_catalogue_request(change).await?)
     }
 
     pub async fn find_index(&self, name: &str) -> Result<Option<IndexRecord>> {
@@ -220,6 +220,14 @@ impl Connection {
     pub async fn index_catalogue_request(&self, what: CatalogueRequest) -> Result<Vec<IndexRecord>> {
         let is_read = matches!(what, CatalogueRequest::List(_) | CatalogueRequest::Find(_));
         let mode = if is_read { SendMode::LeaderRead } else { SendMode::Write };
+        self.send_to_catalogue(mode, what).await
+    }
+
+    async fn send_to_catalogue(
+        &self,
+        mode: SendMode<'_>,
+        what: CatalogueRequest,
+    ) -> Result<Vec<IndexRecord>> {
         let request = Request::IndexCatalogue(v1::IndexCatalogueRequest { header: None, what: Some(what) });
         let reply = self.send(mode, Destination::System, &request).await?;
         Ok(expect_reply!(reply, Reply::IndexCatalogue)?.indexes)
@@ -244,6 +252,10 @@ impl Connection {
         let reply = self.send(mode, Destination::Internal(&key), &Request::IndexVersion(request)).await?;
         expect_reply!(reply, Reply::IndexVersion)?.what.ok_or_else(unexpected_reply)
     }
+}
+
+fn first_index(indexes: Vec<IndexRecord>) -> Result<IndexRecord> {
+    indexes.into_iter().next().ok_or_else(|| Error::corrupt("a node replied without the requested index"))
 }
 
 fn version_ref(name: &str, found: &IndexRecord, version: u32) -> v1::IndexVersionRef {

@@ -9,7 +9,7 @@ use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
-use kvorum_definitions::saga::check_payload;
+use kvorum_definitions::saga::{MIN_LIFETIME_MS, check_payload};
 use kvorum_protocol::v1::saga_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::saga_request::What as RequestKind;
@@ -24,6 +24,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 /// The maximum time that one request waits for the end of a saga.
 const MAX_WAIT: Duration = Duration::from_secs(30);
+/// A start is recognised only while its saga exists. The other half of that time is a margin for delays and clocks.
+const START_RETRY_WINDOW: Duration = Duration::from_millis(MIN_LIFETIME_MS / 2);
 
 impl Connection {
     /// Adds a version of a saga's definition from JSON. Adding the same definition again has no effect.
@@ -150,7 +152,7 @@ impl Connection {
         expect_reply!(self.saga_request(&id, RequestKind::Control(control)).await?, ReplyKind::Update)
     }
 
-    /// Sends a request about a saga to the leader of its shard. Requests are idempotent, so they are retried.
+    /// Sends a request about a saga to the leader of its shard.
     pub async fn saga_request(&self, id: &str, what: RequestKind) -> Result<ReplyKind> {
         self.saga_request_at(&keyspace::saga_row(id, keyspace::SAGA_OPEN, &[]), what).await
     }
@@ -162,16 +164,16 @@ impl Connection {
             let request = v1::SagaRequest { header, place: key.clone(), what: Some(what.clone()) };
             Ok(Request::Saga(Box::new(request)))
         };
-        let mode = if has_effect(&what) { SendMode::Idempotent } else { SendMode::LeaderRead };
+        let mode = send_mode(&what);
         let reply = self.send_with(mode, Destination::Internal(key), &build).await?;
         expect_reply!(reply, Reply::Saga)?.what.ok_or_else(unexpected_reply)
     }
 
-    /// Sends a request about definitions or queues to the leader of the system shard. Requests are
-    /// idempotent, so they are retried.
+    /// Sends a request about definitions or queues to the leader of the system shard.
     pub async fn saga_catalogue_request(&self, what: CatalogueRequest) -> Result<v1::SagaCatalogueReply> {
         let mode = match what {
-            CatalogueRequest::Define(_) | CatalogueRequest::SetQueue(_) => SendMode::Idempotent,
+            CatalogueRequest::Define(_) => SendMode::Idempotent,
+            CatalogueRequest::SetQueue(_) => SendMode::Unrepeatable,
             CatalogueRequest::Find(_) | CatalogueRequest::Queues(_) => SendMode::LeaderRead,
         };
         let request = Request::SagaCatalogue(v1::SagaCatalogueRequest { header: None, what: Some(what) });
@@ -191,20 +193,19 @@ impl Connection {
     }
 }
 
-/// Returns whether a request changes something. If such a request gets no reply, its outcome is unknown.
-/// Polls don't count, although they dispatch tasks: if the reply is lost, the tasks are dispatched again.
-fn has_effect(what: &RequestKind) -> bool {
+/// Returns how a request may be retried.
+/// Polls count as reads, although they dispatch tasks: if the reply is lost, the tasks are dispatched again.
+fn send_mode(what: &RequestKind) -> SendMode<'static> {
     match what {
-        RequestKind::Start(_)
-        | RequestKind::Signal(_)
+        RequestKind::Start(_) => SendMode::IdempotentFor(START_RETRY_WINDOW),
+        RequestKind::PutSchedule(_) | RequestKind::DropSchedule(_) => SendMode::Unrepeatable,
+        RequestKind::Signal(_)
         | RequestKind::Control(_)
         | RequestKind::Report(_)
         | RequestKind::ChildClosed(_)
         | RequestKind::StartChild(_)
         | RequestKind::StartRun(_)
-        | RequestKind::PutSchedule(_)
-        | RequestKind::DropSchedule(_)
-        | RequestKind::TriggerSchedule(_) => true,
+        | RequestKind::TriggerSchedule(_) => SendMode::Idempotent,
         RequestKind::Get(_)
         | RequestKind::Wait(_)
         | RequestKind::History(_)
@@ -212,7 +213,7 @@ fn has_effect(what: &RequestKind) -> bool {
         | RequestKind::List(_)
         | RequestKind::CheckLease(_)
         | RequestKind::CheckId(_)
-        | RequestKind::Schedules(_) => false,
+        | RequestKind::Schedules(_) => SendMode::LeaderRead,
     }
 }
 

@@ -25,6 +25,7 @@ use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken};
+use kvorum_definitions::saga::MIN_LIFETIME_MS;
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP, SAGA_HISTORY,
@@ -233,7 +234,8 @@ pub fn decode_listing_key(key: &[u8]) -> Option<(u64, &str)> {
 
 /// Returns the time at which a closed saga is to be deleted.
 pub fn expires_ms(state: &SagaState, definition: &Definition) -> u64 {
-    state.closed_ms.saturating_add(definition.retention_ms())
+    let retention_end_ms = state.closed_ms.saturating_add(definition.retention_ms());
+    retention_end_ms.max(state.created_ms.saturating_add(MIN_LIFETIME_MS))
 }
 
 fn by_expiry_key(id: &str, expires_ms: u64) -> Bytes {
