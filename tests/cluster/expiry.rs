@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use kvorum::client::{Batch, CasResult, Expect, Expiry, IndexKind, IndexSpec, Record, ScanOptions, Table};
+use kvorum::client::{
+    Batch, CasResult, Expect, Expiry, Freshness, IndexKind, IndexSpec, Record, ScanOptions, Table,
+};
 use kvorum::{Client, ErrorKind, Result};
 use kvorum_protocol::v1;
 
@@ -288,6 +290,63 @@ async fn an_expired_row_is_neither_a_result_of_a_query_nor_a_duplicate() -> Resu
     // A sink or a restore copies rows with their expiries.
     client.put_with_expiry("old", "7", expiry).await.expect("an expired row takes no value");
     assert!(client.put("third", "7").await.expect_err("the new row has the value").is_duplicate());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_kind_of_current_query_finds_an_expired_row() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    client.put_with_expiry("n/x kept", "1", LONG).await?;
+    for kind in [IndexKind::Value, IndexKind::Count, IndexKind::Text, IndexKind::Unique] {
+        client.indexes().ensure(IndexSpec::new(kind.name(), kind).prefix("n/").on("key")).await?;
+    }
+    let ttl = Duration::from_millis(300);
+    let expiry = Expiry::from(ttl).fixed(client.put_with_expiry("n/x old", "1", ttl).await?.commit_ts);
+    // Even a stale query must know the rows.
+    client.query("unique").page().await?;
+    wait_until(&client, expiry).await?;
+
+    let queries = [
+        client.query("value"),
+        client.query("value").freshness(Freshness::Latest),
+        client.query("value").freshness(Freshness::Stale).at_least(client.timestamp().await?),
+        client.query("count"),
+        client.query("text").search("x"),
+        client.query("unique").freshness(Freshness::Stale),
+    ];
+    for page in futures::future::try_join_all(queries.iter().map(|query| query.page())).await? {
+        assert_eq!(page.items.len(), 1, "{page:?}");
+        assert!(page.items[0].count().is_none_or(|count| count == 1), "{page:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_knows_its_first_expiry_after_each_kind_of_write() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let now = client.timestamp().await?;
+    let [early, middle, late] = [1, 2, 3].map(|hours| Expiry::from(LONG * hours).fixed(now));
+    let check = async |expected: Expiry| {
+        let query = v1::IndexQuery::default();
+        let page = client.connection().query_index("keys", query, Freshness::Latest, now).await;
+        assert_eq!(page.expect("a page").first_expiry_ts, expected.timestamp().map(|ts| ts.0));
+    };
+    client.put_with_expiry("scanned", "1", middle).await?;
+    client.indexes().ensure(IndexSpec::new("keys", IndexKind::Value).on("key")).await?;
+    check(middle).await;
+    client.put_with_expiry("deleted", "1", early).await?;
+    client.put_with_expiry("extended", "1", early).await?;
+    check(early).await;
+    client.delete("deleted").await?;
+    check(early).await;
+    client.put_with_expiry("extended", "1", late).await?;
+    check(middle).await;
+    client.put("scanned", "1").await?;
+    check(late).await;
+    client.delete("extended").await?;
+    check(Expiry::Never).await;
     Ok(())
 }
 

@@ -242,6 +242,9 @@ pub struct IndexPage {
     /// For a search: the exact number of results on all pages.
     #[prost(uint64, optional, tag = "12")]
     pub total_hits: ::core::option::Option<u64>,
+    /// The timestamp at which the first row of the whole index expires. Unset if no row expires.
+    #[prost(uint64, optional, tag = "13")]
+    pub first_expiry_ts: ::core::option::Option<u64>,
 }
 /// The reply to a request that waited until an index reached a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -211,6 +211,8 @@ pub const INDEX_ENTRY: u8 = 0x01;
 /// The kind of index rows that store groups with their counts and sums. There is one row for each combination
 /// of field values.
 pub const INDEX_GROUP: u8 = 0x02;
+/// The kind of index rows that list the user rows that expire, by time.
+pub const INDEX_EXPIRY: u8 = 0x05;
 /// The kind of the row that stores whether a unique index rejects duplicates yet.
 pub const INDEX_UNIQUE_STATE: u8 = 0x10;
 /// The kind of the rows that store, for each value of a unique index, the last user key that had it.

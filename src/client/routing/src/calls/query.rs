@@ -1,16 +1,22 @@
 //! Executes queries of indexes, and lookups in unique indexes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
 use super::index::not_built;
 use crate::Connection;
 use crate::request::expect_reply;
-use kvorum_definitions::index::Freshness;
+use kvorum_definitions::index::{Freshness, IndexKind};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
 use kvorum_protocol::v1::index_version_request::What as RequestKind;
 use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+/// The pause before a query is repeated because its index contains an expired row.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The version of an index that serves queries, as a client caches it.
 #[derive(Clone)]
@@ -18,14 +24,9 @@ pub struct ActiveIndex {
     /// The id of the index, and the number of the version.
     pub id: (u64, u32),
     pub prefix: Bytes,
+    is_unique: bool,
     /// Every linearizable read of this version has at least this watermark.
     stored_watermark: Timestamp,
-}
-
-struct QueriedPage {
-    page: v1::IndexPage,
-    /// The first expiry among the rows of the page, if they were read.
-    first_expiry: Option<Timestamp>,
 }
 
 impl Connection {
@@ -46,6 +47,7 @@ impl Connection {
                  determine the timestamp",
             ));
         }
+        let until = self.deadline.until()?;
         let may_be_old = has_timestamp || request.max_staleness_ms.is_some();
         let wanted = match freshness {
             _ if may_be_old => at_least,
@@ -53,18 +55,43 @@ impl Connection {
             Freshness::OwnWrites => at_least.max(self.shared.observed.last_write()),
             Freshness::Latest => at_least.max(self.timestamp().await?),
         };
-        let found = self.query_page(name, request, wanted, at_least).await?;
-        if may_be_old || !matches!(freshness, Freshness::OwnWrites) {
-            return Ok(found.page);
+        let page = self.query_page(name, request, wanted, at_least).await?;
+        if has_timestamp || page.first_expiry_ts.is_none() {
+            return Ok(page);
         }
 
-        // Without writes, the watermark doesn't advance, so it can be from before the expiry of a row.
-        let Some(first_expiry) = found.first_expiry else { return Ok(found.page) };
-        let now = self.timestamp().await?;
-        if first_expiry > now {
-            return Ok(found.page);
+        let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
+        let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
+        let expired_by = if must_be_current { at_least.max(self.timestamp().await?) } else { at_least };
+        let limited = self.with_deadline_at(until.into_std());
+        Box::pin(limited.wait_for_expiries(name, request, page, expired_by, at_least)).await
+    }
+
+    /// Repeats the query for `page` until the index has halted, or has no row that has expired at `expired_by`.
+    async fn wait_for_expiries(
+        &self,
+        name: &str,
+        request: &v1::IndexQuery,
+        mut page: v1::IndexPage,
+        expired_by: Timestamp,
+        at_least: Timestamp,
+    ) -> Result<v1::IndexPage> {
+        while let Some(expiry) = page.first_expiry_ts.map(Timestamp)
+            && expiry <= expired_by
+            && page.halted.is_empty()
+        {
+            // Leave time for the query after the pause.
+            if Instant::now() + 2 * EXPIRY_POLL_INTERVAL >= self.deadline.until()? {
+                return Err(Error::unavailable(format!(
+                    "index {name} contains a row that expired at {expiry}, and was not deleted before the deadline; \
+                     use a longer deadline, and check the metric kvorum_expiry_lag_seconds"
+                )));
+            }
+            sleep(EXPIRY_POLL_INTERVAL).await;
+            let now = self.timestamp().await?;
+            page = self.query_page(name, request, now, at_least).await?;
         }
-        Ok(Box::pin(self.query_page(name, request, now, at_least)).await?.page)
+        Ok(page)
     }
 
     /// Returns a page with the writes up to `wanted`, or up to `at_least` if the index has halted.
@@ -74,7 +101,7 @@ impl Connection {
         request: &v1::IndexQuery,
         wanted: Timestamp,
         at_least: Timestamp,
-    ) -> Result<QueriedPage> {
+    ) -> Result<v1::IndexPage> {
         self.with_active_index(name, |index| async move {
             let page = match self.wait_for_index(name, &index, request.clone(), wanted).await {
                 Ok(request) => self.query_version(index.id, request).await?,
@@ -86,11 +113,7 @@ impl Connection {
                 }
                 Err(error) => return Err(error),
             };
-            if request.with_rows {
-                self.add_rows(index.id, request.clone(), page).await
-            } else {
-                Ok(QueriedPage { page, first_expiry: None })
-            }
+            if request.with_rows { self.add_rows(index.id, request.clone(), page).await } else { Ok(page) }
         })
         .await
     }
@@ -133,6 +156,7 @@ impl Connection {
         let active = match record.active {
             Some(active) => ActiveIndex {
                 id: (record.id, active.number),
+                is_unique: active.spec.as_ref().is_some_and(|spec| spec.kind == IndexKind::Unique.name()),
                 prefix: active.spec.unwrap_or_default().prefix,
                 stored_watermark: Timestamp::ZERO,
             },
@@ -181,7 +205,7 @@ impl Connection {
         id: (u64, u32),
         mut request: v1::IndexQuery,
         mut page: v1::IndexPage,
-    ) -> Result<QueriedPage> {
+    ) -> Result<v1::IndexPage> {
         let keys: Vec<Bytes> = page.items.iter().filter_map(|item| item.key.clone()).collect();
         let records = self.get_first_at(&keys, Timestamp(page.watermark), PORTABLE_REPLY_BYTES).await?;
         if records.len() < keys.len() {
@@ -193,12 +217,11 @@ impl Connection {
             }
             page = self.query_version(id, request).await?;
         }
-        let first_expiry = records.iter().flatten().filter_map(|record| record.expiry.timestamp()).min();
         for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
             item.value = record.map(|record| record.value);
         }
         // A row that the index still lists is missing only if it has expired.
         page.items.retain(|item| item.key.is_none() || item.value.is_some());
-        Ok(QueriedPage { page, first_expiry })
+        Ok(page)
     }
 }

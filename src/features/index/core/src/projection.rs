@@ -24,9 +24,10 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::expiries::{self, ExpiryChanges};
 use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy};
-use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{BeforeImage, Change, Error, KeyRange, Result, Timestamp, TxnWrite};
+use kvorum_types::codec::{self, Replaces, keyspace};
+use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
 /// A batch is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
@@ -86,9 +87,52 @@ pub struct IndexCheckpoint {
     /// The keys of rows at which the index has halted, and which a user has decided to skip. All of them
     /// belong to the transaction that is processed next, or to the next batch of the initial scan.
     pub skip_keys: Vec<Bytes>,
+    /// The first expiry among the user rows whose deletions the index has not received.
+    pub first_expiry: Option<Timestamp>,
 }
 
-kvorum_types::stored!(DeadLetter, IndexCheckpoint);
+/// The format of a checkpoint without an expiry.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct IndexCheckpointV1 {
+    cursor: Bytes,
+    watermark: Timestamp,
+    state: IndexState,
+    scanned_rows: u64,
+    changed_rows: u64,
+    dead_letters: u64,
+    skip_keys: Vec<Bytes>,
+}
+
+kvorum_types::stored!(DeadLetter, IndexCheckpoint from IndexCheckpointV1, IndexCheckpointV1);
+
+impl From<IndexCheckpointV1> for IndexCheckpoint {
+    fn from(old: IndexCheckpointV1) -> Self {
+        Self {
+            cursor: old.cursor,
+            watermark: old.watermark,
+            state: old.state,
+            scanned_rows: old.scanned_rows,
+            changed_rows: old.changed_rows,
+            dead_letters: old.dead_letters,
+            skip_keys: old.skip_keys,
+            first_expiry: None,
+        }
+    }
+}
+
+impl Replaces<IndexCheckpointV1> for IndexCheckpoint {
+    fn to_previous(&self) -> Option<IndexCheckpointV1> {
+        self.first_expiry.is_none().then(|| IndexCheckpointV1 {
+            cursor: self.cursor.clone(),
+            watermark: self.watermark,
+            state: self.state.clone(),
+            scanned_rows: self.scanned_rows,
+            changed_rows: self.changed_rows,
+            dead_letters: self.dead_letters,
+            skip_keys: self.skip_keys.clone(),
+        })
+    }
+}
 
 impl IndexCheckpoint {
     /// Decodes a stored checkpoint.
@@ -162,6 +206,7 @@ pub struct ProjectionBatch {
     combined: CombinedDeltas,
     /// The dead letters to write, by the user keys of their rows. `None` deletes a dead letter.
     dead_letters: BTreeMap<Bytes, Option<DeadLetter>>,
+    expiries: ExpiryChanges,
     /// The checkpoint after this batch.
     checkpoint: IndexCheckpoint,
     letter_bytes: usize,
@@ -175,6 +220,7 @@ pub struct ProjectionBatch {
 struct StagedChanges {
     /// The deltas with their user keys.
     deltas: Vec<(Bytes, Delta)>,
+    expiries: ExpiryChanges,
     size_bytes: usize,
     max_writes: usize,
     /// The first row that halts the index.
@@ -189,6 +235,7 @@ impl ProjectionBatch {
             definition,
             combined: CombinedDeltas::default(),
             dead_letters: BTreeMap::new(),
+            expiries: ExpiryChanges::default(),
             checkpoint,
             letter_bytes: 0,
             added_changes: 0,
@@ -209,8 +256,9 @@ impl ProjectionBatch {
     }
 
     /// Adds a row of the initial scan, read at the timestamp `at`.
-    pub fn add_row(&mut self, key: &Bytes, value: &Bytes, at: Timestamp) {
+    pub fn add_row(&mut self, key: &Bytes, value: &Bytes, expiry: Expiry, at: Timestamp) {
         self.stage_values(key, None, Some(value));
+        self.staged.expiries.replace(key, Expiry::Never, expiry);
         if self.add(at, Timestamp::ZERO) {
             self.checkpoint.skip_keys.clear();
             self.checkpoint.scanned_rows += 1;
@@ -230,16 +278,21 @@ impl ProjectionBatch {
             }
             let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
             self.stage_values(&change.key, before, change.value.as_deref());
+            let old_expiry = change.replaced.map_or(Expiry::Never, |old| old.expiry);
+            let new_expiry = if change.value.is_some() { change.expiry } else { Expiry::Never };
+            self.staged.expiries.replace(&change.key, old_expiry, new_expiry);
         }
         Ok(())
     }
 
     /// Whether another change can be staged: the batch is small enough, and no row halts the index.
     pub fn has_capacity(&self) -> bool {
+        let staged_writes = self.staged.max_writes + self.staged.expiries.write_count();
+        let staged_bytes = self.staged.size_bytes + self.staged.expiries.size_bytes;
         !self.is_halted()
             && self.staged.halted_by.is_none()
-            && self.max_writes() + self.staged.max_writes <= MAX_PART_WRITES >> self.halvings
-            && self.size_bytes() + self.staged.size_bytes <= MAX_PART_BYTES >> self.halvings
+            && self.max_writes() + staged_writes <= MAX_PART_WRITES >> self.halvings
+            && self.size_bytes() + staged_bytes <= MAX_PART_BYTES >> self.halvings
     }
 
     /// Returns the position of the current transaction's first change that is neither written nor staged.
@@ -327,7 +380,7 @@ impl ProjectionBatch {
 
     /// Returns an upper bound for the number of rows to write, with the checkpoint, but without segments.
     pub fn max_writes(&self) -> usize {
-        self.combined.max_writes + self.dead_letters.len() + 1
+        self.combined.max_writes + self.dead_letters.len() + self.expiries.write_count() + 1
     }
 
     /// Whether the batch only writes the checkpoint.
@@ -362,12 +415,29 @@ impl ProjectionBatch {
 
     /// Returns the approximate size of the keys and values to write.
     pub fn size_bytes(&self) -> usize {
-        self.combined.size_bytes + self.letter_bytes
+        self.combined.size_bytes + self.letter_bytes + self.expiries.size_bytes
     }
 
     /// Returns the checkpoint after this batch.
     pub fn checkpoint(&self) -> &IndexCheckpoint {
         &self.checkpoint
+    }
+
+    /// If the batch removes the first stored expiry, forgets it, and returns the range that contains the next one. Pass its
+    /// keys in order to [`offer_expiry`](Self::offer_expiry), before [`into_writes`](Self::into_writes).
+    pub fn begin_expiry_search(&mut self) -> Option<KeyRange> {
+        let first = self.checkpoint.first_expiry.take_if(|first| self.expiries.removes(*first))?;
+        Some(expiries::range_from(self.definition.version_id(), first))
+    }
+
+    /// Returns whether the batch keeps this stored row, which ends the search.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the key is malformed.
+    pub fn offer_expiry(&mut self, row: &Bytes) -> Result<bool> {
+        self.checkpoint.first_expiry = self.expiries.kept(row)?;
+        Ok(self.checkpoint.first_expiry.is_some())
     }
 
     /// Returns the keys of the stored rows that [`into_writes`](Self::into_writes) needs.
@@ -400,11 +470,16 @@ impl ProjectionBatch {
     ///
     /// `Corrupt` if a change can't be applied to its group row, for example because the count would be
     /// negative. This means that the index does not match its checkpoint.
-    pub fn into_writes(self, stored: &BTreeMap<Bytes, Bytes>) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
+    pub fn into_writes(
+        mut self,
+        stored: &BTreeMap<Bytes, Bytes>,
+    ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
         let write = |key: Bytes, value: Option<Bytes>| match value {
             Some(value) => TxnWrite::Put { key, value },
             None => TxnWrite::Delete { key },
         };
+        self.checkpoint.first_expiry =
+            Timestamp::earlier(self.checkpoint.first_expiry, self.expiries.first_added());
         let groups = self.combined.groups()?;
         let rows = match self.combined.text_changes(&self.definition, self.halvings) {
             Some(text) => text.writes(stored)?.into_iter().collect(),
@@ -423,6 +498,7 @@ impl ProjectionBatch {
             let internal = [&prefix[..], &key].concat().into();
             writes.push(write(internal, letter.map(|letter| codec::encode(&letter).into())));
         }
+        writes.extend(self.expiries.into_writes(self.definition.version_id()));
         Ok((writes, self.checkpoint))
     }
 
@@ -450,7 +526,7 @@ impl ProjectionBatch {
     /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
     /// If the index halts, its state contains the timestamp `halt_ts`.
     fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> bool {
-        let StagedChanges { deltas, halted_by, .. } = std::mem::take(&mut self.staged);
+        let StagedChanges { deltas, expiries, halted_by, .. } = std::mem::take(&mut self.staged);
         if let Some(error) = halted_by {
             let reason = error.reason();
             self.checkpoint.state = IndexState::Halted { key: error.key, commit_ts: halt_ts, reason };
@@ -459,6 +535,7 @@ impl ProjectionBatch {
             return false;
         }
         self.added_changes += deltas.len();
+        self.expiries.extend(expiries);
         for (key, delta) in deltas {
             let had_letter = self.dead_letters.get(&key).map_or(delta.rejected_before, Option::is_some);
             let reason = delta.rejected.as_ref().map(RowError::reason);

@@ -105,7 +105,7 @@ impl BatchCollector<'_> {
                     CursorState::Streaming { after } => *after,
                 };
                 let value = &row.record.value;
-                self.store.parse(value.len(), || batch.add_row(&row.key, value, at)).await;
+                self.store.parse(value.len(), || batch.add_row(&row.key, value, row.record.expiry, at)).await;
             }
             ChangeEvent::Changes(changes) => {
                 let lacks_values =

@@ -73,6 +73,8 @@ const OTHER_TEXT_FORMAT: &str = "the index was built with other rules for words:
 const SMALL_BATCHES_TIME: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The number of rows per read in the search for the next expiry.
+const EXPIRY_PAGE_ROWS: usize = 256;
 
 /// The progress of a projector.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -426,10 +428,11 @@ impl Projector {
     /// Reads the index rows that a batch depends on, and returns its writes.
     async fn writes(
         &self,
-        batch: ProjectionBatch,
+        mut batch: ProjectionBatch,
         start: Timestamp,
         deadline: Instant,
     ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
+        self.find_next_expiry(&mut batch, start, deadline).await?;
         let mut stored = self.store.values(&batch.needed_keys()?, start, deadline).await?;
         if self.definition.spec().kind != IndexKind::Text {
             return batch.into_writes(&stored);
@@ -437,6 +440,27 @@ impl Projector {
         stored.extend(self.store.values(&batch.segment_keys(&stored)?, start, deadline).await?);
         let size_bytes = batch.size_bytes() + stored.values().map(Bytes::len).sum::<usize>();
         self.store.parse(size_bytes, || batch.into_writes(&stored)).await
+    }
+
+    async fn find_next_expiry(
+        &self,
+        batch: &mut ProjectionBatch,
+        start: Timestamp,
+        deadline: Instant,
+    ) -> Result<()> {
+        let Some(mut range) = batch.begin_expiry_search() else { return Ok(()) };
+        let at = ReadAt::Snapshot(start);
+        loop {
+            let page =
+                self.store.page(range.clone(), Direction::Forward, at, EXPIRY_PAGE_ROWS, deadline).await?;
+            for (row, _) in &page.rows {
+                if batch.offer_expiry(row)? {
+                    return Ok(());
+                }
+            }
+            let Some(next) = page.next else { return Ok(()) };
+            range.start = next;
+        }
     }
 
     /// Returns the start timestamp of the next transaction. Fails with `CheckpointChanged` if the stored

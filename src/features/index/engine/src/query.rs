@@ -74,6 +74,7 @@ impl VersionReader<'_> {
             halted: wire::halted(definition.name(), &checkpoint.state).unwrap_or_default(),
             dead_letters: checkpoint.dead_letters,
             first_dead_letter,
+            first_expiry_ts: checkpoint.first_expiry.map(|ts| ts.0),
             ..page
         })
     }

@@ -115,7 +115,7 @@ impl World {
                     );
                 }
                 match event {
-                    Input::Row(key, value) => batch.add_row(key, value, SCANNED_AT),
+                    Input::Row(key, value) => batch.add_row(key, value, Expiry::Never, SCANNED_AT),
                     Input::Changes(changes) => add_changes(&mut batch, changes)?,
                     Input::Watermark(ts) => batch.advance_watermark(*ts),
                 }
