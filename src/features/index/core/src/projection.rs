@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::{self, ExpiryChanges};
 use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy};
-use kvorum_types::codec::{self, Replaces, keyspace};
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
 /// A batch is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
@@ -91,48 +91,7 @@ pub struct IndexCheckpoint {
     pub first_expiry: Option<Timestamp>,
 }
 
-/// The format of a checkpoint without an expiry.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct IndexCheckpointV1 {
-    cursor: Bytes,
-    watermark: Timestamp,
-    state: IndexState,
-    scanned_rows: u64,
-    changed_rows: u64,
-    dead_letters: u64,
-    skip_keys: Vec<Bytes>,
-}
-
-kvorum_types::stored!(DeadLetter, IndexCheckpoint from IndexCheckpointV1, IndexCheckpointV1);
-
-impl From<IndexCheckpointV1> for IndexCheckpoint {
-    fn from(old: IndexCheckpointV1) -> Self {
-        Self {
-            cursor: old.cursor,
-            watermark: old.watermark,
-            state: old.state,
-            scanned_rows: old.scanned_rows,
-            changed_rows: old.changed_rows,
-            dead_letters: old.dead_letters,
-            skip_keys: old.skip_keys,
-            first_expiry: None,
-        }
-    }
-}
-
-impl Replaces<IndexCheckpointV1> for IndexCheckpoint {
-    fn to_previous(&self) -> Option<IndexCheckpointV1> {
-        self.first_expiry.is_none().then(|| IndexCheckpointV1 {
-            cursor: self.cursor.clone(),
-            watermark: self.watermark,
-            state: self.state.clone(),
-            scanned_rows: self.scanned_rows,
-            changed_rows: self.changed_rows,
-            dead_letters: self.dead_letters,
-            skip_keys: self.skip_keys.clone(),
-        })
-    }
-}
+kvorum_types::stored!(DeadLetter, IndexCheckpoint);
 
 impl IndexCheckpoint {
     /// Decodes a stored checkpoint.
