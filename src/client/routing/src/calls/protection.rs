@@ -24,6 +24,8 @@ const INITIAL_TTL: Duration = Duration::from_mins(2);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// A reader with a smaller lag has caught up. This is half of the shortest retention.
 const CAUGHT_UP_LAG_MS: u64 = 500;
+/// The same for a reader that has read all changes from the time of its snapshot. Idle shards report progress late.
+const STREAMING_LAG_MS: u64 = 5000;
 
 impl Connection {
     /// Returns all protected timestamps, sorted by owner.
@@ -33,7 +35,13 @@ impl Connection {
 
     /// Returns a handle for the protection of an owner, such as `sink/orders`. Sends no request.
     pub fn protection(&self, owner: String) -> HistoryProtection {
-        HistoryProtection { connection: self.clone(), owner, ttl: DEFAULT_TTL, known: KnownState::Unknown }
+        HistoryProtection {
+            connection: self.clone(),
+            owner,
+            ttl: DEFAULT_TTL,
+            known: KnownState::Unknown,
+            following_since: None,
+        }
     }
 
     async fn protection_request(
@@ -58,6 +66,8 @@ pub struct HistoryProtection {
     owner: String,
     ttl: Duration,
     known: KnownState,
+    /// The timestamp of the first call of [`follow`](Self::follow).
+    following_since: Option<Timestamp>,
 }
 
 impl HistoryProtection {
@@ -69,7 +79,7 @@ impl HistoryProtection {
 
     /// Protects all timestamps that are issued after this call. For earlier ones, garbage collection may be under way.
     pub async fn begin(&mut self) -> Result<()> {
-        self.known = KnownState::Unknown;
+        self.forget_state();
         let request = self.request(Action::Protect, self.connection.timestamp().await?, INITIAL_TTL);
         self.connection.protection_request(request).await.map(drop)
     }
@@ -92,7 +102,10 @@ impl HistoryProtection {
         if self.known == KnownState::Absent {
             return Ok(());
         }
-        if self.connection.timestamp().await?.ms() < position.ms() + CAUGHT_UP_LAG_MS {
+        let now = self.connection.timestamp().await?;
+        let following_since = *self.following_since.get_or_insert(now);
+        let max_lag_ms = if position >= following_since { STREAMING_LAG_MS } else { CAUGHT_UP_LAG_MS };
+        if now.ms() < position.ms() + max_lag_ms {
             self.release(position).await?;
         } else if !self.is_fresh() {
             self.advance(position, None).await?;
@@ -122,6 +135,7 @@ impl HistoryProtection {
     /// Makes the next call ask the cluster, because another process may have continued the work in the meantime.
     pub fn forget_state(&mut self) {
         self.known = KnownState::Unknown;
+        self.following_since = None;
     }
 
     fn is_fresh(&self) -> bool {

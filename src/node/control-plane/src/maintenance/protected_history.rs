@@ -23,8 +23,11 @@ use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 pub async fn review(
     member: &Member,
     changelog: ChangelogRetention,
-    now: Timestamp,
+    estimated_now: Timestamp,
 ) -> Result<Option<Timestamp>> {
+    // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
+    let closed = member.multiraft().groups().iter().map(|group| group.state().closed).max();
+    let now = estimated_now.max(closed.unwrap_or_default());
     let mut protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
         member.protections.applied.borrow().clone()
     } else {
