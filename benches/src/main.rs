@@ -97,7 +97,7 @@ async fn run(args: &Args) -> Result<()> {
         let (name, began, mut results) = (section.name(), Instant::now(), Results::default());
         let core_times = CoreTimes::now()?;
         let error =
-            Box::pin(measure(section, options, &mut results)).await.err().map(|error| error.to_string());
+            Box::pin(measure(section, options, &mut results)).await.err().map(|error| with_causes(&*error));
         let targets = targets::compare(section, options, &results);
         if !results.is_empty() || error.is_some() {
             has_results = true;
@@ -215,5 +215,13 @@ mod tests {
             parse(valid).unwrap_or_else(|error| panic!("{valid:?}: {error}"));
         }
         parse(&["--rounds", "0"]).expect_err("too few rounds");
+    }
+}
+
+/// Some libraries give the reason for an error only in its source.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", with_causes(cause)),
+        None => error.to_string(),
     }
 }

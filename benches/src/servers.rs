@@ -36,11 +36,21 @@ pub struct ServerSetup {
     /// The time that relays add to each round trip between two nodes.
     pub round_trip: Option<Duration>,
     pub environment: Vec<(&'static str, String)>,
+    /// Whether the nodes serve etcd's API. The program of `scripts/bench build` lacks it.
+    pub serves_etcd: bool,
 }
 
 impl ServerSetup {
     pub fn new(nodes: usize, shards: u32) -> Self {
-        Self { nodes, shards, keys: KEYS, split_keys: Vec::new(), round_trip: None, environment: Vec::new() }
+        Self {
+            nodes,
+            shards,
+            keys: KEYS,
+            split_keys: Vec::new(),
+            round_trip: None,
+            environment: Vec::new(),
+            serves_etcd: true,
+        }
     }
 }
 
@@ -69,6 +79,7 @@ pub struct Servers {
     /// The options of kvorum's nodes, in the order of the endpoints.
     options: Vec<NodeOptions>,
     environment: Vec<(&'static str, String)>,
+    serves_etcd: bool,
     removed_nodes: usize,
     /// The peak memory of the processes that were killed.
     killed_peak_kib: u64,
@@ -127,6 +138,7 @@ impl Servers {
             processes: Vec::new(),
             options: Vec::new(),
             environment: Vec::new(),
+            serves_etcd: true,
             removed_nodes: 0,
             killed_peak_kib: 0,
             ports: Ports::default(),
@@ -142,6 +154,7 @@ impl Servers {
     pub async fn kvorum(program: &Path, setup: ServerSetup) -> Result<Self> {
         let mut servers = Self::new(program)?;
         servers.environment.clone_from(&setup.environment);
+        servers.serves_etcd = setup.serves_etcd;
         servers.start_nodes(setup.nodes, setup.round_trip).await?;
         let sample = servers.dir.path().join("sample-keys").display().to_string();
         fs::write(&sample, sample_keys(setup.keys))?;
@@ -285,7 +298,7 @@ impl Servers {
                 listen: node.listen,
                 advertise: Some(node.advertise),
                 http: Some(node.http.clone()),
-                etcd: Some(node.etcd.clone()),
+                etcd: self.serves_etcd.then(|| node.etcd.clone()),
                 temporal: None,
                 join: self.endpoints.clone(),
             };

@@ -48,8 +48,8 @@ impl KvorumStore {
     /// `shards` is 1 or 3.
     pub async fn start(program: &Path, shards: u32) -> Result<Self> {
         let split_keys = (1..shards).map(|part| format!("{part}/")).collect();
-        let servers =
-            Servers::kvorum(program, ServerSetup { split_keys, ..ServerSetup::new(3, shards) }).await?;
+        let setup = ServerSetup { split_keys, serves_etcd: false, ..ServerSetup::new(3, shards) };
+        let servers = Servers::kvorum(program, setup).await?;
         sleep(SETTLE_TIME).await;
         servers.pause_placement().await?;
         let client =
@@ -117,7 +117,8 @@ impl KvorumStore {
         let value = &value;
         let write =
             |txn: Txn| async move { rows.iter().try_for_each(|row| txn.put(key(*row), value.clone())) };
-        self.client.transact(write).await?;
+        // The baseline has another protocol for automatic locks.
+        self.client.transaction().optimistic().run(write).await?;
         Ok(())
     }
 

@@ -131,17 +131,8 @@ pub enum TxnLoad {
 }
 
 impl TxnLoad {
-    pub const ALL: [Self; 9] = [
-        Self::TwoPuts,
-        Self::Put,
-        Self::Get,
-        Self::Transfer,
-        Self::HotTransfer,
-        Self::LockingTransfer,
-        Self::Order,
-        Self::ReadTen,
-        Self::Scan,
-    ];
+    pub const WITH_POSTGRES: [Self; 6] =
+        [Self::Transfer, Self::HotTransfer, Self::LockingTransfer, Self::Order, Self::ReadTen, Self::Scan];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -158,7 +149,7 @@ impl TxnLoad {
     }
 
     pub fn runs_on_postgres(self) -> bool {
-        !matches!(self, Self::TwoPuts | Self::Put | Self::Get)
+        Self::WITH_POSTGRES.contains(&self)
     }
 
     pub fn clients(self) -> usize {

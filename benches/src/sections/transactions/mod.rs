@@ -98,14 +98,21 @@ struct RunningCluster {
 }
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    // Each group gets new clusters, so that the clusters of a comparison have had the same loads before.
+    run_loads(&TxnLoad::WITH_POSTGRES, options, results).await?;
+    run_loads(&[TxnLoad::Get, TxnLoad::Put], options, results).await?;
+    run_loads(&[TxnLoad::TwoPuts], options, results).await
+}
+
+async fn run_loads(loads: &[TxnLoad], options: &BenchOptions, results: &mut Results) -> Result<()> {
     let is_selected = |load, [own, other]: [Cluster; 2]| {
         let has_program =
             options.transactions_baseline.is_some() || !matches!(other, Cluster::Baseline { .. });
         has_program && options.selects(BenchSection::Transactions, &ratio_name(load, own, other))
     };
     let mut running: BTreeMap<Cluster, RunningCluster> = BTreeMap::new();
-    for round in 1..=options.rounds() {
-        for load in TxnLoad::ALL {
+    for &load in loads {
+        for round in 1..=options.rounds() {
             let mut cpu_us = BTreeMap::new();
             for pair @ [own, other] in comparisons(load).into_iter().filter(|pair| is_selected(load, *pair)) {
                 for cluster in pair {

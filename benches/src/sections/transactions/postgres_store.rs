@@ -62,6 +62,8 @@ impl Session {
         // Otherwise, PostgreSQL plans statements with arrays again for each execution.
         client.batch_execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off").await?;
         client.batch_execute("SET default_transaction_isolation = serializable").await?;
+        // Read-only transactions need no predicate locks while nobody writes.
+        client.batch_execute("SET default_transaction_read_only = on").await?;
         Ok(Self {
             read: client.prepare(READ).await?,
             lock: client.prepare(LOCK).await?,
@@ -75,7 +77,8 @@ impl Session {
     /// Returns whether the attempt was committed.
     async fn attempt(&self, txn: &ReadThenWrite<'_>) -> Result<bool> {
         let ids: Vec<i64> = txn.reads.iter().copied().map(id_of).collect();
-        let begin = if txn.locks { "BEGIN ISOLATION LEVEL READ COMMITTED" } else { "BEGIN" };
+        let begin =
+            if txn.locks { "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE" } else { "BEGIN READ WRITE" };
         let read = if txn.locks { &self.lock } else { &self.read };
         let (begun, rows) = tokio::join!(biased; self.client.batch_execute(begin), async { self.client.query(read, &[&ids]).await });
         begun?;
