@@ -37,6 +37,24 @@ struct RefreshableReads {
     at: Option<Timestamp>,
 }
 
+/// The sorted keys that one call has locked and read.
+struct LockedKeys<'k> {
+    keys: &'k [Bytes],
+    read: LockedRead,
+}
+
+impl LockedKeys<'_> {
+    /// Returns `None` unless the call has read all of `keys`.
+    fn records_of(&self, keys: &[Bytes]) -> Option<Vec<Option<Record>>> {
+        let mut records = Vec::new();
+        for key in keys {
+            let position = self.keys.binary_search(key).ok()?;
+            records.push(self.read.records[position].clone());
+        }
+        Some(records)
+    }
+}
+
 /// The information that an attempt leaves for the next one.
 #[derive(Default)]
 pub(super) struct RetryHints {
@@ -113,38 +131,48 @@ impl TxnReader {
                 keys.iter().filter(|key| self.client.connection.shared.contended.contains(key)).cloned(),
             );
         }
-        let (at, records) = match self.try_lock_all(&planned).await {
-            Some(LockedRead { records, at: Some(at), .. })
-                if keys.len() == 1 && keys.last() == planned.last() =>
-            {
-                (at, records)
-            }
-            _ if keys.is_empty() => (self.client.timestamp().await?, Vec::new()),
-            _ if may_write => {
-                self.client.get_many_before_commit(keys).await.map(|it| (it.at_ts, it.records))?
-            }
-            _ => self.client.get_many(keys).await.map(|it| (it.at_ts, it.records))?,
+        let planned = Vec::from_iter(planned);
+        let locked = self.try_lock_all(&planned).await;
+        let (at, records) = if let Some(locked) = locked
+            && let Some(at) = locked.read.at
+            && let Some(records) = locked.records_of(keys)
+        {
+            (at, records)
+        } else if keys.is_empty() {
+            (self.client.timestamp().await?, Vec::new())
+        } else if may_write {
+            self.client.get_many_before_commit(keys).await.map(|it| (it.at_ts, it.records))?
+        } else {
+            self.client.get_many(keys).await.map(|it| (it.at_ts, it.records))?
         };
         Ok((*self.start.get_or_init(|| at), Some(records)))
     }
 
-    /// Locks keys that the closure has not asked for, and returns the read of the last one. If that fails, the attempt
-    /// continues optimistically. Keys that the user may not write are skipped.
-    async fn try_lock_all(&self, keys: &BTreeSet<Bytes>) -> Option<LockedRead> {
+    /// Locks sorted keys that the closure has not asked for, and returns the read of the last call. If that fails, the
+    /// attempt continues optimistically. Keys that the user may not write are skipped.
+    async fn try_lock_all<'k>(&self, mut keys: &'k [Bytes]) -> Option<LockedKeys<'k>> {
+        if !self.planned.is_empty() {
+            self.locks.keep_alive();
+        }
+        let mut max_keys = limits::MAX_TXN_LOCKS;
         let mut last = None;
-        for key in keys {
-            if !self.planned.is_empty() {
-                self.locks.keep_alive();
-            }
-            last = match self.locks.acquire(std::slice::from_ref(key), LockedReadOptions::default()).await {
-                Ok(read) => Some(read),
-                Err(error) if error.kind == ErrorKind::Denied => None,
+        while !keys.is_empty() {
+            let requested = &keys[..keys.len().min(max_keys)];
+            match self.locks.acquire(requested, LockedReadOptions::default()).await {
+                Ok(read) => {
+                    let (locked, rest) = keys.split_at(read.records.len());
+                    last = Some(LockedKeys { keys: locked, read });
+                    keys = rest;
+                }
+                // Find out which keys the user may write.
+                Err(error) if error.kind == ErrorKind::Denied && requested.len() > 1 => max_keys = 1,
+                Err(error) if error.kind == ErrorKind::Denied => keys = &keys[1..],
                 Err(error) => {
                     tracing::debug!(%error, "the attempt continues without locks");
                     self.locks.release();
                     return None;
                 }
-            };
+            }
         }
         last
     }
@@ -317,7 +345,10 @@ impl TxnReader {
             Error::unavailable("a read has outlived the transaction's closure; nothing was written")
         })?;
         match (commit, refreshable.values.first_key_value()) {
-            (Some(_), None) => Ok(self.try_lock_all(&self.planned).await.and_then(|read| read.at)),
+            (Some(_), None) => {
+                let planned = Vec::from_iter(self.planned.iter().cloned());
+                Ok(self.try_lock_all(&planned).await.and_then(|locked| locked.read.at))
+            }
             (Some(commit), Some((key, value)))
                 if refreshable.values.len() == 1
                     && commit.read_keys == [key.clone()]
