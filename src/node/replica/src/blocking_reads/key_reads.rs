@@ -19,7 +19,7 @@ use kvorum_storage::engine::{ReadTier, is_not_cached};
 use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
-const MAX_SHORT_READ_KEYS: usize = 4;
+const MAX_SHORT_READ_KEYS: usize = 32;
 /// After this many misses, only one in [`GETS_PER_TRY`] gets tries the memory first.
 const MAX_MISSES: usize = 16;
 const GETS_PER_TRY: usize = 64;
@@ -95,7 +95,13 @@ impl KeyReads {
         };
         let from_memory = match key_count {
             1 => self.try_memory(&read),
-            2..=MAX_SHORT_READ_KEYS => read_cached(&read),
+            2..=MAX_SHORT_READ_KEYS => {
+                // A task with many such reads must not block its thread.
+                for _ in 0..key_count / 2 {
+                    tokio::task::coop::consume_budget().await;
+                }
+                read_cached(&read)
+            }
             _ => None,
         };
         match from_memory {
