@@ -24,6 +24,31 @@ async fn round_trips<T>(request: impl AsyncFn() -> kvorum_client::Result<T>) -> 
 }
 
 #[test]
+fn a_leader_asks_one_follower_for_its_vote_and_changes_to_the_other_if_that_is_silent() {
+    const GETS: u64 = 100;
+    run_with_tick(SECOND / 1000, || async {
+        let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
+        let position = cluster.nodes_with_role(b"", "leader")[0];
+        let leader = cluster.machines[position];
+        let client = cluster.client_of(position).await;
+        let followers = cluster.nodes_with_role(b"", "follower");
+        for silent in [None, Some(followers[0]), Some(followers[1])] {
+            for &follower in &followers {
+                let is_cut = silent == Some(follower);
+                leader
+                    .set_link(cluster.machines[follower], LinkBehavior { is_cut, ..LinkBehavior::default() });
+            }
+            leader.take_work();
+            for _ in 0..GETS {
+                client.get("a").await.expect("read");
+            }
+            let queries = leader.take_work()["vote_queries"];
+            assert!((GETS..GETS * 3 / 2).contains(&queries), "{queries} queries; silent: {silent:?}");
+        }
+    });
+}
+
+#[test]
 fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_shard_needs_no_query() {
     run_with_tick(SECOND / 500, || async {
         let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;

@@ -9,7 +9,7 @@
 //! its own vote when the reply arrives. With three voters, these two are the majority:
 //!
 //! ```text
-//! read at the leader      leader ── your votes? ──▶ followers
+//! read at the leader      leader ── your votes? ──▶ a follower, and the other one if the reply is late
 //!                         leader ◀── term 7 ─────── the first of them
 //!
 //! read at a follower      follower ── read index? ───────▶ leader, which checks its own vote
@@ -41,6 +41,8 @@ use kvorum_types::{Error, NodeId, Result};
 
 /// The longest time a read waits for committed entries to be applied.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// A voter that the majority doesn't need is asked only if the others have not confirmed the leader within this time.
+const HEDGE_DELAY: Duration = Duration::from_millis(5);
 
 /// An answer of a leader, which may have counted the receiver as a part of its majority.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -168,18 +170,32 @@ impl Group {
         (self.stored_vote() == Some(token.0)).then_some(state)
     }
 
-    /// Asks the other voters for their votes, until they form a majority with `supporters`.
+    /// Asks the other voters for their votes, until they form a majority with `supporters`. Begins with as few as
+    /// possible, and asks the others after [`HEDGE_DELAY`].
     async fn ask_voters(&self, view: &LeaderView, mut supporters: Vec<NodeId>) -> Result<()> {
+        let mut voters = Vec::from_iter(view.voter_sets.iter().flatten().copied());
+        self.env.vote_queries.sort_by_preference(&mut voters);
+
+        let mut asked = supporters.clone();
         let mut replies = FuturesUnordered::new();
-        for &voter in BTreeSet::from_iter(view.voter_sets.iter().flatten()) {
-            if !supporters.contains(&voter) {
-                replies.push(async move { (voter, vote_queries::ask(&self.env, voter, self.id()).await) });
+        for voter in voters {
+            if asked.contains(&voter) {
+                continue;
             }
+            let is_spare = is_majority(&view.voter_sets, &asked);
+            asked.push(voter);
+            replies.push(async move {
+                if is_spare {
+                    tokio::time::sleep(HEDGE_DELAY).await;
+                }
+                (voter, vote_queries::ask(&self.env, voter, self.id()).await)
+            });
         }
 
         while let Some((voter, vote)) = replies.next().await {
             if vote == Some(view.token.0) {
                 supporters.push(voter);
+                self.env.vote_queries.prefer(voter);
             }
             if is_majority(&view.voter_sets, &supporters) {
                 return Ok(());

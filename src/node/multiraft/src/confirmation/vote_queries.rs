@@ -3,6 +3,7 @@
 //! Concurrent callers share a message, even for different groups. A caller joins only a message that has not been sent
 //! yet, so each vote is read after the call began.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -27,7 +28,26 @@ kvorum_types::messages!(vote_query: (BTreeSet<ShardId>, Votes));
 
 /// The queries to all other nodes.
 #[derive(Default)]
-pub struct VoteQueries(Mutex<BTreeMap<NodeId, Arc<PeerQueries>>>);
+pub struct VoteQueries {
+    peers: Mutex<BTreeMap<NodeId, Arc<PeerQueries>>>,
+    /// The nodes whose votes have arrived in time for a majority. The most recent one is last.
+    preferred: Mutex<Vec<NodeId>>,
+}
+
+impl VoteQueries {
+    /// Records that the vote of a node has arrived in time for a majority.
+    pub(crate) fn prefer(&self, node: NodeId) {
+        let mut preferred = self.preferred.lock();
+        preferred.retain(|other| *other != node);
+        preferred.push(node);
+    }
+
+    /// Moves the nodes that are most likely to reply quickly to the front.
+    pub(crate) fn sort_by_preference(&self, nodes: &mut [NodeId]) {
+        let preferred = self.preferred.lock();
+        nodes.sort_by_key(|node| Reverse(preferred.iter().rposition(|other| other == node)));
+    }
+}
 
 struct PeerQueries {
     in_flight: Semaphore,
@@ -59,7 +79,7 @@ pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<
 }
 
 fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
-    let peer = Arc::clone(env.vote_queries.0.lock().entry(node).or_default());
+    let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
     if query.shards.is_empty() {
         peer.senders.run(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));

@@ -181,7 +181,7 @@ impl SendQueue {
 impl QueuedMessages {
     /// Returns the next message, which contains as many queued frames as the size limits allow. Returns
     /// `None` when all senders have been dropped. After [`SendQueue::end_with`], returns the error to send to
-    /// the peer. Frames are discarded while `is_blocked` returns true.
+    /// the peer. Frames are discarded while `is_blocked` returns true. Not cancel safe.
     pub async fn next(&mut self, is_blocked: impl Fn() -> bool) -> Option<Result<Frames, Status>> {
         loop {
             let has_capacity = self.flow.window.lock().available_bytes(Instant::now()) > 0;
@@ -193,6 +193,9 @@ impl QueuedMessages {
                 waiting = self.urgent.recv() => (Some(waiting?), None),
                 () = self.flow.changed.notified() => (None, None),
             };
+            // Let the tasks that are ready add their frames, because a message costs much more than a frame.
+            tokio::task::yield_now().await;
+
             let (mut frames, is_blocked) = (self.take_urgent(urgent), is_blocked());
             frames.retain(|_| !is_blocked);
             let owed = self.flow.owed_receipt.swap(0, Ordering::Relaxed);
@@ -253,7 +256,7 @@ fn receipt(position: u64) -> Frame {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::transport::flow::FrameReassembler;
@@ -272,9 +275,11 @@ mod tests {
         let (mut pieces, mut received, mut rounds) = (FrameReassembler::default(), Vec::new(), Vec::new());
         while received.len() < large.len() {
             send_queue.send(FramePriority::Urgent, frame(9, 10)).await.expect("queued");
-            let ready = std::iter::from_fn(|| messages.next(|| false).now_or_never());
-            let mut frames: Vec<_> =
-                ready.flat_map(|message| message.expect("open").expect("frames").frames).collect();
+            let mut frames = Vec::new();
+            // The paused clock advances only when no further message is ready.
+            while let Ok(message) = timeout(Duration::from_millis(1), messages.next(|| false)).await {
+                frames.extend(message.expect("open").expect("frames").frames);
+            }
             assert_eq!(frames.remove(0).call, 9);
             rounds.push(frames.iter().map(|frame| frame.body.len()).sum::<usize>() >> 10);
             for frame in frames {
@@ -305,6 +310,16 @@ mod tests {
         assert!(!waiter.is_finished(), "the lane is full");
         drop(messages);
         assert_eq!(waiter.await.expect("joined"), Err(QueueClosed));
+    }
+
+    #[tokio::test]
+    async fn the_frames_of_tasks_that_are_ready_share_a_message() {
+        let (send_queue, mut messages) = send_queue();
+        send_queue.try_send(FramePriority::Urgent, frame(1, 1)).expect("queued");
+        let other_task = send_queue.send(FramePriority::Urgent, frame(2, 1));
+        let (message, queued) = tokio::join!(biased; messages.next(|| false), other_task);
+        queued.expect("queued");
+        assert_eq!(message.expect("open").expect("frames").frames.len(), 2);
     }
 
     #[tokio::test]
