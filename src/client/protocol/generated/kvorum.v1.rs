@@ -242,6 +242,9 @@ pub struct IndexPage {
     /// For a search: the exact number of results on all pages.
     #[prost(uint64, optional, tag = "12")]
     pub total_hits: ::core::option::Option<u64>,
+    /// The timestamp at which the first row of the whole index expires. Unset if no row expires.
+    #[prost(uint64, optional, tag = "13")]
+    pub first_expiry_ts: ::core::option::Option<u64>,
 }
 /// The reply to a request that waited until an index reached a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5497,6 +5500,9 @@ pub struct GetStatusReply {
     /// Whether every shard would keep its majority without this node, as of a few seconds ago. Unset if unknown.
     #[prost(bool, optional, tag = "12")]
     pub safe_to_stop: ::core::option::Option<bool>,
+    /// Whether the node has rejected several requests within the last ten seconds, because of overload or a quota.
+    #[prost(bool, tag = "13")]
+    pub rejects_requests: bool,
 }
 /// A reason why a node is not healthy. Its texts never contain keys or values.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

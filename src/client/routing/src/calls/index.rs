@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::Destination;
+use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
 use kvorum_protocol::v1::index_version_request::What as RequestKind;
@@ -54,19 +55,19 @@ impl Connection {
         for version in record.active.iter().chain(&record.building) {
             let mut version_progress = self.index_progress(record.id, version.number).await?;
             if version_progress.watermark > 0 {
-                let prefix = version.spec.as_ref().map(|spec| spec.prefix.clone()).unwrap_or_default();
-                self.measure_lag(&mut version_progress, prefix).await?;
+                let keys = version.spec.as_ref().map_or_else(KeyRange::all, indexed_keys);
+                self.measure_lag(&mut version_progress, keys).await?;
             }
             progress.push(version_progress);
         }
         Ok(Some(IndexStatus { record: Some(record), progress }))
     }
 
-    async fn measure_lag(&self, progress: &mut IndexProgress, prefix: Bytes) -> Result<()> {
+    async fn measure_lag(&self, progress: &mut IndexProgress, keys: KeyRange) -> Result<()> {
         let watermark = Timestamp(progress.watermark);
         let now = self.timestamp().await?;
         progress.lag_ms = Some(now.ms().saturating_sub(watermark.ms()));
-        progress.lag_entries = match self.count_changes_after(&[KeyRange::prefix(prefix)], watermark).await {
+        progress.lag_entries = match self.count_changes_after(&[keys], watermark).await {
             Ok(entries) => Some(entries),
             // The number of changes is unknown, because the changelog was truncated or a shard is
             // unavailable.
@@ -97,7 +98,8 @@ impl Connection {
         let after_version = found.active.iter().chain(&found.building).map(|version| version.number).max();
         let after_version = after_version.unwrap_or_default();
         let rebuild = v1::RebuildIndex { name: name.to_owned(), spec, hold, after_version };
-        self.change_index(CatalogueRequest::Rebuild(rebuild)).await
+        // A repetition would start another build if the first one has been cancelled or replaced.
+        first_index(self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild)).await?)
     }
 
     /// Switches queries to the new version of an index that was rebuilt with `hold`.
@@ -200,8 +202,7 @@ impl Connection {
 
     /// Changes the catalogue, and returns the new record of the index.
     pub async fn change_index(&self, change: CatalogueRequest) -> Result<IndexRecord> {
-        let first = self.index_catalogue_request(change).await?.into_iter().next();
-        first.ok_or_else(|| Error::corrupt("a node replied without the requested index"))
+        first_index(self.index_catalogue_request(change).await?)
     }
 
     pub async fn find_index(&self, name: &str) -> Result<Option<IndexRecord>> {
@@ -219,6 +220,14 @@ impl Connection {
     pub async fn index_catalogue_request(&self, what: CatalogueRequest) -> Result<Vec<IndexRecord>> {
         let is_read = matches!(what, CatalogueRequest::List(_) | CatalogueRequest::Find(_));
         let mode = if is_read { SendMode::LeaderRead } else { SendMode::Write };
+        self.send_to_catalogue(mode, what).await
+    }
+
+    async fn send_to_catalogue(
+        &self,
+        mode: SendMode<'_>,
+        what: CatalogueRequest,
+    ) -> Result<Vec<IndexRecord>> {
         let request = Request::IndexCatalogue(v1::IndexCatalogueRequest { header: None, what: Some(what) });
         let reply = self.send(mode, Destination::System, &request).await?;
         Ok(expect_reply!(reply, Reply::IndexCatalogue)?.indexes)
@@ -243,6 +252,10 @@ impl Connection {
         let reply = self.send(mode, Destination::Internal(&key), &Request::IndexVersion(request)).await?;
         expect_reply!(reply, Reply::IndexVersion)?.what.ok_or_else(unexpected_reply)
     }
+}
+
+fn first_index(indexes: Vec<IndexRecord>) -> Result<IndexRecord> {
+    indexes.into_iter().next().ok_or_else(|| Error::corrupt("a node replied without the requested index"))
 }
 
 fn version_ref(name: &str, found: &IndexRecord, version: u32) -> v1::IndexVersionRef {

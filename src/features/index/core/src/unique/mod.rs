@@ -24,14 +24,14 @@ use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::json::JsonDocument;
-use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, extract, layout};
+use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::json::JsonValue;
 use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
-use kvorum_types::{ConstraintStage, Error, KeyRange, TxnPart, TxnWrite, WriteConstraint};
+use kvorum_types::{Error, KeyRange, TxnPart, TxnWrite};
 
-/// Shards store their constraints with each write, so a constraint covers more keys instead of having a longer prefix.
-const MAX_CONSTRAINT_PREFIX_BYTES: usize = 64;
+pub use kvorum_definitions::index::{recovery_marker_key, unique_constraint};
+
 const MAX_SHOWN_CHARS: usize = 100;
 const MAX_NAMED_DUPLICATES: usize = 10;
 
@@ -69,15 +69,6 @@ impl UniqueState {
         let (id, rest) = key.get(1..)?.split_first_chunk()?;
         Some((u64::from_be_bytes(*id), u32::from_be_bytes(*rest.first_chunk()?)))
     }
-}
-
-/// Returns the constraint for the keys of a unique index.
-pub fn unique_constraint(definition: &IndexDefinition, stage: ConstraintStage) -> WriteConstraint {
-    let prefix = &definition.spec().prefix;
-    let range = keyspace::user_range(&KeyRange::prefix(
-        prefix.slice(..prefix.len().min(MAX_CONSTRAINT_PREFIX_BYTES)),
-    ));
-    WriteConstraint { rule: UniqueState::key(definition.version_id()), range, stage }
 }
 
 /// Two keys with the same value.
@@ -185,7 +176,15 @@ impl<'d> UniqueValue<'d> {
             };
             Err(invalid(format!("the field {} is {found}, but must be {expected}", field.name)))
         };
-        Ok(Self(definition, on.iter().zip(parts).map(datum).collect::<Result<_, Error>>()?))
+        let fields = on.iter().zip(parts).map(datum).collect::<Result<Vec<_>, Error>>()?;
+        if coverage::leaves_out(definition, &fields) {
+            return Err(invalid(format!(
+                "the index only contains rows with {}, so it would miss rows with this value; use an index without \
+                 this condition",
+                definition.partial().filter
+            )));
+        }
+        Ok(Self(definition, fields))
     }
 
     /// Whether a row has this value. Compares the fields, so that a collision of hashes can't return a wrong row.
