@@ -21,8 +21,8 @@ use crate::world;
 use kvorum_platform::reached;
 use kvorum_platform::thread::DelayCause;
 use kvorum_storage::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, ReadTier, RowIter, SharedEngine,
-    StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
+    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, RowIter,
+    SharedEngine, StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -154,6 +154,14 @@ impl Engine for SimulatedEngine {
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
         Ok(self.rows.lock().staged.iter().map(|(name, (label, _))| (name.clone(), label.clone())).collect())
+    }
+
+    fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
+        let found = self.rows.lock().staged.get(staged).cloned();
+        let (_, rows) = found.ok_or_else(|| Error::corrupt(format!("no staged rows named {staged:?}")))?;
+        let scratch = MemoryEngine::new();
+        scratch.write(rows, Durability::Buffered)?;
+        Ok(scratch.into_view())
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {

@@ -61,6 +61,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
         name: "replica change",
         trigger: Some(Nemesis::MoveReplicas),
         steps: &[
+            "move_stored",
             "empty_replica_stored",
             "replica_created",
             "learner_added",
@@ -78,6 +79,9 @@ pub const PROCEDURES: &[CrashProcedure] = &[
         trigger: Some(Nemesis::MoveReplicas),
         steps: &[
             "snapshot_offered",
+            "snapshot_range_compared",
+            "snapshot_base_opened",
+            "snapshot_rows_kept",
             "snapshot_chunk_sent",
             "snapshot_chunk_staged",
             "snapshot_range_staged",
@@ -89,6 +93,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
             "install_recorded",
             "install_histories_deleted",
             "install_rows_deleted",
+            "install_rows_kept",
             "install_range_ingested",
             "install_rows_replaced",
             "install_finished",
@@ -125,7 +130,7 @@ pub const PROCEDURES: &[CrashProcedure] = &[
 ];
 
 /// The steps that nodes reach only after an earlier fault. Each `crash-at-step` also waits for some of them.
-pub const RECOVERY_STEPS: [&str; 12] = [
+pub const RECOVERY_STEPS: [&str; 16] = [
     "abort",
     "write-marker",
     "recovery_from_lock",
@@ -136,6 +141,10 @@ pub const RECOVERY_STEPS: [&str; 12] = [
     "snapshot_resumed",
     "snapshot_range_kept",
     "snapshot_range_discarded",
+    "snapshot_range_compared",
+    "snapshot_base_opened",
+    "snapshot_rows_kept",
+    "install_rows_kept",
     "install_resumed",
     "install_merges_shards",
 ];

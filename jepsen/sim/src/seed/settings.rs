@@ -37,8 +37,11 @@ pub fn placement(settings: &ExtremeSettings) -> PlacementSettings {
 
 pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     let timing = &mut config.timing;
-    // Even the snapshots of a light load have several ranges.
-    timing.snapshot_range_bytes = 2048;
+    // Even the snapshots of a light load have several ranges. With the shortest logs, some of these are unchanged.
+    timing.snapshot_range_bytes = if matches!(settings.log_keep_entries, Some(..=10)) { 256 } else { 2048 };
+    // With a short log, absent replicas should also need snapshots.
+    replace(&mut timing.log_backlog_bytes, settings.log_keep_bytes);
+    replace(&mut timing.log_backlog_bytes, settings.log_keep_entries.map(|entries| 200 * entries));
     replace(&mut timing.hibernate_after, settings.hibernate_after_ms.map(Duration::from_millis));
     replace(&mut timing.log_keep_entries, settings.log_keep_entries);
     replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);

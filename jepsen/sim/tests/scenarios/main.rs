@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod commit_costs;
+mod copies;
 mod cut_links;
 mod deadlines;
 mod fairness;

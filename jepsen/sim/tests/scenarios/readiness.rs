@@ -48,7 +48,7 @@ fn an_empty_node_also_waits_for_the_replicas_that_go_to_other_nodes() {
 #[test]
 fn a_node_that_has_missed_a_split_is_not_ready_without_the_new_shard() {
     run(|| async {
-        let cluster = Scenario::start(3).await;
+        let cluster = Scenario::start_with_config(3, |config| config.timing.log_backlog_bytes = 0).await;
         let client = cluster.client().await;
         cluster.kill(2);
         write_all_shards(&client).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_memory::Purpose;
+use kvorum_node::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};
@@ -61,6 +62,7 @@ pub struct NodeProbe {
 pub struct Scenario {
     pub machines: Vec<Machine>,
     max_requests: u32,
+    configure: fn(&mut NodeConfig),
     probes: Rc<RefCell<Vec<NodeProbe>>>,
 }
 
@@ -77,8 +79,23 @@ impl Scenario {
 
     /// `max_requests` is the limit for the concurrent writes of a node.
     pub async fn start_with_limit(nodes: usize, split_keys: Vec<Bytes>, max_requests: u32) -> Self {
+        Self::start_nodes(nodes, split_keys, max_requests, |_| {}).await
+    }
+
+    /// Like [`start`](Self::start), but changes the settings of all nodes.
+    pub async fn start_with_config(nodes: usize, configure: fn(&mut NodeConfig)) -> Self {
+        Self::start_nodes(nodes, vec!["m".into()], MAX_REQUESTS, configure).await
+    }
+
+    async fn start_nodes(
+        nodes: usize,
+        split_keys: Vec<Bytes>,
+        max_requests: u32,
+        configure: fn(&mut NodeConfig),
+    ) -> Self {
         let probes = Rc::new(RefCell::new(vec![NodeProbe::default(); nodes]));
-        let cluster = Self { machines: (0..nodes).map(|_| Machine::add()).collect(), max_requests, probes };
+        let cluster =
+            Self { machines: (0..nodes).map(|_| Machine::add()).collect(), max_requests, configure, probes };
         (0..nodes).for_each(|node| cluster.start_node(node));
         sleep(SECOND).await;
         let request = InitRequest { nodes: cluster.addresses(), split_keys, ..Default::default() };
@@ -98,6 +115,7 @@ impl Scenario {
         (config.join, config.max_requests) = (self.addresses(), self.max_requests);
         config.etcd = Some(self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;
+        (self.configure)(&mut config);
         self.machines[at].start(move || async move {
             let node = Node::start(config).await.expect("the node starts");
             let gateway = node.handle().gateway;

@@ -299,7 +299,7 @@ impl<'a> ClusterLoad<'a> {
     }
 }
 
-fn why_replace(node: &PlacementNode, policy: &PlacementPolicy) -> Option<PlacementReason> {
+pub(super) fn why_replace(node: &PlacementNode, policy: &PlacementPolicy) -> Option<PlacementReason> {
     let id = node.id;
     match (node.state, node.down_ms) {
         (OperatorState::Lost, _) => Some(PlacementReason::NodeLost { node: id }),

@@ -75,7 +75,7 @@ impl fmt::Display for PlacementAction {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 #[expect(missing_docs, reason = "the names and the printed sentences describe the fields")]
 pub enum PlacementReason {
-    /// A change of replicas was interrupted while the shard was in joint consensus.
+    /// A change of replicas was interrupted, and continues.
     #[display("an earlier change of the replicas was interrupted")]
     InterruptedChange,
     /// A change of replicas was interrupted, and the learner that it had added is not needed.

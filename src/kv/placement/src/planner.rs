@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use super::boundaries::{self, Merge};
 use super::cluster::{ClusterLoad, majority};
 use super::leaders;
+use super::moves::{continuation, is_move_unfinished};
 use super::replicas::{RULES, ReplicaChange, even_out, share_load};
 use super::{
     ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy, PlacementReason,
@@ -72,6 +73,8 @@ struct Planner<'a> {
     cluster: ClusterLoad<'a>,
     /// The shards that can get a decision. Shards that tolerate the fewest failures come first.
     shards: Vec<&'a PlacementShard>,
+    /// The shards with an unfinished move. No other change of their replicas begins.
+    moving: Vec<ShardId>,
     /// The number of shards whose replicas are being changed, or will be changed by `decisions`.
     changes: usize,
     max_changes: usize,
@@ -95,8 +98,10 @@ impl<'a> Planner<'a> {
         };
         let mut shards: Vec<&PlacementShard> = view.shards.iter().filter(can_change).collect();
         shards.sort_by_key(|shard| (alive(shard).saturating_sub(majority(shard.voters.len())), shard.id));
+        let moving = view.shards.iter().filter(|shard| is_move_unfinished(view, policy, shard));
         Self {
             shards,
+            moving: moving.map(|shard| shard.id).collect(),
             changes: view.shards.iter().filter(|shard| shard.is_changing && !shard.is_splitting).count(),
             max_changes: policy.max_moves as usize,
             transfers: 0,
@@ -106,8 +111,19 @@ impl<'a> Planner<'a> {
     }
 
     fn change_replicas(&mut self) {
+        let (interrupted, others): (Vec<&PlacementShard>, Vec<_>) =
+            self.shards.iter().partition(|shard| self.moving.contains(&shard.id));
+        for shard in interrupted {
+            // Pausing the driver doesn't stop the moves that have begun.
+            if self.changes < self.max_changes.max(1)
+                && let Some(change) = continuation(&self.cluster, shard)
+                && self.is_possible(shard, &change)
+            {
+                self.change(shard, &change);
+            }
+        }
         for rule in RULES {
-            for shard in self.shards.clone() {
+            for shard in &others {
                 if self.changes >= self.max_changes {
                     return;
                 }
@@ -175,7 +191,7 @@ impl<'a> Planner<'a> {
     /// Moves replicas from nodes with much data to nodes with little. Waits until all other changes are
     /// complete, because the data on each node is only then known. Otherwise, replicas could move back and forth.
     fn balance_replicas(&mut self) {
-        if self.changes > 0 || !self.cluster.knows_sizes {
+        if self.changes > 0 || !self.moving.is_empty() || !self.cluster.knows_sizes {
             return;
         }
         while self.changes < self.max_changes {
@@ -253,7 +269,9 @@ impl<'a> Planner<'a> {
 
     /// Returns whether no shard is being changed, and nothing has been planned.
     fn is_idle(&self, view: &ClusterView) -> bool {
-        self.decisions.is_empty() && view.shards.iter().all(|shard| !shard.is_changing)
+        self.decisions.is_empty()
+            && self.moving.is_empty()
+            && view.shards.iter().all(|shard| !shard.is_changing)
     }
 
     fn decide(&mut self, shard: ShardId, action: PlacementAction, reason: PlacementReason) {

@@ -35,7 +35,12 @@ pub(super) const RULES: [ReplicaRule; 10] = [
     relieve_disks,
 ];
 
-/// Completes a change that was interrupted, for example by a crash of the leader.
+/// Returns the change that a shard needs apart from an interrupted one.
+pub(super) fn next_repair(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+    RULES[1..].iter().find_map(|rule| rule(cluster, shard))
+}
+
+/// Completes an interrupted change that [`moves`](super::moves) doesn't continue.
 ///
 /// The interrupted change may have left a learner. If the shard needs a new replica on the learner's node,
 /// the learner becomes a voter. Otherwise, it is removed.
@@ -44,8 +49,7 @@ fn complete_interrupted(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Op
         return Some(ReplicaChange { add: None, remove: None, reason: PlacementReason::InterruptedChange });
     }
     let learner = *shard.learners.first()?;
-    let next = RULES[1..].iter().find_map(|rule| rule(cluster, shard));
-    let next = next.or_else(|| even_out(cluster, shard).map(|(_, change)| change));
+    let next = next_repair(cluster, shard).or_else(|| even_out(cluster, shard).map(|(_, change)| change));
     let promotion = next.filter(|change| change.add.is_some_and(|add| shard.learners.contains(&add)));
     let reason = PlacementReason::UnneededLearner { node: learner };
     Some(promotion.unwrap_or(ReplicaChange { add: None, remove: Some(learner), reason }))

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
+use super::moves::PlannedMove;
 use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// The state of a cluster at one moment.
@@ -102,6 +103,8 @@ pub struct PlacementShard {
     pub is_splitting: bool,
     /// The last failed change, if it failed within the last few minutes.
     pub failed: Option<FailedChange>,
+    /// The last move that was planned. It may have ended long ago.
+    pub last_move: Option<PlannedMove>,
     /// The size of the shard's current values in bytes.
     pub bytes: u64,
     /// An estimate of the size of its old versions and its changelog, in bytes.

@@ -11,7 +11,7 @@ use kvorum_raft_log::entry::{LogEntry, counted_bytes};
 use kvorum_types::{Error, Result};
 
 /// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.
-const SMALL_APPEND_BYTES: u64 = 64 * 1024;
+pub(crate) const SMALL_APPEND_BYTES: u64 = 64 * 1024;
 /// A refusal is reported for this long. The leader repeats its request sooner.
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
@@ -85,6 +85,11 @@ impl DiskBudget {
     pub fn set(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         let mut state = self.0.lock();
         (state.left_bytes, state.margin_bytes) = (available_bytes, margin_bytes);
+    }
+
+    /// Returns `None` if the space is unknown.
+    pub fn left_bytes(&self) -> Option<u64> {
+        self.0.lock().left_bytes
     }
 
     pub fn pressure(&self) -> DiskPressure {

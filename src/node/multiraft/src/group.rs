@@ -17,6 +17,7 @@ use super::core::{Env, RaftCore};
 use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
+use super::net::snapshot_server::IncomingCopy;
 use super::replica::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
 use kvorum_platform::{ErasedBox, task};
@@ -51,6 +52,9 @@ pub struct Group {
     /// The applied index at which a snapshot was refused because it doesn't fit next to the replica's rows.
     pub(super) crowded_at: Mutex<Option<u64>>,
     pub(super) space_backoff: Mutex<SpaceBackoff>,
+    pub(super) incoming_copy: Mutex<IncomingCopy>,
+    /// The entries after this index are kept for replicas that are behind; see `log::catch_up`. 0 before the first check.
+    pub(super) catch_up_after: Mutex<Option<u64>>,
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     pub(super) closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
@@ -73,6 +77,8 @@ impl Group {
         let group = Arc::new(Self {
             shard,
             env: ErasedBox::new(env),
+            incoming_copy: Mutex::new(IncomingCopy::new(core.replica.applied().index())),
+            catch_up_after: Mutex::new(Some(0)),
             core: ErasedBox::new(RwLock::new(core)),
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
             leadership_sources: Mutex::new(LeadershipSources {
@@ -295,6 +301,11 @@ impl Group {
 
     pub fn log_bytes(&self) -> u64 {
         self.core.read().log.size_bytes()
+    }
+
+    /// Whether the log is kept for a replica that is down or behind.
+    pub fn keeps_log_for_others(&self) -> bool {
+        self.catch_up_after.lock().is_some()
     }
 
     /// Campaigns for leadership if a quorum would vote for this replica. A live leader keeps its leadership.

@@ -27,6 +27,7 @@
 //! - [`ReplicaStateMachine`]: applies committed entries to a replica's rows.
 //! - `snapshot`: reads and installs the rows of a replica.
 //! - `snapshot_ranges` and `staged_ranges`: the parts in which a snapshot is sent and stored.
+//! - `snapshot_delta` and `kept_ranges`: reuse the rows that the receiver of a snapshot already has.
 //! - `bootstrap`: creates and deletes replicas.
 //! - [`OfflineReplica`]: reads a replica of a stopped node, including the rows in its log.
 //!
@@ -34,9 +35,11 @@
 //!
 //! - `transport`: one stream from each node to each other node, shared by all groups. A third node relays it if the link is cut.
 //! - `network`: openraft's interface to the transport.
+//! - `append_start`: avoids sending entries that a follower has, or would reject.
 //! - `inbound` and `registry`: dispatch received frames to the groups.
 //! - `snapshot_transfer` and `snapshot_server`: send and receive snapshots.
 //! - `snapshot_copies`: the progress of the transfers, and the log entries that their receivers need.
+//! - `link_backoff`: adapts the transfers to slow and unreliable links.
 //! - `peers`: the addresses of other nodes.
 //! - `identity_conflicts`: duplicate nodes, and callers from other clusters.
 //!
@@ -50,6 +53,7 @@
 //! - `failover`: replaces leaders that have failed, or whose disk hangs or is full.
 //! - `suspend_detector`: detects that the machine was suspended, for the age of bounded reads.
 //! - `log::purge`: limits the size of the logs.
+//! - `log::catch_up`: keeps the entries that absent replicas need.
 //! - `disk_budget`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
 //! - `absorbed`: prevents absorbed replicas from writing, until they are stopped.

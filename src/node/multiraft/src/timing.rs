@@ -32,6 +32,9 @@ pub struct Timing {
     /// Applied entries older than this are purged even from a short log, so that a restart has little to
     /// read.
     pub log_keep_age: Duration,
+    /// The maximum size of the entries that the node keeps beyond these limits, for replicas that are down or behind. A
+    /// restart has to read all of them.
+    pub log_backlog_bytes: u64,
     /// How often each log is checked against `log_keep_bytes`, `log_keep_entries` and `log_keep_age`.
     pub log_check_interval: Duration,
     /// The initial delay before a stopped replica is restarted. Doubles with each attempt, up to one minute.
@@ -65,6 +68,7 @@ impl Default for Timing {
             log_keep_bytes: 144 * 1024 * 1024,
             log_keep_entries: 20_000,
             log_keep_age: Duration::from_secs(600),
+            log_backlog_bytes: 8 * 1024 * 1024 * 1024,
             log_check_interval: Duration::from_secs(1),
             restart_min: Duration::from_millis(500),
             reconnect_min: Duration::from_millis(50),

@@ -94,6 +94,10 @@ fn ingesting_moves_staged_rows_and_can_be_repeated() {
         let error = staging.put(Family::Current, b"c", b"again").expect_err("out of order");
         assert_eq!(error.kind, ErrorKind::Corrupt);
         let name = staging.finish(b"label").expect("finishes");
+        let staged = engine.view_staged(&name).expect("opens");
+        assert_eq!(all(&*staged, Family::Current), [row("b", "new"), row("c", "new")]);
+        assert_eq!(all(&*staged, Family::Lock), []);
+        assert_eq!(staged.get(Family::Txn, b"t"), Ok(Some(Bytes::new())));
         assert_eq!(engine.staged(), Ok(vec![(name.clone(), Some("label".into()))]));
         for _ in 0..2 {
             engine.ingest(std::slice::from_ref(&name)).expect("ingests");

@@ -14,6 +14,7 @@ mod compaction;
 mod empty_ranges;
 mod manifest;
 mod staged_contents;
+mod staged_view;
 mod throttle;
 mod writer_version;
 
@@ -161,6 +162,12 @@ impl Engine for RocksEngine {
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
         staging::list(&self.staging_dir)
+    }
+
+    fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
+        let number = self.next_staging.fetch_add(1, Ordering::Relaxed);
+        let scratch = staging::unfinished_path(&self.staging_dir, number);
+        Ok(Box::new(staged_view::StagedView::open(&self.staging_dir.join(staged), scratch)?))
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {

@@ -38,6 +38,11 @@ pub(super) fn directory(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
+/// Returns the path of a directory that is removed at the next start.
+pub(super) fn unfinished_path(parent: &Path, number: u64) -> PathBuf {
+    parent.join(format!("{number:020}{UNFINISHED}"))
+}
+
 fn names(dir: &Path) -> Result<Vec<StagedName>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(|error| io_error("list", dir, &error))? {
@@ -188,7 +193,7 @@ pub(super) struct RocksStaging {
 impl RocksStaging {
     pub(super) fn begin(parent: &Path, number: u64) -> Result<Self> {
         let name = format!("{number:020}");
-        let path = parent.join(format!("{name}{UNFINISHED}"));
+        let path = unfinished_path(parent, number);
         std::fs::create_dir_all(&path).map_err(|error| io_error("create", &path, &error))?;
         Ok(Self { parent: parent.to_path_buf(), name, path, families: BTreeMap::new(), finished: false })
     }

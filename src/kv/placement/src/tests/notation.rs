@@ -1,6 +1,9 @@
 //! A short notation for clusters and decisions.
 
-use crate::{ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, plan};
+use crate::{
+    ClusterView, FailedChange, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, PlannedMove,
+    plan,
+};
 use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// Parses a node: its id, followed by its properties. Examples: `1`, `2 zone=a bytes=5`, `3 down=400`,
@@ -38,16 +41,22 @@ fn state(name: &str) -> OperatorState {
 /// `old=600` sets `old_bytes`, `stalled` sets `is_stalled`,
 /// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `writes=9` sets `writes_per_s`,
 /// `rate=9` sets `requests_per_s`, `into=1`
-/// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists.
+/// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists. `3>4` sets `last_move`, and
+/// `refused=4` sets `failed`.
 fn shard(id: u64, text: &str) -> PlacementShard {
     let mut shard =
         PlacementShard { bytes: 1, can_split: true, ..PlacementShard::new(ShardId(id), Vec::new()) };
     for word in text.split_whitespace() {
         let id = |text: &str| NodeId(text.parse().expect("a number"));
+        if let Some((from, to)) = word.split_once('>') {
+            shard.last_move = Some(PlannedMove { add: id(to), remove: Some(id(from)) });
+            continue;
+        }
         if let Some((name, value)) = word.split_once('=') {
             let value: u64 = value.parse().expect("a number");
             match name {
                 "into" => (shard.merge_into, shard.is_automatic) = (Some(ShardId(value)), true),
+                "refused" => shard.failed = Some(FailedChange { add: Some(NodeId(value)), is_recent: false }),
                 "crowded" => shard.crowded.push(NodeId(value)),
                 "diverged" => shard.diverged.push(NodeId(value)),
                 "busy" => shard.busy_percent = value,

@@ -36,6 +36,35 @@ fn interrupted_changes_are_completed() {
 }
 
 #[test]
+fn a_move_continues_whichever_node_was_interrupted() {
+    let reason = "an earlier change of the replicas was interrupted";
+    let continued = format!("1: move a replica from node 3 to node 4: {reason}");
+    for nodes in ["1, 2, 3, 4", "1, 2 down=5, 3, 4", "1, 2, 3 down=5, 4", "1, 2, 3, 4 draining, 5"] {
+        for max_moves in [0, 2] {
+            let policy = PlacementPolicy { max_moves, ..PlacementPolicy::default() };
+            assert_eq!(decisions_with(policy, nodes, &["1* 2 3 +4 3>4"]), [continued.as_str()], "{nodes}");
+        }
+    }
+    check("1, 2, 3, 4", &["1 2 3* +4 3>4"], &[&format!("1: transfer the leadership to node 1: {reason}")]);
+    let repair = "1: move a replica from node 2 to node 4: the data of node 2 is lost";
+    check("1, 2 lost, 3, 4", &["1* 2 3 +4 3>4"], &[repair]);
+    // A move that has ended doesn't begin again.
+    check("1, 2, 3, 4", &["1* 2 3 3>4"], &[]);
+}
+
+#[test]
+fn a_move_is_given_up_only_if_its_receiver_refuses_leaves_or_stays_down() {
+    check("1, 2, 3 decommissioning, 4 down=30, 5", &["1* 2 3 +4 3>4"], &[]);
+    check("1, 2, 3, 4 down=200, 5", &["1* 2 3 +4 3>4 mib=200"], &[]);
+    let removed = "1: remove the replica on node 4: an interrupted change has left a replica on node 4 that is not needed";
+    for nodes in ["1, 2, 3, 4 down=31", "1, 2, 3, 4 lost", "1, 2, 3, 4 decommissioning", "1, 2, 3"] {
+        check(nodes, &["1* 2 3 +4 3>4"], &[removed]);
+    }
+    check("1, 2, 3, 4 down=400", &["1* 2 3 +4 3>4 mib=900"], &[removed]);
+    check("1, 2, 3, 4", &["1* 2 3 +4 3>4 refused=4"], &[removed]);
+}
+
+#[test]
 fn learners_of_interrupted_changes_are_promoted_or_removed() {
     let down = "1: move a replica from node 3 to node 5: node 3 has not replied for 400 s";
     check("1, 2, 3 down=400, 4, 5", &["1* 2 3 +5"], &[down]);

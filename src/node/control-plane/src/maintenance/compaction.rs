@@ -76,10 +76,9 @@ impl Compactor {
                     .await?;
             }
         }
-        let (recent, expired): (Vec<_>, Vec<_>) = multiraft
-            .groups()
-            .into_iter()
-            .partition(|group| group.state().safe_point < group.state().garbage.last_write);
+        let (recent, expired): (Vec<_>, Vec<_>) = multiraft.groups().into_iter().partition(|group| {
+            group.keeps_log_for_others() || group.state().safe_point < group.state().garbage.last_write
+        });
         let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
         if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
             multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;

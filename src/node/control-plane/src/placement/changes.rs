@@ -27,10 +27,10 @@ const VOTER_LAG_ENTRIES: u64 = 500;
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// If the load of a shard could not be divided, the next attempt is made after this time.
 const HOT_PAUSE: Duration = Duration::from_secs(120);
-/// A change is abandoned if the node with the new replica is disconnected for this long, and no interrupted copy is
-/// waiting for it.
+/// The leader stops waiting if the node with the new replica is disconnected for this long, and no interrupted copy is
+/// waiting for it. The placement driver then decides whether the move continues.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
-/// A change is abandoned after this number of failed snapshot transfers.
+/// A change is abandoned after this number of failed snapshot transfers to a connected node, without progress in between.
 const MAX_FAILED_SNAPSHOTS: u64 = 20;
 /// While a new replica has no data, the leader repeats the call that creates it at this interval, because the
 /// node may have lost the replica.
@@ -63,7 +63,7 @@ struct FailedCommand {
     at: Instant,
     /// The node that should have received a replica.
     add: Option<NodeId>,
-    /// The error message. `None` after another command for the shard has begun.
+    /// The error message. `None` if a move was only interrupted, and after another command for the shard has begun.
     message: Option<String>,
 }
 
@@ -152,7 +152,11 @@ impl ReplicaChanges {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
                     let add =
                         if let PlacementAction::ChangeReplicas { add, .. } = action { add } else { None };
-                    let failed = FailedCommand { at: Instant::now(), add, message: Some(error.message) };
+                    let failed = if add.is_some_and(|node| can_continue(&member, group, node)) {
+                        FailedCommand { at: Instant::now(), add: None, message: None }
+                    } else {
+                        FailedCommand { at: Instant::now(), add, message: Some(error.message) }
+                    };
                     running.changes.failed.lock().insert(shard, failed);
                 }
             }
@@ -235,6 +239,13 @@ impl Drop for RunningChange {
     }
 }
 
+/// Returns whether a move to a node that has just failed can continue. It can't if the node has refused its copy.
+fn can_continue(member: &Weak<Member>, group: &Group, node: NodeId) -> bool {
+    let is_connected = member.upgrade().is_some_and(|member| member.multiraft().is_connected(node));
+    let has_refused = is_connected && group.lag_of(node).is_some_and(|entries| entries > VOTER_LAG_ENTRIES);
+    group.members().contains(node) && !has_refused
+}
+
 /// Adds and removes replicas. If this is interrupted, the group keeps a learner or a joint membership. The
 /// placement driver notices that, and sends another command.
 async fn change_replicas(
@@ -255,11 +266,8 @@ async fn change_replicas(
     }
     let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
     if let Some(node) = add {
-        // The node may have lost its replica, so create it even if the node is already a learner.
-        if !members.voters.contains(&node) {
-            create_replica(member, node, group).await?;
-        }
         if !members.contains(node) {
+            create_replica(member, node, group).await?;
             reached("replica_created");
             check_unfrozen(group)?;
             group.add_learner(node).await?;
@@ -344,7 +352,8 @@ async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> R
 }
 
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
-    let failures = group.failed_snapshots(node);
+    let mut earlier_failures = group.failed_snapshots(node);
+    let mut most_copied_bytes = 0;
     let (mut connected, mut without_data) = (Instant::now(), Instant::now());
     loop {
         match group.lag_of(node) {
@@ -358,17 +367,23 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
                 )));
             }
         }
-        if upgrade(member)?.multiraft().is_connected(node) {
+        let is_connected = upgrade(member)?.multiraft().is_connected(node);
+        if is_connected {
             connected = Instant::now();
         }
-        let can_resume =
-            group.copies().iter().any(|copy| copy.to == node && copy.phase != CopyPhase::Waiting);
+        let copy = group.copies().into_iter().find(|copy| copy.to == node);
+        let copied_bytes = copy.map_or(0, |copy| copy.copied_bytes);
+        if !is_connected || copied_bytes > most_copied_bytes {
+            earlier_failures = group.failed_snapshots(node);
+        }
+        most_copied_bytes = most_copied_bytes.max(copied_bytes);
+        let can_resume = copy.is_some_and(|copy| copy.phase != CopyPhase::Waiting);
         if connected.elapsed() >= DISCONNECTED_TIMEOUT && !can_resume {
             return Err(Error::unavailable(format!(
                 "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
             )));
         }
-        let failures = group.failed_snapshots(node) - failures;
+        let failures = group.failed_snapshots(node) - earlier_failures;
         if failures > MAX_FAILED_SNAPSHOTS {
             return Err(Error::unavailable(format!(
                 "node {node} has not received its replica in {failures} attempts; its log and the log of this \

@@ -62,6 +62,7 @@ impl ClusterReport {
 pub fn shards(
     catalogue: Vec<ShardDescriptor>,
     reports: &BTreeMap<NodeId, NodeReport>,
+    record: &PlacementRecord,
 ) -> (Vec<PlacementShard>, BTreeMap<ShardId, KeyRange>) {
     let mut led: BTreeMap<ShardId, (NodeId, &ShardReport)> = BTreeMap::new();
     for (node, shard) in reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led))) {
@@ -100,6 +101,7 @@ pub fn shards(
             is_changing: shard.is_changing,
             is_splitting: shard.is_splitting,
             failed: shard.failed,
+            last_move: record.moves.get(&descriptor.id).copied(),
             bytes: median_bytes(&descriptor, reports),
             old_bytes: shard.old_bytes,
             can_split: shard.can_split,

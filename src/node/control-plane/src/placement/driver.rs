@@ -21,7 +21,7 @@ use kvorum_node::member::Member;
 use kvorum_node::system_records::SystemRecords;
 use kvorum_placement::{
     self as placement, ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementNode,
-    PlacementShard,
+    PlacementShard, PlannedMove,
 };
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
@@ -303,9 +303,25 @@ impl DriverRound<'_> {
         cluster_report: &ClusterReport,
         command: PlacementCommand,
     ) -> Result<()> {
+        if let PlacementAction::ChangeReplicas { add: Some(add), remove } = command.action {
+            self.store_move(cluster_report, command.shard, PlannedMove { add, remove }).await;
+        }
         calls::COMMAND
             .send(self.member.multiraft(), cluster_report.leader(command.shard)?, &command, COMMAND_TIMEOUT)
             .await
+    }
+
+    /// Stores a move, so that any driver can continue it. A failure must not prevent the move, which may be a repair.
+    async fn store_move(&self, cluster_report: &ClusterReport, shard: ShardId, planned: PlannedMove) {
+        let update = |mut record: PlacementRecord, _| {
+            record.moves.retain(|shard, _| cluster_report.ranges.contains_key(shard));
+            record.moves.insert(shard, planned);
+            Ok(record)
+        };
+        if let Err(error) = self.change_record(&update).await {
+            tracing::warn!(%shard, %error, "can't store a move; it may not continue after an interruption");
+        }
+        kvorum_platform::reached("move_stored");
     }
 
     /// Records the decisions. Also marks replaced nodes as lost, and removes decommissioned and lost nodes
@@ -400,7 +416,7 @@ impl DriverRound<'_> {
         }
         let is_settled = last.began.elapsed() >= BALANCE_AFTER;
         drop(last);
-        let (mut shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
+        let (mut shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports, record);
         self.driver.replies.lock().leaderless.mark_stalled(&mut shards, Instant::now());
         let view = ClusterView { nodes: placed, shards, is_settled, version };
         Ok(ClusterReport { view, nodes, reports, ranges })

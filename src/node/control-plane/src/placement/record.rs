@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::calls;
-use kvorum_placement::{OperatorState, PlacementDecision, PlacementPolicy};
+use kvorum_placement::{OperatorState, PlacementDecision, PlacementPolicy, PlannedMove};
 use kvorum_types::{NodeId, NodeRecord, ShardId, Timestamp};
 
 /// The number of events that are kept.
@@ -20,6 +20,8 @@ pub struct PlacementRecord {
     pub states: BTreeMap<NodeId, OperatorState>,
     /// The nodes that were removed from the cluster.
     pub removed: BTreeSet<NodeId>,
+    /// The last move of each shard.
+    pub moves: BTreeMap<ShardId, PlannedMove>,
     /// The last decisions, oldest first.
     pub events: VecDeque<PlacementEvent>,
 }

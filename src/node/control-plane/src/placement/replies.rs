@@ -4,13 +4,16 @@ use std::collections::HashMap;
 
 use super::cluster_report::ClusterReport;
 use super::record::{PlacementEvent, PlacementRecord};
-use kvorum_placement::{OperatorState, PlacementDecision, PlacementPolicy, PlacementShard};
+use kvorum_placement::{
+    OperatorState, PlacementDecision, PlacementPolicy, PlacementShard, is_move_unfinished,
+};
 use kvorum_protocol::{convert, v1};
 use kvorum_types::NodeId;
 
 /// Describes the placement, without the next steps.
 pub fn report_to_proto(cluster_report: &ClusterReport, record: &PlacementRecord) -> v1::GetPlacementReply {
-    let changing = cluster_report.view.shards.iter().filter(|shard| shard.is_changing);
+    let is_moving = |shard| is_move_unfinished(&cluster_report.view, &record.policy, shard);
+    let changing = cluster_report.view.shards.iter().filter(|shard| shard.is_changing || is_moving(shard));
     v1::GetPlacementReply {
         nodes: placed_nodes(cluster_report),
         settings: Some(settings_to_proto(&record.policy)),

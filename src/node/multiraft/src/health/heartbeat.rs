@@ -23,6 +23,8 @@ pub struct NodeHeartbeat {
     pub leads_system: bool,
     /// The shards that the node leads, but can't serve.
     pub stuck: BTreeSet<ShardId>,
+    /// The shards whose replicas on the node may lack committed entries. `None` until it has started all replicas.
+    pub behind: Option<BTreeSet<ShardId>>,
     /// The stall time of the node's disk; see `failover::disk_stall`.
     pub stall_ms: u32,
     pub is_disk_full: bool,
@@ -31,6 +33,10 @@ pub struct NodeHeartbeat {
 }
 
 impl NodeHeartbeat {
+    pub fn is_up_to_date(&self, shard: ShardId) -> bool {
+        self.behind.as_ref().is_some_and(|behind| !behind.contains(&shard))
+    }
+
     pub fn stall_time(&self) -> Duration {
         Duration::from_millis(self.stall_ms.into())
     }

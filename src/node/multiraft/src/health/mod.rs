@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 pub(super) use damage::DamageState;
 pub use damage::{DamageKind, NodeDamage};
-pub(super) use heartbeat::LivenessTable;
+pub(super) use heartbeat::{LivenessTable, RecentHeartbeats};
 pub use lineage::Lineage;
 pub(super) use progress::GroupProgress;
 pub use replica::ReplicaOutage;
@@ -165,6 +165,7 @@ pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
         is_damaged: health.damage.is_some(),
         leads_system: leads(&ShardId::SYSTEM),
         stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
+        behind: registry.is_complete().then(|| health.outages.iter().map(|(shard, _)| *shard).collect()),
         stall_ms: registry.env.disk_stall.lock().time.as_millis() as u32,
         is_disk_full: registry.env.disk_budget.pressure() != DiskPressure::Normal,
         without_direct_link: registry.env.transport.without_direct_link(),

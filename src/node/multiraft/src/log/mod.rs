@@ -1,6 +1,7 @@
 //! The Raft log of each group, on top of the segment files that all groups share.
 
 pub(super) mod cache;
+mod catch_up;
 pub(super) mod purge;
 pub(super) mod reader;
 pub(super) mod store;

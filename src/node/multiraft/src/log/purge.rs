@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
+use super::catch_up::CatchUpLogs;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::{Group, GroupScan, SegmentLog};
@@ -62,6 +63,7 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
     let mut timer = AlignedTimer::new(timing.log_check_interval);
     let mut scan = GroupScan::default();
     let mut schedule = PurgeSchedule::default();
+    let mut catch_up = CatchUpLogs::default();
     while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
@@ -70,6 +72,7 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
             (&env.writer.segments, env.writer.status.bytes.load(Ordering::Relaxed));
         let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
         let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry) };
+        catch_up.update(&registry, &groups);
         let targets = if is_too_large { targets_by_size(&groups, env) } else { HashMap::new() };
         let mut due = Vec::new();
         for group in groups {
@@ -163,7 +166,8 @@ fn purge_index(
         target = target.max(Some(mark.applied));
         *mark = AppliedMark { at: Instant::now(), applied };
     }
-    let limit = applied.min(group.env.snapshot_sender.copies.purge_limit(group).unwrap_or(u64::MAX));
+    let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
+    let limit = for_copies.into_iter().chain(*group.catch_up_after.lock()).fold(applied, u64::min);
     target.map(|index| index.min(limit)).filter(|index| *index >= first)
 }
 

@@ -35,7 +35,7 @@ const WINDOW_BYTES: usize = 8 * 1024 * 1024;
 const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 pub(crate) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
-type AppendRequest = AppendEntriesRequest<TypeConfig>;
+pub(super) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 struct InFlightRequest {
     size_bytes: usize,
@@ -105,12 +105,12 @@ fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id))
 }
 
-fn entries_bytes(request: &AppendRequest) -> u64 {
+pub(super) fn entries_bytes(request: &AppendRequest) -> u64 {
     request.entries.iter().map(counted_bytes).sum()
 }
 
 /// Encodes a request into a buffer that doesn't have to grow, which would copy the entries again.
-fn encode(request: &AppendRequest) -> Bytes {
+pub(super) fn encode(request: &AppendRequest) -> Bytes {
     const HEADER_BYTES: usize = 128;
     let mut body = Vec::with_capacity(HEADER_BYTES + entries_bytes(request) as usize);
     codec::encode_message_into(request, &mut body);
@@ -223,7 +223,7 @@ pub(crate) fn encode_response(response: openraft::raft::AppendResult<TypeConfig>
     codec::encode_message(&response)
 }
 
-fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
+pub(super) fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
     let body = answer.map_err(unreachable)?;
     let response: StreamAppendResult<TypeConfig> =
         codec::decode_message(&body, "an append response").map_err(unreachable)?;

@@ -1,9 +1,11 @@
 //! Raft's messages and snapshots between nodes, on top of the transport.
 
 pub(super) mod active_followers;
+mod append_start;
 pub(super) mod append_stream;
 pub(super) mod identity_conflicts;
 pub(super) mod inbound;
+mod link_backoff;
 pub(super) mod network;
 pub(super) mod peers;
 pub(super) mod send_times;

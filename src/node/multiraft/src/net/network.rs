@@ -21,6 +21,7 @@ use openraft::{RPCTypes, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::append_start::{LogProber, SlowStart};
 use super::append_stream::{AppendResult, send_before, stream_appends, unreachable};
 use super::send_times::LogPositions;
 use super::snapshot_transfer::SnapshotSender;
@@ -143,12 +144,22 @@ impl PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         async_stream::try_stream! {
-            let Some(first) = input.next().await else { return };
+            let Some(mut first) = input.next().await else { return };
             let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
+            let stall = option.soft_ttl() * STALL_FACTOR;
+            let prober = LogProber { connection: &connection, group: self.local.group, stall };
+            if let Some(rejection) = Box::pin(prober.trim(&mut first)).await? {
+                let answer = Ok(Err(rejection));
+                self.delay_repeated_conflict(&answer, stall).await;
+                let answer = answer?;
+                yield answer;
+                return;
+            }
             let timeout = tokio::time::sleep(option.soft_ttl());
             let call = send_before(timeout, connection.open_append(self.local.group.0)).await?;
             let input = futures::stream::iter([first]).chain(input);
-            let stall = option.soft_ttl() * STALL_FACTOR;
+            let mut slow_start = SlowStart::default();
+            let input = input.flat_map(move |request| futures::stream::iter(slow_start.split(request)));
             let (positions, large_appends) = (self.local.positions.clone(), self.link.large_appends.clone());
             let answers = stream_appends((self.target, call), input, positions, large_appends, stall);
             let mut answers = std::pin::pin!(answers);

@@ -2,8 +2,9 @@
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use crate::replica::snapshot::SnapshotSource;
-use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans};
+use crate::replica::snapshot::{SnapshotSource, SnapshotView};
+use crate::replica::snapshot_delta::{RangeBounds, RangeSummary};
+use crate::replica::snapshot_ranges::{RowChunk, RowPosition, SnapshotSpans};
 use crate::{AppliedRecord, LeaderId};
 use kvorum_platform::{thread, tunable};
 use kvorum_types::{Error, NodeId, Result};
@@ -11,16 +12,11 @@ use kvorum_types::{Error, NodeId, Result};
 /// The approximate size of the chunks in which rows are sent.
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-struct ChunkRequest {
-    start: RowPosition,
-    end: RowPosition,
-    max_bytes: u64,
-    reply: oneshot::Sender<Result<RowChunk>>,
-}
+type ReadJob = Box<dyn FnOnce(&SnapshotView<'_>) + Send>;
 
 /// Dropping all clones of the reader releases the view.
 #[derive(Clone)]
-pub(super) struct SnapshotReader(mpsc::Sender<ChunkRequest>);
+pub(super) struct SnapshotReader(mpsc::Sender<ReadJob>);
 
 fn ended() -> Error {
     Error::unavailable("the thread that reads the snapshot has ended")
@@ -34,7 +30,7 @@ impl SnapshotReader {
         to: NodeId,
         permit: OwnedSemaphorePermit,
     ) -> Result<(Self, AppliedRecord, SnapshotSpans)> {
-        let (requests, mut waiting) = mpsc::channel::<ChunkRequest>(1);
+        let (requests, mut waiting) = mpsc::channel::<ReadJob>(1);
         let (announce, opened) = oneshot::channel::<Result<(AppliedRecord, SnapshotSpans)>>();
         // A result can't be delivered if the transfer has been cancelled.
         thread::spawn_blocking_future(move || async move {
@@ -43,8 +39,8 @@ impl SnapshotReader {
             let head = snapshot.as_ref().map(|snapshot| (snapshot.applied.clone(), snapshot.spans.clone()));
             let _ = announce.send(head.map_err(Error::clone));
             let Ok(snapshot) = snapshot else { return };
-            while let Some(ChunkRequest { start, end, max_bytes, reply }) = waiting.recv().await {
-                let _ = reply.send(snapshot.spans.read(&*snapshot.view, &start, &end, max_bytes));
+            while let Some(job) = waiting.recv().await {
+                job(&snapshot);
             }
         });
         let (applied, spans) = opened.await.map_err(|_| ended())??;
@@ -54,19 +50,21 @@ impl SnapshotReader {
     /// Reads one chunk; see [`SnapshotSpans::read`].
     pub async fn read(&self, start: RowPosition, end: RowPosition, max_bytes: u64) -> Result<RowChunk> {
         let max_bytes = max_bytes.min(tunable("snapshot_chunk_bytes", CHUNK_BYTES));
-        let (reply, chunk) = oneshot::channel();
-        self.0.send(ChunkRequest { start, end, max_bytes, reply }).await.map_err(|_| ended())?;
-        chunk.await.map_err(|_| ended())?
+        self.run(move |snapshot| snapshot.spans.read(&*snapshot.view, &start, &end, max_bytes)).await
     }
 
-    /// Returns whether a range of another snapshot has the same rows in this one.
-    pub async fn matches(&self, range: &SnapshotRange) -> Result<bool> {
-        let (mut next, mut hasher) = (range.start.clone(), RangeHasher::default());
-        while next < range.end && hasher.size_bytes <= range.size_bytes {
-            let chunk = self.read(next, range.end.clone(), CHUNK_BYTES).await?;
-            hasher.add(&chunk.rows);
-            next = chunk.next;
-        }
-        Ok(hasher.finish(range.start.clone(), next) == *range)
+    pub async fn summarize(&self, bounds: RangeBounds) -> Result<RangeSummary> {
+        self.run(move |snapshot| RangeSummary::read(&snapshot.spans, &*snapshot.view, bounds)).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&SnapshotView<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (reply, result) = oneshot::channel();
+        // The result can't be delivered if the transfer has been cancelled.
+        let job: ReadJob = Box::new(move |snapshot| drop(reply.send(read(snapshot))));
+        self.0.send(job).await.map_err(|_| ended())?;
+        result.await.map_err(|_| ended())?
     }
 }

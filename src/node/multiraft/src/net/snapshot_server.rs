@@ -1,6 +1,5 @@
 //! Receives the snapshots that other nodes send. `snapshot_transfer` describes the protocol.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use openraft::storage::Snapshot;
@@ -9,24 +8,56 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::time::{Duration, Instant};
 use tonic::{Status, Streaming};
 
-use super::snapshot_transfer::{CHUNKS_WAITING, MAX_RANGE_BYTES, SnapshotRequest};
+use super::link_backoff::MAX_TIMEOUT;
+use super::snapshot_transfer::{
+    CHUNKS_WAITING, CompareReply, MAX_RANGE_BYTES, OfferReply, RangeBase, SnapshotRequest,
+};
 use crate::core::Env;
 use crate::disk_budget::SpaceBackoff;
 use crate::registry::GroupRegistry;
 use crate::replica::bootstrap::check_free;
+use crate::replica::kept_ranges::KeptRanges;
 use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, check_group};
-use crate::replica::snapshot_ranges::SnapshotRange;
-use crate::replica::staged_ranges::{self, RangeReceiver, StagedRanges};
+use crate::replica::snapshot_delta::{RangeBounds, RangeSummary, ReusedBlocks, ReusedRows};
+use crate::replica::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
+use crate::replica::staged_ranges::{self, RangeReceiver};
 use crate::transport::{LocalIdentity, refusal};
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_platform::{AlignedTimer, reached, task, thread};
 use kvorum_protocol::internal::v1;
 use kvorum_storage::mvcc;
-use kvorum_types::{ClusterId, Error, Result, ShardId, Timestamp, codec};
+use kvorum_types::{ClusterId, Error, ErrorKind, Result, Timestamp, codec};
 
-/// The staged ranges of a replica are discarded if none has arrived for this long.
+/// The staged ranges of a replica that applies the log again are discarded this long after the last call of a sender.
 const STAGED_TTL: Duration = Duration::from_secs(15 * 60);
 const STAGED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A comparison reads at most this multiple of a range's size from the base, which is larger after many deletions.
+const MAX_BASE_FACTOR: u64 = 4;
+
+/// The state of a replica between the calls of a sender.
+pub(crate) struct IncomingCopy {
+    kept: KeptRanges,
+    /// The time of the last call, or of the start of the replica.
+    called_at: Instant,
+    /// The applied index at that time.
+    applied_index: u64,
+}
+
+impl IncomingCopy {
+    pub fn new(applied_index: u64) -> Self {
+        Self { kept: KeptRanges::default(), called_at: Instant::now(), applied_index }
+    }
+
+    fn record_call(&mut self, applied_index: u64) {
+        self.called_at = Instant::now();
+        self.applied_index = applied_index;
+    }
+
+    /// A replica that has applied nothing since the last call still needs the copy, however long its sender is absent.
+    fn is_abandoned(&self, applied_index: u64) -> bool {
+        applied_index > self.applied_index && self.called_at.elapsed() >= STAGED_TTL
+    }
+}
 
 /// Verifies the cluster and the destination node in the header.
 pub fn check(identity: &LocalIdentity, head: &v1::SnapshotHead) -> Result<(), Status> {
@@ -70,18 +101,25 @@ pub async fn receive(
     let Some(lock) = group.env.rows.receiving.try_lock(shard) else {
         return Err(Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot")));
     };
+    group.incoming_copy.lock().record_call(group.applied_index());
     let call = SnapshotCall { group, applied, lock };
     let body = match request {
-        SnapshotRequest::Offer => {
-            task::run_blocking("listing staged ranges", move || call.offer(is_disk_full))
-                .await
-                .map_err(aborted)?
+        SnapshotRequest::Offer { start, remaining_bytes } => {
+            let offer = move || call.offer(&start, remaining_bytes, is_disk_full);
+            codec::encode_message(&task::run_blocking("listing staged ranges", offer).await.map_err(aborted)?)
         }
-        SnapshotRequest::Range { remaining_bytes } => {
-            call.receive_range(chunks, remaining_bytes).await?;
+        SnapshotRequest::Compare(range) => {
+            let compared = task::run_blocking("comparing a range", move || call.compare(&range)).await;
+            codec::encode_message(&compared.unwrap_or_else(|error| {
+                tracing::warn!(%shard, %error, "can't compare a range of a snapshot; requesting all of its rows");
+                CompareReply::BlockHashes(Vec::new())
+            }))
+        }
+        SnapshotRequest::Range { remaining_bytes, reused } => {
+            call.receive_range(chunks, remaining_bytes, reused).await?;
             Vec::new()
         }
-        SnapshotRequest::Install(ranges) => call.install(vote, ranges).await?,
+        SnapshotRequest::Install { digest } => call.install(vote, digest).await?,
     };
     Ok(v1::SnapshotReply { body: body.into() })
 }
@@ -90,10 +128,10 @@ async fn next_chunk(
     group: &Group,
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
-    let stall = group.env.timing.snapshot_stall;
-    match group.closing.run_until_cancelled(tokio::time::timeout(stall, chunks.message())).await {
+    // A chunk can take long on a slow link. Pings detect a dead sender.
+    match group.closing.run_until_cancelled(tokio::time::timeout(MAX_TIMEOUT, chunks.message())).await {
         Some(Ok(chunk)) => chunk,
-        Some(Err(_)) => Err(Status::deadline_exceeded(format!("no chunk received for {stall:?}"))),
+        Some(Err(_)) => Err(Status::deadline_exceeded(format!("no chunk received for {MAX_TIMEOUT:?}"))),
         None => Err(Status::unavailable("the replica is stopping")),
     }
 }
@@ -106,26 +144,74 @@ struct SnapshotCall {
 }
 
 impl SnapshotCall {
-    /// Returns the encoded list of the staged ranges.
-    fn offer(self, is_disk_full: bool) -> Result<Vec<u8>> {
+    fn offer(self, start: &RowPosition, remaining_bytes: u64, is_disk_full: bool) -> Result<OfferReply> {
         let (engine, shard, state) = (&**self.group.engine(), self.group.id(), &self.applied.state);
         // Check the range now, because the transfer can take a long time. It is checked again before the installation.
         check_free(engine, shard, state.stored_range(), state.closed)?;
-        let staged: Vec<SnapshotRange> = staged_ranges::of_group(engine, shard)?.into_keys().collect();
+        let staged = staged_ranges::of_group(engine, shard)?;
         if is_disk_full && staged.is_empty() {
             return Err(Error::unavailable("the disk of this node is too full for a snapshot"));
         }
+        let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
+        if missing_bytes == 0 {
+            *self.group.crowded_at.lock() = None;
+        }
+        let allowed = self.group.space_backoff.lock().check(missing_bytes, Instant::now());
+        allowed.or_else(|error| self.give_up(error))?;
         reached("snapshot_offered");
-        Ok(codec::encode_message(&staged))
+
+        let kept = self.kept_before(start);
+        let mut earlier: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
+        earlier.retain(|range| range.end <= *start);
+        earlier.sort();
+        let earlier_digest = list_digest(&earlier);
+        let base = if self.group.has_data() { RangeBase::Replica } else { RangeBase::Nothing };
+        Ok(match staged_ranges::next_after(&staged, start) {
+            None => OfferReply { earlier_digest, base, limit: RowPosition::end() },
+            Some(next) if next.start > *start => {
+                OfferReply { earlier_digest, base, limit: next.start.clone() }
+            }
+            Some(next) => {
+                OfferReply { earlier_digest, base: RangeBase::Staged(next.clone()), limit: next.end.clone() }
+            }
+        })
+    }
+
+    /// Returns the valid kept ranges before a position, and forgets all others.
+    fn kept_before(&self, position: &RowPosition) -> KeptRanges {
+        let replica = self.group.replica().applied();
+        let kept = &mut self.group.incoming_copy.lock().kept;
+        kept.rewind(&replica, &self.applied, position);
+        kept.clone()
+    }
+
+    fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
+        let engine = &**self.group.engine();
+        let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
+        let base = staged.unwrap_or_else(|| engine.view());
+        let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
+        let bounds = RangeBounds { start: range.start.clone(), limit: range.end.clone(), max_bytes };
+        let summary = RangeSummary::read(&SnapshotSpans::new(&*base, &self.applied.state)?, &*base, bounds)?;
+        // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
+        if summary.range == *range
+            && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
+            && self.group.incoming_copy.lock().kept.try_add(&replica, &self.applied, range)
+        {
+            reached("snapshot_rows_kept");
+            return Ok(CompareReply::Kept);
+        }
+        Ok(CompareReply::BlockHashes(summary.block_hashes))
     }
 
     async fn receive_range(
         self,
         mut chunks: Streaming<v1::SnapshotChunk>,
         remaining_bytes: u64,
+        reused: Option<ReusedBlocks>,
     ) -> Result<(), Status> {
+        let has_base = reused.is_some();
         let (group, (parts, waiting)) = (Arc::clone(&self.group), mpsc::channel(CHUNKS_WAITING));
-        let staging = thread::spawn_blocking_future(move || self.stage(waiting, remaining_bytes));
+        let staging = thread::spawn_blocking_future(move || self.stage(waiting, remaining_bytes, reused));
         while let Some(chunk) = next_chunk(&group, &mut chunks).await? {
             // If staging has failed, its error is returned below.
             if parts.send(chunk).await.is_err() {
@@ -134,23 +220,37 @@ impl SnapshotCall {
         }
         drop(parts);
         match staging.await {
+            // For example, garbage collection has deleted a value since the comparison.
+            Ok(Err(error)) if has_base && error.kind == ErrorKind::Corrupt => {
+                Err(Status::data_loss(error.message))
+            }
             Ok(staged) => staged.map_err(aborted),
             Err(error) => Err(Status::internal(format!("staging the snapshot was interrupted: {error}"))),
         }
     }
 
-    async fn stage(self, mut chunks: mpsc::Receiver<v1::SnapshotChunk>, remaining_bytes: u64) -> Result<()> {
+    async fn stage(
+        self,
+        mut chunks: mpsc::Receiver<v1::SnapshotChunk>,
+        remaining_bytes: u64,
+        reused: Option<ReusedBlocks>,
+    ) -> Result<()> {
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
-        self.check_crowding(missing_bytes)?;
-        let allowed = self.group.space_backoff.lock().check(missing_bytes, Instant::now());
-        allowed.or_else(|error| self.give_up(error))?;
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.applied.state)?;
+        let mut reused = reused.map(|blocks| self.open_base(blocks)).transpose()?;
         while let Some(chunk) = chunks.recv().await {
-            if let Err(error) = self.group.env.disk_budget.admit_chunk(chunk.encoded_len() as u64) {
-                self.group.space_backoff.lock().record_failure(Instant::now());
-                return self.give_up(error);
+            self.take_space(chunk.encoded_len(), missing_bytes)?;
+            // `None` stands for the end of the range, which follows all reused rows.
+            let end = chunk.range.is_some().then_some(None);
+            for received in chunk.rows.into_iter().map(Some).chain(end) {
+                while let Some(reused) = &mut reused
+                    && let Some(row) = reused.next_before(received.as_ref())?
+                {
+                    self.take_space(row.encoded_len(), missing_bytes)?;
+                    receiver.rows(&[row])?;
+                }
+                receiver.rows(received.as_slice())?;
             }
-            receiver.rows(&chunk.rows)?;
             reached("snapshot_chunk_staged");
             if let Some(range) = chunk.range {
                 return receiver.finish(codec::decode_message(&range, "a range of a snapshot")?);
@@ -162,8 +262,20 @@ impl SnapshotCall {
         )))
     }
 
-    /// Refuses a snapshot whose rest fits only without the replica's rows; see [`Group::is_crowded`].
-    fn check_crowding(&self, missing_bytes: u64) -> Result<()> {
+    fn open_base(&self, blocks: ReusedBlocks) -> Result<ReusedRows<'_>> {
+        let engine = &**self.group.engine();
+        let staged = staged_ranges::view_at(engine, self.group.id(), &blocks.start)?;
+        let base = staged.unwrap_or_else(|| engine.view());
+        let spans = SnapshotSpans::new(&*base, &self.applied.state)?;
+        reached("snapshot_base_opened");
+        Ok(ReusedRows::new(base, spans, blocks))
+    }
+
+    /// Takes disk space for rows, or refuses the snapshot. `missing_bytes` is the space that is missing if all remaining
+    /// ranges differ. Most of them may be kept, so this number alone never makes a replica [crowded](Group::is_crowded).
+    fn take_space(&self, size_bytes: usize, missing_bytes: u64) -> Result<()> {
+        let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes as u64) else { return Ok(()) };
+        self.group.space_backoff.lock().record_failure(Instant::now());
         let (engine, state) = (&**self.group.engine(), self.group.state());
         let old_bytes = || {
             mvcc::approximate_bytes(engine, state.stored_range())
@@ -172,7 +284,7 @@ impl SnapshotCall {
         let is_crowded = missing_bytes > 0 && self.group.has_data() && missing_bytes <= old_bytes();
         *self.group.crowded_at.lock() = is_crowded.then(|| self.group.applied_index());
         if !is_crowded {
-            return Ok(());
+            return self.give_up(error);
         }
         self.give_up(Error::unavailable(format!(
             "the snapshot needs {missing_bytes} more bytes next to the outdated replica: wait until the placement \
@@ -188,7 +300,8 @@ impl SnapshotCall {
     }
 
     /// Returns openraft's encoded response.
-    async fn install(self, vote: Vote, ranges: Vec<SnapshotRange>) -> Result<Vec<u8>, Status> {
+    async fn install(self, vote: Vote, digest: u128) -> Result<Vec<u8>, Status> {
+        let kept = self.kept_before(&RowPosition::end());
         let Self { group, applied, lock } = self;
         group.check_snapshot(vote, &applied).map_err(aborted)?;
         let core = group.core();
@@ -196,13 +309,14 @@ impl SnapshotCall {
         let (mut received, _space) = if applied.last_log_id <= core.replica.applied().last_log_id {
             (ReceivedSnapshot::without_rows(applied), None)
         } else {
-            let largest_bytes = ranges.iter().map(|range| range.size_bytes).fold(0, u64::max);
-            let space = group.env.disk_budget.hold(largest_bytes.min(MAX_RANGE_BYTES)).map_err(aborted)?;
             let assemble = move |env: &Env| {
-                ReceivedSnapshot::assemble(&*env.engine, applied, &ranges)?
+                ReceivedSnapshot::assemble(&*env.engine, applied, kept, digest)?
                     .reserve(&*env.engine, &env.rows.reserved_ranges)
             };
-            (group.env.run_blocking("checking a snapshot", assemble).await.map_err(aborted)?, Some(space))
+            let received = group.env.run_blocking("checking a snapshot", assemble).await.map_err(aborted)?;
+            received.check_kept(&core.replica.applied()).map_err(aborted)?;
+            let space = group.env.disk_budget.hold(received.largest_staged_bytes.min(MAX_RANGE_BYTES));
+            (received, Some(space.map_err(aborted)?))
         };
         received.lock = Some(lock);
         *group.space_backoff.lock() = SpaceBackoff::default();
@@ -210,6 +324,7 @@ impl SnapshotCall {
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
         let response =
             installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
+        group.incoming_copy.lock().kept = KeptRanges::default();
         if response.vote != vote {
             tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
         }
@@ -217,29 +332,26 @@ impl SnapshotCall {
     }
 }
 
-/// The staged ranges of each shard, and since when they are unchanged.
-type SeenRanges = BTreeMap<ShardId, (StagedRanges, Instant)>;
-
 /// Discards the staged ranges of removed replicas and abandoned transfers, until the node shuts down.
 pub(crate) async fn discard_abandoned(registry: Arc<GroupRegistry>) {
-    let (mut timer, mut seen) = (AlignedTimer::new(STAGED_CHECK_INTERVAL), SeenRanges::new());
+    let mut timer = AlignedTimer::new(STAGED_CHECK_INTERVAL);
     while registry.env.closing.run_until_cancelled(timer.tick()).await.is_some() {
         if registry.is_complete()
-            && let Err(error) = check_staged(&registry, &mut seen).await
+            && let Err(error) = check_staged(&registry).await
         {
             tracing::warn!(%error, "can't discard the ranges of abandoned snapshots");
         }
     }
 }
 
-pub(crate) async fn check_staged(registry: &GroupRegistry, seen: &mut SeenRanges) -> Result<()> {
+pub(crate) async fn check_staged(registry: &GroupRegistry) -> Result<()> {
     let env = &registry.env;
     let list = |env: &Env| staged_ranges::by_group(&*env.engine);
     let staged = env.run_blocking("listing staged ranges", list).await?;
-    seen.retain(|shard, (ranges, _)| staged.get(shard) == Some(&*ranges));
-    for (shard, ranges) in staged {
-        let since = seen.entry(shard).or_insert((ranges, Instant::now())).1;
-        if (registry.group(shard).is_none() || since.elapsed() >= STAGED_TTL)
+    for shard in staged.into_keys() {
+        if registry
+            .group(shard)
+            .is_none_or(|group| group.incoming_copy.lock().is_abandoned(group.applied_index()))
             && let Some(_lock) = env.rows.receiving.try_lock(shard)
         {
             let discard = move |env: &Env| staged_ranges::discard(&*env.engine, shard, |_| true);

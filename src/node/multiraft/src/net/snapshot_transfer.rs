@@ -1,32 +1,40 @@
 //! Sends snapshots to other nodes, over dedicated connections.
 //!
 //! ```text
-//! sender                                      receiver
-//! Offer                              ──▶      lists the ranges that it has staged earlier
-//! Range, for each one that it lacks  ──▶      verifies and syncs the range
-//! Install, with the list of ranges   ──▶      checks that it has all of them, and installs them
+//! sender                                     receiver
+//! Offer, with a position            ──▶      describes its base there: a staged range, its old replica, or nothing
+//! Compare, with a range's digest    ──▶      keeps its equal rows, or returns the hashes of their blocks
+//! Range, with the missing blocks    ──▶      adds the reused blocks, and verifies and syncs the range
+//! Install, after the last range     ──▶      checks that it has all ranges, and installs them
 //! ```
 //!
 //! After an interruption, the sender keeps its view and repeats the offer, so only one range is sent again. A sender
-//! with another view compares the digests of the staged ranges with its rows (see docs/decisions/replication/snapshots.md).
+//! with another view compares all rows, and sends those that differ (see docs/decisions/replication/snapshots.md).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
+use super::link_backoff::{LinkBackoff, MAX_TIMEOUT};
 use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
 use super::snapshot_reader::SnapshotReader;
 use crate::replica::snapshot::{SnapshotData, SnapshotSource};
-use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans};
+use crate::replica::snapshot_delta::{
+    BlockCursor, BlockSet, RangeBounds, RangeSummary, ReusedBlocks, row_bytes,
+};
+use crate::replica::snapshot_ranges::{
+    RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans, list_digest,
+};
 use crate::replica::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel, Transport};
 use crate::{Timing, TypeConfig, Vote};
@@ -38,7 +46,7 @@ use kvorum_storage::engine::SharedEngine;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
-kvorum_types::messages!(snapshot: (SnapshotRequest, SnapshotRange, SnapshotResponse<TypeConfig>));
+kvorum_types::messages!(snapshot: (SnapshotRequest, OfferReply, CompareReply, SnapshotRange, SnapshotResponse<TypeConfig>));
 
 /// The maximum number of snapshots that a node sends at the same time. The view of each keeps write buffers in memory.
 const SENDS_AT_A_TIME: usize = 2;
@@ -47,28 +55,59 @@ pub(super) const CHUNKS_WAITING: usize = 4;
 /// The size of a range is that of its snapshot divided by this number, within limits.
 const RANGES_PER_SNAPSHOT: u64 = 32;
 pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
-/// The time for the reply after the last chunk of a range was queued, as a multiple of the stall timeout. On a slow
-/// link, many chunks can still be on their way.
-const REPLY_FACTOR: u32 = 20;
 /// The longest time for which an interrupted transfer keeps its view.
 const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 
-/// What a call of the `Snapshot` RPC asks for.
+/// What a call of the `Snapshot` RPC asks for. `remaining_bytes` estimates the disk space for the next range, all later
+/// ones, and the installation.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SnapshotRequest {
-    /// The reply lists the staged ranges.
-    Offer,
-    /// The rows of one range follow. `remaining_bytes` estimates the disk space for this range, all later ones,
-    /// and the installation.
-    Range { remaining_bytes: u64 },
-    /// The reply is openraft's response.
-    Install(Vec<SnapshotRange>),
+    Offer {
+        start: RowPosition,
+        remaining_bytes: u64,
+    },
+    Compare(SnapshotRange),
+    /// The rows of one range follow, except for the reused ones.
+    Range {
+        remaining_bytes: u64,
+        reused: Option<ReusedBlocks>,
+    },
+    /// `digest` is the [`list_digest`] of all ranges. The reply is openraft's response.
+    Install {
+        digest: u128,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct OfferReply {
+    /// The [`list_digest`] of the receiver's ranges before the offered position.
+    pub earlier_digest: u128,
+    pub base: RangeBase,
+    /// The end of the base. No range may cross it.
+    pub limit: RowPosition,
+}
+
+/// The rows that a receiver already has.
+#[derive(Serialize, Deserialize)]
+pub(super) enum RangeBase {
+    Nothing,
+    Replica,
+    Staged(SnapshotRange),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum CompareReply {
+    /// The replica has the rows of the range, and keeps them.
+    Kept,
+    BlockHashes(Vec<u64>),
 }
 
 enum TransferError {
     /// The receiver is still working on another call for this shard.
     Busy(Error),
     Interrupted(Error),
+    /// The receiver could not assemble a range from the reused blocks.
+    BaseChanged(Error),
     /// The transfer can't continue with the same snapshot.
     Failed(Error),
 }
@@ -90,6 +129,7 @@ pub(crate) struct SnapshotSender {
     pub copies: ReplicaCopies,
     /// The number of failed transfers, for each group and receiver.
     failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
+    links: Mutex<HashMap<NodeId, LinkBackoff>>,
 }
 
 impl SnapshotSender {
@@ -101,6 +141,7 @@ impl SnapshotSender {
             stall: timing.snapshot_stall,
             copies: ReplicaCopies::default(),
             failures: Mutex::default(),
+            links: Mutex::default(),
         }
     }
 
@@ -183,7 +224,7 @@ struct Transfer<'a> {
     spans: SnapshotSpans,
     /// `None` when the receiver has all ranges.
     reader: Option<SnapshotReader>,
-    /// The first ranges of the snapshot, which the receiver has synced.
+    /// The first ranges of the snapshot, which the receiver has synced or kept.
     confirmed: Vec<SnapshotRange>,
     /// The time that these ranges have taken.
     busy_time: Duration,
@@ -200,7 +241,7 @@ impl Transfer<'_> {
             let began = Instant::now();
             let (error, phase, limit) = match self.attempt().await {
                 Ok(reply) => return Ok(reply),
-                Err(TransferError::Failed(error)) => return Err(error),
+                Err(TransferError::Failed(error) | TransferError::BaseChanged(error)) => return Err(error),
                 Err(TransferError::Interrupted(error)) if self.confirmed.is_empty() => return Err(error),
                 Err(TransferError::Interrupted(error)) => {
                     (error, CopyPhase::Interrupted, self.busy_time.max(stall))
@@ -222,8 +263,14 @@ impl Transfer<'_> {
         }
     }
 
+    fn with_link<T>(&self, act: impl FnOnce(&mut LinkBackoff) -> T) -> T {
+        act(self.sender.links.lock().entry(NodeId(self.head.to_node)).or_default())
+    }
+
     async fn attempt(&mut self) -> TransferResult<Bytes> {
-        let connected = self.sender.transport.connect_dedicated(NodeId(self.head.to_node)).await;
+        let transport = &self.sender.transport;
+        let ping_timeout = self.with_link(|link| link.timeout(transport.ping_timeout()));
+        let connected = transport.connect_dedicated(NodeId(self.head.to_node), ping_timeout).await;
         let channel = connected.map_err(TransferError::Interrupted)?;
         if let Some(reader) = self.reader.clone() {
             self.send_ranges(&channel, &reader).await?;
@@ -231,88 +278,187 @@ impl Transfer<'_> {
         }
         self.publish(CopyPhase::Installing);
         // This call has no timeout, because its duration depends on the size. Pings detect a dead receiver.
-        let (_, chunks) = self.open_stream(&SnapshotRequest::Install(self.confirmed.clone()));
+        let (_, chunks) =
+            self.open_stream(&SnapshotRequest::Install { digest: list_digest(&self.confirmed) });
         call(channel, chunks).await
     }
 
-    /// Sends the ranges that the receiver lacks.
+    /// Returns the start of the next range.
+    fn position(&self) -> RowPosition {
+        RowPosition::after(&self.confirmed)
+    }
+
+    fn remaining_bytes(&self) -> u64 {
+        self.spans.disk_bytes(&*self.engine, &self.position(), &RowPosition::end()) + self.range_bytes()
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        channel: &PeerChannel,
+        request: SnapshotRequest,
+        timeout: Duration,
+    ) -> TransferResult<T> {
+        let (_, chunks) = self.open_stream(&request);
+        let reply = tokio::time::timeout(timeout, Box::pin(call(channel.clone(), chunks))).await;
+        Ok(codec::decode_message(&reply.map_err(|_| stalled(timeout))??, "a reply about a snapshot")?)
+    }
+
+    async fn offer(&self, channel: &PeerChannel) -> TransferResult<OfferReply> {
+        let request =
+            SnapshotRequest::Offer { start: self.position(), remaining_bytes: self.remaining_bytes() };
+        let reply: OfferReply = self.ask(channel, request, self.sender.stall).await?;
+        if reply.limit <= self.position() {
+            return Err(Error::corrupt("the receiver of a snapshot has asked for an empty range").into());
+        }
+        Ok(reply)
+    }
+
+    /// Returns when the receiver has all ranges.
     async fn send_ranges(&mut self, channel: &PeerChannel, reader: &SnapshotReader) -> TransferResult<()> {
-        let (_, chunks) = self.open_stream(&SnapshotRequest::Offer);
-        let stall = self.sender.stall;
-        let reply = tokio::time::timeout(stall, call(channel.clone(), chunks))
-            .await
-            .map_err(|_| stalled(stall))??;
-        let staged: Vec<SnapshotRange> = codec::decode_message(&reply, "the staged ranges of a snapshot")?;
-        let staged: BTreeSet<SnapshotRange> =
-            staged.into_iter().filter(|range| range.start < range.end).collect();
-        let kept = self.confirmed.iter().take_while(|range| staged.contains(*range)).count();
-        self.confirmed.truncate(kept);
-        if kept > 0 {
+        let mut offer = self.offer(channel).await?;
+        if offer.earlier_digest != list_digest(&self.confirmed) {
+            // The receiver has lost a range. Comparing finds it, and the others are not sent again.
+            self.confirmed.clear();
+            self.busy_time = Duration::ZERO;
+            offer = self.offer(channel).await?;
+        }
+        if !self.confirmed.is_empty() {
             reached("snapshot_resumed");
         }
-        while RowPosition::after(&self.confirmed) < RowPosition::end() {
+        while self.position() < RowPosition::end() {
             self.publish(CopyPhase::Sending);
-            let (start, began) = (RowPosition::after(&self.confirmed), Instant::now());
-            let (earlier, limit) = staged_at(&staged, &start);
-            let range = if let Some(earlier) = earlier
-                && (reader.matches(earlier).await? || bugs::on(Bug::StaleSnapshotRangeKept))
-            {
-                reached("snapshot_range_kept");
-                earlier.clone()
-            } else {
-                self.send_range(channel, reader, start, limit).await?
-            };
-            self.confirmed.push(range);
+            let began = Instant::now();
+            if self.position() >= offer.limit {
+                offer = self.offer(channel).await?;
+            }
+            let range = self.next_range(channel, reader, &offer).await;
+            if matches!(range, Err(TransferError::Interrupted(_))) {
+                self.with_link(LinkBackoff::record_interruption);
+            }
+            self.confirmed.push(range?);
+            self.with_link(|link| link.record_range(began.elapsed(), self.sender.transport.ping_timeout()));
             self.busy_time += began.elapsed();
             self.interrupted = None;
         }
         Ok(())
     }
 
-    /// Sends a range that ends at `limit` or earlier, and waits until the receiver has synced it.
+    /// Chooses the end of the next range, and returns the range when the receiver has it.
+    async fn next_range(
+        &self,
+        channel: &PeerChannel,
+        reader: &SnapshotReader,
+        offer: &OfferReply,
+    ) -> TransferResult<SnapshotRange> {
+        let bounds =
+            RangeBounds { start: self.position(), limit: offer.limit.clone(), max_bytes: self.range_bytes() };
+        match &offer.base {
+            RangeBase::Nothing => return self.send_range(channel, reader, bounds, None).await,
+            RangeBase::Staged(staged) if staged.start == bounds.start => {
+                // The range keeps its bounds even if it has grown a little.
+                let max_bytes = 2 * staged.size_bytes.clamp(bounds.max_bytes, MAX_RANGE_BYTES);
+                let whole = reader.summarize(RangeBounds { max_bytes, ..bounds.clone() }).await?;
+                if whole.range == *staged || bugs::on(Bug::StaleSnapshotRangeKept) {
+                    reached("snapshot_range_kept");
+                    return Ok(staged.clone());
+                }
+                if whole.range.size_bytes <= bounds.max_bytes * 5 / 4 {
+                    return self.send_difference(channel, reader, whole).await;
+                }
+            }
+            RangeBase::Staged(_) | RangeBase::Replica => {}
+        }
+        self.send_difference(channel, reader, reader.summarize(bounds).await?).await
+    }
+
+    /// Sends the blocks of a range that the receiver's base lacks.
+    async fn send_difference(
+        &self,
+        channel: &PeerChannel,
+        reader: &SnapshotReader,
+        summary: RangeSummary,
+    ) -> TransferResult<SnapshotRange> {
+        let RangeSummary { range, block_hashes } = summary;
+        let reply = self.ask(channel, SnapshotRequest::Compare(range.clone()), MAX_TIMEOUT).await?;
+        reached("snapshot_range_compared");
+        let CompareReply::BlockHashes(base_hashes) = reply else { return Ok(range) };
+        let bounds = RangeBounds { start: range.start, limit: range.end, max_bytes: u64::MAX };
+        let shared = SharedBlocks {
+            of_sender: BlockSet::shared(&block_hashes, &base_hashes),
+            of_base: BlockSet::shared(&base_hashes, &block_hashes),
+        };
+        if !shared.of_base.is_empty() {
+            match self.send_range(channel, reader, bounds.clone(), Some(shared)).await {
+                Err(TransferError::BaseChanged(error)) => {
+                    tracing::info!(shard = self.head.group, %error, "sending all rows of a range");
+                }
+                result => return result,
+            }
+        }
+        self.send_range(channel, reader, bounds, None).await
+    }
+
+    /// Sends a range without the shared blocks, and waits until the receiver has synced it.
     async fn send_range(
         &self,
         channel: &PeerChannel,
         reader: &SnapshotReader,
-        start: RowPosition,
-        limit: RowPosition,
+        bounds: RangeBounds,
+        shared: Option<SharedBlocks>,
     ) -> TransferResult<SnapshotRange> {
-        let remaining_bytes =
-            self.spans.disk_bytes(&*self.engine, &start, &RowPosition::end()) + self.range_bytes();
-        let (queue, chunks) = self.open_stream(&SnapshotRequest::Range { remaining_bytes });
+        let mut omitted = BlockCursor::default();
+        let mut reused = None;
+        if let Some(SharedBlocks { of_sender, of_base }) = shared {
+            omitted = BlockCursor::new(of_sender);
+            reused = Some(ReusedBlocks {
+                start: bounds.start.clone(),
+                end: bounds.limit.clone(),
+                blocks: of_base,
+            });
+        }
+        let (queue, chunks) =
+            self.open_stream(&SnapshotRequest::Range { remaining_bytes: self.remaining_bytes(), reused });
         let mut reply = Box::pin(call(channel.clone(), chunks));
         let range = tokio::select! {
-            range = self.queue_rows(queue, reader, start, limit) => range?,
+            range = self.queue_rows(queue, reader, bounds, omitted) => range?,
             early = &mut reply => {
                 early?;
                 return Err(Error::corrupt("the receiver has confirmed a range before its end").into());
             }
         };
-        let timeout = self.sender.stall * REPLY_FACTOR;
-        tokio::time::timeout(timeout, reply).await.map_err(|_| stalled(timeout))??;
+        // On a slow link, many chunks can still be on their way.
+        tokio::time::timeout(MAX_TIMEOUT, reply).await.map_err(|_| stalled(MAX_TIMEOUT))??;
         reached("snapshot_range_sent");
         Ok(range)
     }
 
     fn range_bytes(&self) -> u64 {
         let share_bytes = self.copy.state.lock().size_bytes / RANGES_PER_SNAPSHOT;
-        share_bytes.max(self.sender.transport.timing.snapshot_range_bytes).clamp(1, MAX_RANGE_BYTES)
+        let usual_bytes = share_bytes.max(self.sender.transport.timing.snapshot_range_bytes);
+        self.with_link(|link| link.range_bytes(usual_bytes.clamp(1, MAX_RANGE_BYTES)))
     }
 
     async fn queue_rows(
         &self,
         queue: mpsc::Sender<v1::SnapshotChunk>,
         reader: &SnapshotReader,
-        start: RowPosition,
-        limit: RowPosition,
+        bounds: RangeBounds,
+        mut omitted: BlockCursor,
     ) -> TransferResult<SnapshotRange> {
-        let range_bytes = self.range_bytes();
-        let (mut end, mut hasher, mut due) = (start.clone(), RangeHasher::default(), Instant::now());
-        while end < limit && hasher.size_bytes < range_bytes {
-            let RowChunk { rows, size_bytes, next } =
-                reader.read(end, limit.clone(), range_bytes - hasher.size_bytes).await?;
+        let RangeBounds { start, limit, max_bytes } = bounds;
+        let mut end = start.clone();
+        let mut hasher = RangeHasher::default();
+        let mut due = Instant::now();
+        while end < limit && hasher.size_bytes < max_bytes {
+            let RowChunk { mut rows, next, .. } =
+                reader.read(end, limit.clone(), max_bytes - hasher.size_bytes).await?;
             hasher.add(&rows);
             end = next;
+            rows.retain(|row| !omitted.contains_next(row));
+            if rows.is_empty() {
+                continue;
+            }
+            let size_bytes: u64 = rows.iter().map(row_bytes).sum();
             tokio::time::sleep_until(due).await;
             let pause = self
                 .sender
@@ -322,6 +468,7 @@ impl Transfer<'_> {
             due = Instant::now() + pause;
             self.queue_chunk(&queue, v1::SnapshotChunk { rows, ..Default::default() }).await?;
             metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(size_bytes);
+            kvorum_platform::count_work("snapshot_bytes", size_bytes);
             reached("snapshot_chunk_sent");
         }
         tokio::time::sleep_until(due).await;
@@ -337,13 +484,14 @@ impl Transfer<'_> {
         queue: &mpsc::Sender<v1::SnapshotChunk>,
         chunk: v1::SnapshotChunk,
     ) -> TransferResult<()> {
-        let deadline = Instant::now() + self.sender.stall;
+        let timeout = self.with_link(|link| link.timeout(self.sender.stall));
+        let deadline = Instant::now() + timeout;
         if let Ok(Ok(())) = tokio::time::timeout_at(deadline, queue.send(chunk)).await {
             return Ok(());
         }
         // If the queue is closed, the call is about to fail, and its error has the reason.
         tokio::time::sleep_until(deadline).await;
-        Err(stalled(self.sender.stall))
+        Err(stalled(timeout))
     }
 
     /// Returns the stream for a call, which begins with the header, and ends when its queue is dropped.
@@ -357,7 +505,7 @@ impl Transfer<'_> {
     }
 
     fn publish(&self, phase: CopyPhase) {
-        let position = RowPosition::after(&self.confirmed);
+        let position = self.position();
         let copied_bytes = self.spans.disk_bytes(&*self.engine, &RowPosition::start(), &position);
         let remaining_bytes = self.spans.disk_bytes(&*self.engine, &position, &RowPosition::end());
         let remaining_ms =
@@ -373,15 +521,10 @@ impl Transfer<'_> {
     }
 }
 
-/// Returns the staged range that begins at `start`, and the start of the next one. A new range must not overlap that one,
-/// because it may still be valid.
-fn staged_at<'s>(
-    staged: &'s BTreeSet<SnapshotRange>,
-    start: &RowPosition,
-) -> (Option<&'s SnapshotRange>, RowPosition) {
-    let next = staged.iter().find(|range| range.start > *start);
-    let limit = next.map_or_else(RowPosition::end, |range| range.start.clone());
-    (staged.iter().find(|range| range.start == *start), limit)
+/// The blocks of a range that both sides have. Each side numbers its own blocks.
+struct SharedBlocks {
+    of_sender: BlockSet,
+    of_base: BlockSet,
 }
 
 type ChunkStream = ReceiverStream<v1::SnapshotChunk>;
@@ -398,6 +541,7 @@ async fn call(channel: PeerChannel, chunks: ChunkStream) -> TransferResult<Bytes
         Error::unavailable(format!("the receiver has not accepted the snapshot: {}", status.message()));
     Err(match status.code() {
         Code::ResourceExhausted => TransferError::Busy(error),
+        Code::DataLoss => TransferError::BaseChanged(error),
         Code::Aborted | Code::PermissionDenied => TransferError::Failed(error),
         _ => TransferError::Interrupted(error),
     })

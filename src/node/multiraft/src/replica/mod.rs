@@ -2,6 +2,7 @@
 
 pub(super) mod absorbed;
 pub(super) mod bootstrap;
+pub(super) mod kept_ranges;
 pub(super) mod key_subscribers;
 mod needed_index;
 pub(super) mod offline_replica;
@@ -12,6 +13,7 @@ pub(super) mod reserved_ranges;
 pub(super) mod row_deletion;
 pub(super) mod row_write_lock;
 pub(super) mod snapshot;
+pub(super) mod snapshot_delta;
 pub(super) mod snapshot_ranges;
 pub(super) mod staged_ranges;
 pub(super) mod state_machine;

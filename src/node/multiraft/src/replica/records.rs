@@ -5,6 +5,7 @@ use std::sync::Arc;
 use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
+use super::kept_ranges::KeptKeys;
 use super::snapshot_ranges::SnapshotRange;
 use crate::Lineage;
 use crate::keys::{self, RecordKind};
@@ -142,8 +143,9 @@ pub(crate) struct InstallingRecord {
     pub(crate) staged: Vec<StagedName>,
     /// The replica's applied record after the installation.
     pub(crate) applied: AppliedRecord,
-    /// The existing rows, which are deleted.
+    /// The existing rows, which are deleted, except for those in `kept`.
     pub(crate) replaced: ReplicaSpans,
+    pub(crate) kept: KeptKeys,
     /// Whether the existing rows have been deleted.
     pub(crate) is_cleared: bool,
 }

@@ -4,7 +4,7 @@
 //! sender                                        receiver
 //!  one view: applied record + rows  ──────▶  stage each range of rows, verify its digest
 //!                                            record "installing" (synced)
-//!                                            delete the replica's rows, and note this in the record (synced)
+//!                                            delete the rows outside of the kept ranges, and note this (synced)
 //!                                            move the ranges into the store
 //!                                            update the applied record, delete "installing"
 //! ```
@@ -22,10 +22,11 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 use super::bootstrap::groups_with;
+use super::kept_ranges::{KeptKeys, KeptRanges};
 use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta, SnapshotRecord};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
 use super::row_deletion;
-use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, SnapshotSpans};
+use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, SnapshotSpans, list_digest};
 use super::staged_ranges::{self, RangeReceiver};
 use crate::keys::{self, RecordKind};
 use kvorum_platform::reached;
@@ -141,7 +142,7 @@ impl SnapshotSource {
             receiver.finish(range.clone())?;
             ranges.push(range);
         }
-        ReceivedSnapshot::assemble(engine, snapshot.applied, &ranges)
+        ReceivedSnapshot::assemble(engine, snapshot.applied, KeptRanges::default(), list_digest(&ranges))
     }
 }
 
@@ -150,6 +151,8 @@ impl SnapshotSource {
 pub struct ReceivedSnapshot {
     /// `None` if the replica doesn't need the rows.
     staged: Option<Vec<StagedName>>,
+    kept: Box<KeptRanges>,
+    pub(crate) largest_staged_bytes: u64,
     /// Prevents changes of the staged ranges.
     pub(crate) lock: Option<OwnedMutexGuard<()>>,
     applied: AppliedRecord,
@@ -162,37 +165,61 @@ pub struct ReceivedSnapshot {
 impl ReceivedSnapshot {
     /// Returns a snapshot for a replica that has already applied its last entry. It can't be installed.
     pub(crate) fn without_rows(applied: AppliedRecord) -> Self {
-        Self { staged: None, lock: None, applied, reserved: None, absorbed: Vec::new() }
+        Self {
+            staged: None,
+            kept: Box::default(),
+            largest_staged_bytes: 0,
+            lock: None,
+            applied,
+            reserved: None,
+            absorbed: Vec::new(),
+        }
     }
 
-    /// Finds the staged rows of a snapshot that consists of `ranges`.
+    /// Combines the staged and the kept ranges. `digest` is the [`list_digest`] of the sender's ranges.
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the ranges leave a gap. `Unavailable` if one of them is not staged. Errors of the engine.
+    /// `Unavailable` if the ranges leave a gap, or differ from those of the sender. Errors of the engine.
     pub(crate) fn assemble(
         engine: &dyn Engine,
         applied: AppliedRecord,
-        ranges: &[SnapshotRange],
+        kept: KeptRanges,
+        digest: u128,
     ) -> Result<Self> {
         let group = applied.state.descriptor.id;
+        let staged = staged_ranges::of_group(engine, group)?;
+        let mut ranges: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
+        ranges.sort();
         let starts = ranges.iter().map(|range| range.start.clone()).chain([RowPosition::end()]);
-        if starts
-            .ne(std::iter::once(RowPosition::start()).chain(ranges.iter().map(|range| range.end.clone())))
-        {
-            return Err(Error::corrupt(format!("the ranges of the snapshot of group {group} leave a gap")));
-        }
-        let mut found = staged_ranges::of_group(engine, group)?;
-        let staged: Vec<StagedName> = ranges.iter().filter_map(|range| found.remove(range)).collect();
-        if staged.len() < ranges.len() && !bugs::on(Bug::MissingSnapshotRangeIgnored) {
+        let ends = std::iter::once(RowPosition::start()).chain(ranges.iter().map(|range| range.end.clone()));
+        let is_complete = starts.eq(ends) && list_digest(&ranges) == digest;
+        if !is_complete && !bugs::on(Bug::MissingSnapshotRangeIgnored) {
             return Err(Error::unavailable(format!(
-                "this node has only {} of the {} ranges of the snapshot of group {group}: send the others again",
-                staged.len(),
+                "the {} ranges on this node don't form the snapshot of group {group}. Nothing was installed: compare \
+                 them again",
                 ranges.len()
             )));
         }
         reached("snapshot_staged");
-        Ok(Self { staged: Some(staged), ..Self::without_rows(applied) })
+        Ok(Self {
+            largest_staged_bytes: staged.keys().map(|range| range.size_bytes).fold(0, u64::max),
+            staged: Some(staged.into_values().collect()),
+            kept: Box::new(kept),
+            ..Self::without_rows(applied)
+        })
+    }
+
+    /// Checks that the kept rows are still those that were compared.
+    pub(crate) fn check_kept(&self, replica: &AppliedRecord) -> Result<()> {
+        if self.kept.is_valid_for(replica, &self.applied) {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "the replica of group {} has changed since it was compared with the snapshot. Nothing was installed: \
+             compare it again",
+            self.applied.state.descriptor.id
+        )))
     }
 
     pub fn meta(&self) -> SnapshotMeta {
@@ -223,7 +250,14 @@ impl ReceivedSnapshot {
     pub(crate) fn into_record(self, previous: ReplicaSpans) -> Option<InstallingRecord> {
         let absorbed = self.absorbed.into_iter().map(|(_, spans)| spans);
         let replaced = self.applied.state.spans().union(absorbed.chain([previous]));
-        Some(InstallingRecord { staged: self.staged?, applied: self.applied, replaced, is_cleared: false })
+        let kept = self.kept.keys(&self.applied);
+        Some(InstallingRecord {
+            staged: self.staged?,
+            applied: self.applied,
+            replaced,
+            kept,
+            is_cleared: false,
+        })
     }
 
     /// Verifies that the snapshot belongs to the group and matches openraft's metadata.
@@ -244,16 +278,21 @@ fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord)
     row_deletion::delete_mixed_rows(engine, &record.replaced, &|| false)?;
     reached("install_histories_deleted");
     let mut batch = WriteBatch::new();
-    for (family, range) in row_deletion::ranges_by_key(&record.replaced) {
-        // Even the deletion of an empty range would make compactions rewrite all new rows.
-        if !range.is_empty() && engine.view().scan(family, &range, Direction::Forward).next().is_some() {
-            batch.delete_range(family, range);
+    for (family, replaced) in row_deletion::ranges_by_key(&record.replaced) {
+        for range in replaced.without(record.kept.of(family)) {
+            // Even the deletion of an empty range would make compactions rewrite all new rows.
+            if engine.view().scan(family, &range, Direction::Forward).next().is_some() {
+                batch.delete_range(family, range);
+            }
         }
     }
     let cleared = InstallingRecord { is_cleared: true, ..record.clone() };
     records::put(&mut batch, group, RecordKind::Installing, &cleared);
     engine.write(batch, Durability::Synced)?;
     reached("install_rows_deleted");
+    if record.kept != KeptKeys::default() {
+        reached("install_rows_kept");
+    }
     Ok(())
 }
 

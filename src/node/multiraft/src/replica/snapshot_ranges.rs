@@ -7,14 +7,14 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use kvorum_protocol::internal::v1::SnapshotRow;
-use kvorum_shard::ShardState;
+use kvorum_shard::{ShardState, may_drop};
 use kvorum_storage::engine::{Engine, Family, View};
-use kvorum_storage::mvcc::ShardRows;
+use kvorum_storage::mvcc::{GcWatermark, ShardRows};
 use kvorum_storage::shard_history;
-use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, codec};
 
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: u64 = 16 * 1024 * 1024;
@@ -53,7 +53,7 @@ pub(crate) struct RowPosition {
 
 impl RowPosition {
     pub fn start() -> Self {
-        Self { family: 0, key: Bytes::new() }
+        Self { family: 1, key: Bytes::new() }
     }
 
     pub fn end() -> Self {
@@ -78,9 +78,17 @@ pub(crate) struct SnapshotRange {
 }
 
 impl SnapshotRange {
-    pub fn overlaps(&self, other: &Self) -> bool {
-        other.end > self.start && self.end > other.start
+    /// Returns the keys of the range, if it lies within `family`.
+    pub fn keys_within(&self, family: Family) -> Option<KeyRange> {
+        let is_within =
+            family_number(family) == Some(self.start.family) && self.start.family == self.end.family;
+        is_within.then(|| KeyRange::new(self.start.key.clone(), Some(self.end.key.clone())))
     }
+}
+
+/// Returns a digest of the bounds and rows of all ranges.
+pub(crate) fn list_digest(ranges: &[SnapshotRange]) -> u128 {
+    xxh3_128(&codec::encode_message(ranges))
 }
 
 /// Computes the digest of a range, regardless of how its rows are divided into chunks.
@@ -122,6 +130,8 @@ pub(crate) struct SnapshotSpans {
     parts: Vec<ShardRows>,
     /// The part of the shard's history that later writes will fill. Only estimates may omit it.
     later: KeyRange,
+    /// Each replica deletes expired rows at its own times. Snapshots omit them, so that they don't count as differences.
+    watermark: GcWatermark,
 }
 
 impl SnapshotSpans {
@@ -133,6 +143,7 @@ impl SnapshotSpans {
         all.sort_by_key(|rows| family_number(rows.family));
         Ok(Self {
             parts: all,
+            watermark: state.gc_watermark(),
             later: shard_history::between(state.descriptor.id, state.closed, Timestamp::MAX),
         })
     }
@@ -178,7 +189,8 @@ impl SnapshotSpans {
                 let (key, value) = row?;
                 let size_bytes = (key.len() + value.len()) as u64;
                 read_bytes += size_bytes;
-                if part.contains(&key) {
+                if part.contains(&key) && !may_drop(part.family, &key, &value, self.watermark.of(part.family))
+                {
                     chunk.size_bytes += size_bytes;
                     chunk.rows.push(SnapshotRow { family, key: key.clone(), value });
                 }

@@ -1,17 +1,24 @@
 //! The ranges of snapshots that this node has received, but not installed. They survive a restart.
 //!
-//! The ranges of a group never overlap, so they take about as much space as one replica at most. Hold the group's lock in
+//! A new range replaces the earlier ones that end within it. A longer one remains as the base of the following ranges:
+//!
+//! ```text
+//! earlier   [ 1      )[ 2           )
+//! new       [ 3      )[ 4  )            3 has replaced 1, but 2 is still needed
+//! ```
+//!
+//! So the ranges of a group take about as much space as one replica at most. Hold the group's lock in
 //! `RowCoordination::receiving` to change them.
 
 use std::collections::BTreeMap;
 
 use super::records::{self, RangeLabel};
-use super::snapshot_ranges::{RangeHasher, SnapshotRange, family_of};
+use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, family_of};
 use crate::keys::RecordKind;
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1::SnapshotRow;
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Engine, Family, StagedName, Staging};
+use kvorum_storage::engine::{Engine, Family, StagedName, Staging, View};
 use kvorum_storage::mvcc::ShardRows;
 use kvorum_types::{Error, Result, ShardId, codec};
 
@@ -42,6 +49,24 @@ pub(crate) fn of_group(engine: &dyn Engine, group: ShardId) -> Result<StagedRang
         return Err(Error::unavailable(format!("group {group} is still installing a snapshot: retry later")));
     }
     Ok(by_group(engine)?.remove(&group).unwrap_or_default())
+}
+
+/// Returns the range with the first end after `position`.
+pub(crate) fn next_after<'s>(staged: &'s StagedRanges, position: &RowPosition) -> Option<&'s SnapshotRange> {
+    staged.keys().filter(|range| range.end > *position).min_by_key(|range| &range.end)
+}
+
+/// Returns the staged rows at a position, if there are any.
+pub(crate) fn view_at<'e>(
+    engine: &'e dyn Engine,
+    group: ShardId,
+    position: &RowPosition,
+) -> Result<Option<Box<dyn View + 'e>>> {
+    let staged = of_group(engine, group)?;
+    match next_after(&staged, position) {
+        Some(range) if range.start <= *position => engine.view_staged(&staged[range]).map(Some),
+        _ => Ok(None),
+    }
 }
 
 /// Discards the selected ranges of a group.
@@ -109,7 +134,7 @@ impl<'e> RangeReceiver<'e> {
         Ok(())
     }
 
-    /// Verifies and syncs the rows. They replace the earlier ranges that overlap them.
+    /// Verifies and syncs the rows. They replace the earlier ranges that end within them.
     ///
     /// # Errors
     ///
@@ -122,7 +147,7 @@ impl<'e> RangeReceiver<'e> {
                 found.digest, range.digest
             )));
         }
-        discard(self.engine, group, |earlier| earlier.overlaps(&range))?;
+        discard(self.engine, group, |earlier| range.start < earlier.end && earlier.end <= range.end)?;
         self.staging.finish(&codec::encode(&RangeLabel { group, range }))?;
         reached("snapshot_range_staged");
         Ok(())

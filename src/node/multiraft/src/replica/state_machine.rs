@@ -284,6 +284,8 @@ impl ReplicaStateMachine {
             }
         };
         received.check(self.replica.group, meta)?;
+        // Entries can be applied while the snapshot is queued. The error then restarts the replica with its old rows.
+        received.check_kept(&replica.applied())?;
         let (_reserved, lock) = (received.reserved.take(), received.lock.take());
         let _installing = self.rows.write_lock.installing.read().await;
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows

@@ -241,6 +241,10 @@ impl Engine for CrashEngine {
         self.inner.staged()
     }
 
+    fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
+        self.inner.view_staged(staged)
+    }
+
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         let mut trace = self.trace.lock();
         if let Some(replica) = self.closed_by_install.lock().take() {

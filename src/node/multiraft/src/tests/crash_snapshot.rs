@@ -7,8 +7,10 @@ use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
 use super::crash_engine::{CrashEngine, Lost, acknowledged, rebuild};
 use super::{apply, descriptor, new_writer, put_entry, rows, shared};
+use crate::replica::kept_ranges::KeptRanges;
 use crate::replica::snapshot::{SnapshotSource, SnapshotView};
-use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange};
+use crate::replica::snapshot_delta::{RangeBounds, RangeSummary};
+use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, list_digest};
 use crate::replica::staged_ranges::{self, RangeReceiver};
 use crate::{
     AppliedRecord, ReceivedSnapshot, ReplicaStateMachine, SnapshotData, create_empty_replica, create_groups,
@@ -64,6 +66,41 @@ async fn install(machine: &mut ReplicaStateMachine, engine: &Arc<dyn Engine>, se
     machine.install_snapshot(&meta, SnapshotData::Received(received)).await.expect("installs");
 }
 
+/// Receives a snapshot, and keeps the ranges in which the replica already equals it.
+fn receive_difference(
+    replica: &AppliedRecord,
+    engine: &dyn Engine,
+    sent: &SnapshotSource,
+) -> ReceivedSnapshot {
+    let snapshot = sent.open(None).expect("opens");
+    sent.copy_to(engine, 100).expect("receives");
+    let ranges: Vec<_> = staged_ranges::of_group(engine, ShardId(1)).expect("lists").into_keys().collect();
+    let mut kept = KeptRanges::default();
+    for range in &ranges {
+        let bounds =
+            RangeBounds { start: range.start.clone(), limit: range.end.clone(), max_bytes: u64::MAX };
+        if RangeSummary::read(&snapshot.spans, &*engine.view(), bounds).expect("reads").range == *range {
+            kept.try_add(replica, &snapshot.applied, range);
+        }
+    }
+    assert!(!kept.ranges().is_empty());
+    staged_ranges::discard(engine, ShardId(1), |range| kept.ranges().contains(range)).expect("discards");
+    ReceivedSnapshot::assemble(engine, snapshot.applied, kept, list_digest(&ranges)).expect("is complete")
+}
+
+#[tokio::test]
+async fn rows_are_not_kept_if_the_replica_has_changed_since_the_comparison() {
+    let sent = snapshot_of(&mut replica(&shared(MemoryEngine::new()), 60).await).await;
+    let target = shared(MemoryEngine::new());
+    let mut machine = replica(&target, 55).await;
+    let received = receive_difference(&machine.replica().applied(), &*target, &sent);
+    apply(&mut machine, vec![entry(56)]).await;
+    let before = contents(&machine, &*target);
+    machine.install_snapshot(&received.meta(), SnapshotData::Received(received)).await.expect_err("outdated");
+    recover(&*target).expect("recovers");
+    assert_eq!(contents(&machine, &*target), before);
+}
+
 fn contents(machine: &ReplicaStateMachine, engine: &dyn Engine) -> (AppliedRecord, Rows) {
     let applied = AppliedRecord::clone(&machine.replica().applied());
     let rows = rows(engine, &applied.state.descriptor);
@@ -72,27 +109,33 @@ fn contents(machine: &ReplicaStateMachine, engine: &dyn Engine) -> (AppliedRecor
 
 #[tokio::test]
 async fn an_interrupted_installation_leaves_the_old_or_the_new_replica() {
-    crash_during_installation().await;
+    crash_during_installation(false).await;
+    crash_during_installation(true).await;
 }
 
 #[tokio::test]
 #[should_panic(expected = "neither old nor new")]
 async fn deleting_the_rows_twice_is_detected() {
     bugs::set(Some(Bug::InstallDeletesRowsTwice));
-    crash_during_installation().await;
+    crash_during_installation(false).await;
 }
 
-async fn crash_during_installation() {
+async fn crash_during_installation(keeps_rows: bool) {
     let source = shared(MemoryEngine::new());
     let mut sender = replica(&source, 60).await;
     let sent = snapshot_of(&mut sender).await;
     let engine = CrashEngine::default();
     let target = shared(engine.clone());
-    let mut machine = replica(&target, 20).await;
+    let mut machine = replica(&target, if keeps_rows { 55 } else { 20 }).await;
     let old = contents(&machine, target.as_ref());
     target.write(WriteBatch::new(), Durability::Synced).expect("syncs");
     let before = engine.trace().len();
-    install(&mut machine, &target, &sent).await;
+    if keeps_rows {
+        let received = receive_difference(&old.0, &*target, &sent);
+        machine.install_snapshot(&received.meta(), SnapshotData::Received(received)).await.expect("installs");
+    } else {
+        install(&mut machine, &target, &sent).await;
+    }
     engine.acknowledge(1);
     let new = contents(&machine, target.as_ref());
     assert_eq!(new, contents(&sender, source.as_ref()), "the replica equals its source");
@@ -214,14 +257,20 @@ async fn assemble_with_missing_ranges() {
     received.check(ShardId(1), &AppliedRecord::empty(ShardId(1)).snapshot_meta()).expect_err("another entry");
     recover(&engine).expect("recovers");
     let ranges: Vec<_> = staged_ranges::of_group(&engine, ShardId(1)).expect("lists").into_keys().collect();
-    let assemble = |ranges: &[SnapshotRange]| ReceivedSnapshot::assemble(&engine, applied.clone(), ranges);
+    let assemble = |ranges: &[SnapshotRange]| {
+        ReceivedSnapshot::assemble(&engine, applied.clone(), KeptRanges::default(), list_digest(ranges))
+    };
     assemble(&ranges).expect("the ranges survive a restart");
-    for omitted in 0..ranges.len() {
-        assemble(&[&ranges[..omitted], &ranges[omitted + 1..]].concat()).expect_err("a gap");
-    }
     sent.copy_to(&engine, u64::MAX).expect("receives");
     assert_eq!(engine.staged().expect("lists").len(), 1);
     assemble(&ranges).expect_err("the ranges were replaced");
+    for omitted in 0..ranges.len() {
+        sent.copy_to(&engine, RANGE_BYTES).expect("receives");
+        assemble(&ranges).expect("the smaller ranges have replaced the large one");
+        staged_ranges::discard(&engine, ShardId(1), |range| *range == ranges[omitted]).expect("discards");
+        assemble(&ranges).expect_err("a range is missing");
+        assemble(&[&ranges[..omitted], &ranges[omitted + 1..]].concat()).expect_err("a gap");
+    }
 }
 
 #[tokio::test]

@@ -186,7 +186,13 @@ fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
     let store = SplitStore::with_shared_history();
     let (heir, state) = (ShardId(1), &store.shards[1]);
     let applied = AppliedRecord { state: Arc::new(state.clone()), ..AppliedRecord::empty(heir) };
-    let record = InstallingRecord { staged: Vec::new(), applied, replaced: state.spans(), is_cleared: true };
+    let record = InstallingRecord {
+        staged: Vec::new(),
+        applied,
+        replaced: state.spans(),
+        kept: Default::default(),
+        is_cleared: true,
+    };
     let mut batch = WriteBatch::new();
     batch.delete(Family::Group, keys::record(heir, RecordKind::Applied));
     batch.put(Family::Group, keys::record(heir, RecordKind::Installing), codec::encode(&record));

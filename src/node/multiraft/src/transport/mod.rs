@@ -40,7 +40,7 @@ use tonic::Status;
 pub use accept::FrameStream;
 pub(super) use accept::{AppendRequests, FrameHandler, HandlerError, HandlerResult, accept};
 pub use call_class::{CallId, PeerCallClass};
-pub(super) use connection::{AppendCall, CallError};
+pub(super) use connection::{AppendCall, CallError, PeerConnection};
 pub use faults::Faults;
 pub(super) use frame::FrameKind;
 pub(super) use hello::{LocalIdentity, refusal};
@@ -119,18 +119,6 @@ impl Transport {
         let started = tokio::time::Instant::now();
         let connection = self.link(to).connection(timeout).await?;
         connection.call(kind, group, body, timeout.saturating_sub(started.elapsed())).await
-    }
-
-    /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
-    /// other frames.
-    pub async fn connect_dedicated(&self, to: NodeId) -> Result<PeerChannel> {
-        if self.faults.is_blocked(to) {
-            return Err(kvorum_types::Error::unavailable("blocked by an injected network fault"));
-        }
-        match self.relay_to(to) {
-            Some(relay) => self.connect_through(relay, to).await,
-            None => self.connect_directly(to, &self.address_of(to)).await,
-        }
     }
 
     /// Returns an empty string if the address is unknown.

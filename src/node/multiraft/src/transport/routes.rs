@@ -46,17 +46,37 @@ impl Transport {
         (self.timing.election_max * 2).max(Duration::from_secs(2))
     }
 
+    /// A connection is usually closed if a ping gets no reply for this long.
+    pub fn ping_timeout(&self) -> Duration {
+        self.connect_timeout() * 3 / 2
+    }
+
     pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<PeerChannel> {
-        Ok(InterceptedService::new(self.dial(to, address).await?, RelayHeader(None)))
+        Ok(InterceptedService::new(self.dial(to, address, self.ping_timeout()).await?, RelayHeader(None)))
     }
 
     pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<PeerChannel> {
-        let destination = format!("{}/{to}", self.identity.cluster).parse().expect("ids are ASCII");
-        let channel = self.dial(relay, &self.address_of(relay)).await?;
-        Ok(InterceptedService::new(channel, RelayHeader(Some(destination))))
+        let channel = self.dial(relay, &self.address_of(relay), self.ping_timeout()).await?;
+        Ok(InterceptedService::new(channel, self.relay_header(to)))
     }
 
-    async fn dial(&self, node: NodeId, address: &str) -> Result<Channel> {
+    /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
+    /// other frames. It also delays the pings of its own connection.
+    pub async fn connect_dedicated(&self, to: NodeId, ping_timeout: Duration) -> Result<PeerChannel> {
+        if self.faults.is_blocked(to) {
+            return Err(Error::unavailable("blocked by an injected network fault"));
+        }
+        let next_hop = self.relay_to(to).unwrap_or(to);
+        let header = if next_hop == to { RelayHeader(None) } else { self.relay_header(to) };
+        let channel = self.dial(next_hop, &self.address_of(next_hop), ping_timeout).await?;
+        Ok(InterceptedService::new(channel, header))
+    }
+
+    fn relay_header(&self, to: NodeId) -> RelayHeader {
+        RelayHeader(Some(format!("{}/{to}", self.identity.cluster).parse().expect("ids are ASCII")))
+    }
+
+    async fn dial(&self, node: NodeId, address: &str, ping_timeout: Duration) -> Result<Channel> {
         if address.is_empty() {
             return Err(Error::unavailable(format!(
                 "the address of node {node} is unknown: if the node is running, add its address to --join"
@@ -67,7 +87,7 @@ impl Transport {
             .connect_timeout(self.connect_timeout())
             .tcp_nodelay(true)
             .http2_keep_alive_interval(ping_interval)
-            .keep_alive_timeout(ping_interval * 3)
+            .keep_alive_timeout(ping_timeout)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(STREAM_WINDOW_BYTES);

@@ -88,6 +88,10 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
 
 const GAUGES: &[(&str, &str)] = &[
     ("kvorum_block_cache_bytes", "Size of the blocks in the cache of the store."),
+    (
+        "kvorum_log_backlog_bytes",
+        "Size of the entries that the Raft log keeps for replicas that are down or behind.",
+    ),
     ("kvorum_compactions_running", "Number of compactions of the store that are in progress."),
     ("kvorum_compaction_pending_bytes", "Estimated size of the files that compactions have yet to rewrite."),
     (
@@ -255,7 +259,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ),
     (
         "kvorum_snapshot_read_bytes_total",
-        "Size of the rows that were read for Raft snapshots, including skipped rows of other shards.",
+        "Size of the rows that were read for Raft snapshots, including compared rows and skipped rows of other shards.",
     ),
     ("kvorum_snapshot_sent_bytes_total", "Size of the rows that were sent in Raft snapshots."),
     ("kvorum_txn_recoveries_total", "Number of attempts to recover abandoned transactions."),

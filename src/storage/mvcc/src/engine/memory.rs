@@ -72,6 +72,10 @@ impl MemoryEngine {
     pub fn new() -> Self {
         Self::default()
     }
+
+    pub fn into_view(self) -> Box<dyn View> {
+        Box::new(self.tables.into_inner())
+    }
 }
 
 impl Engine for MemoryEngine {
@@ -106,6 +110,13 @@ impl Engine for MemoryEngine {
             .iter()
             .map(|(name, (label, _))| (name.clone(), label.clone()))
             .collect())
+    }
+
+    fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
+        match self.staged.lock().finished.get(staged) {
+            Some((_, rows)) => Ok(Box::new(rows.clone())),
+            None => Err(Error::corrupt(format!("no staged rows named {staged:?}: they were discarded"))),
+        }
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {

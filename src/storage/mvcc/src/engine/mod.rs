@@ -174,6 +174,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Lists the finished sets of staged rows, with their labels. A set has its label only while it has all of its rows.
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>>;
 
+    /// Returns a view of a set of staged rows that has its label. The view may need as much free space as the set.
+    fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>>;
+
     /// Moves staged rows into the store, where they are durable. Needs free space for the largest set. The empty sets
     /// remain until they are discarded. A crash can interrupt this: repeat the call to move the remaining rows.
     fn ingest(&self, staged: &[StagedName]) -> Result<()>;

@@ -168,7 +168,8 @@ async fn a_restarted_node_continues_to_remove_the_absorbed_replica() {
 /// frozen replica of the absorbed shard, which the snapshot replaces.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_snapshot_of_the_merged_shard_replaces_the_frozen_replica() {
-    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
+    let timing =
+        Timing { log_keep_entries: 10, log_backlog_bytes: 0, snapshot_range_bytes: 512, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     let shards = split_shard(&cluster).await;
     let state = shards.freeze(1101).await;

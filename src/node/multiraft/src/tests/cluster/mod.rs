@@ -1,5 +1,6 @@
 //! Tests of several nodes in one process. They run in simulated time, except for those that need several threads.
 
+mod catch_up;
 mod confirmation;
 mod groups;
 mod hibernation;

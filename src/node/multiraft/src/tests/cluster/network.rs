@@ -358,7 +358,7 @@ async fn an_incomplete_snapshot_is_rejected() {
         group: SHARD.0,
         vote: codec::encode_message(&vote).into(),
         meta: meta.into(),
-        request: codec::encode_message(&SnapshotRequest::Range { remaining_bytes: 0 }).into(),
+        request: codec::encode_message(&SnapshotRequest::Range { remaining_bytes: 0, reused: None }).into(),
     };
     let with_head = |head: SnapshotHead| SnapshotChunk { head: Some(head), ..SnapshotChunk::default() };
     let end = SnapshotChunk { range: Some(Bytes::new()), ..SnapshotChunk::default() };

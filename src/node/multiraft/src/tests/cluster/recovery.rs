@@ -88,7 +88,7 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
-    let timing = Timing { log_keep_entries: 20, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 20, log_backlog_bytes: 0, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
@@ -125,7 +125,7 @@ async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
 async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     const VALUE_BYTES: usize = 200_000;
     let log_check_interval = Duration::from_millis(20);
-    let timing = Timing { log_keep_entries: 20, log_check_interval, ..Timing::fast() };
+    let timing = Timing { log_keep_entries: 20, log_backlog_bytes: 0, log_check_interval, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;

@@ -13,7 +13,7 @@ use kvorum_types::bugs::{self, Bug};
 
 /// Records `kvorum_snapshot_sent_bytes_total`.
 #[derive(Default)]
-struct SentBytes(Arc<AtomicU64>);
+pub(super) struct SentBytes(pub Arc<AtomicU64>);
 
 impl Recorder for SentBytes {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -53,6 +53,7 @@ fn timing() -> Timing {
         snapshot_range_bytes: 1024,
         snapshot_bytes_per_s: 256 * 1024,
         log_keep_entries: 20,
+        log_backlog_bytes: 0,
         log_check_interval: Duration::from_millis(20),
         ..Timing::fast()
     }
@@ -151,10 +152,11 @@ async fn the_ranges_of_a_removed_replica_are_discarded() {
     let (cluster, _) = Cluster::with_half_a_copy(timing()).await;
     let receiver = cluster.multiraft(node(2));
     let has_ranges = async || {
-        check_staged(&receiver.registry, &mut BTreeMap::new()).await.expect("checks");
+        check_staged(&receiver.registry).await.expect("checks");
         !receiver.env.engine.staged().expect("lists").is_empty()
     };
-    assert!(has_ranges().await);
+    tokio::time::advance(Duration::from_secs(3600)).await;
+    assert!(has_ranges().await, "a replica without data keeps its ranges");
     receiver.remove_leftover(SHARD).await.expect("removes");
     eventually("the ranges to be discarded", async || !has_ranges().await).await;
     cluster.stop().await;
@@ -170,7 +172,10 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
     // After a restart, the leader no longer keeps the log for the learner.
     cluster.stop_node(node(1)).await;
     cluster.start_node(node(1)).await;
-    cluster.write_keys(501..551).await;
+    // All ranges differ.
+    for timestamp in (501..1001).step_by(10) {
+        cluster.write_keys(timestamp..timestamp + 1).await;
+    }
     eventually("a purge", async || cluster.group(node(1)).status().first_log_index > 520).await;
     let (receiver, replica) = (cluster.multiraft(node(2)), cluster.group(node(2)));
     receiver.set_disk_budget(Some(size_bytes * 3 / 4), 0);

@@ -123,7 +123,8 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
 /// The new shard needs the vote of the empty replica to elect a leader.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_first_replica_on_a_node_votes_before_it_has_data() {
-    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
+    let timing =
+        Timing { log_keep_entries: 10, log_backlog_bytes: 0, snapshot_range_bytes: 512, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
@@ -157,7 +158,8 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
 /// purged. So it never applies the split, and needs a new replica of the new shard.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_that_was_down_during_a_split_receives_both_shards() {
-    let timing = Timing { log_keep_entries: 10, ..Timing::fast() };
+    let timing =
+        Timing { log_keep_entries: 10, log_backlog_bytes: 0, snapshot_range_bytes: 512, ..Timing::fast() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;

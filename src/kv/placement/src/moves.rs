@@ -1,0 +1,56 @@
+//! Continues moves that an election or a restart has interrupted.
+//!
+//! The rules that begin a move can't decide this. Most of them wait while a node is down, and none knows an operator's
+//! choice. They would discard a copy that is almost complete. So the driver stores each move before it begins.
+
+use serde::{Deserialize, Serialize};
+
+use super::cluster::{ClusterLoad, why_replace};
+use super::replicas::{ReplicaChange, next_repair};
+use super::{ClusterView, PlacementPolicy, PlacementReason, PlacementShard};
+use kvorum_types::NodeId;
+
+/// How long a move waits for its receiver. A larger copy is worth a longer wait, up to the grace period.
+const MIN_WAIT_MS: u64 = 30_000;
+const WAIT_MS_PER_MIB: u64 = 1000;
+
+/// A change that adds a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlannedMove {
+    pub add: NodeId,
+    pub remove: Option<NodeId>,
+}
+
+/// Returns whether the last move of a shard has begun, and has been neither completed nor given up.
+pub fn is_move_unfinished(view: &ClusterView, policy: &PlacementPolicy, shard: &PlacementShard) -> bool {
+    let Some(PlannedMove { add, .. }) = shard.last_move else { return false };
+    if shard.is_joint {
+        return true;
+    }
+    let Some(receiver) = view.nodes.iter().find(|node| node.id == add) else { return false };
+    let wait_ms = MIN_WAIT_MS + WAIT_MS_PER_MIB * (shard.replica_bytes() >> 20);
+    shard.learners.contains(&add)
+        && shard.failed.is_none_or(|failed| failed.add != Some(add))
+        && why_replace(receiver, policy).is_none()
+        && receiver.down_ms.is_none_or(|down_ms| down_ms <= wait_ms)
+}
+
+/// Returns the rest of an unfinished move, or `None` while its receiver is down.
+pub(super) fn continuation(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+    let PlannedMove { add, remove } = shard.last_move?;
+    let reason = PlacementReason::InterruptedChange;
+    if shard.is_joint {
+        return Some(ReplicaChange { add: None, remove: None, reason });
+    }
+    if !cluster.is_alive(add) {
+        return None;
+    }
+    // The copy may now be needed more urgently in place of another replica.
+    if cluster.policy.max_moves > 0
+        && let Some(repair) = next_repair(cluster, shard)
+        && repair.add == Some(add)
+    {
+        return Some(repair);
+    }
+    Some(ReplicaChange { add: Some(add), remove: remove.filter(|node| shard.voters.contains(node)), reason })
+}

@@ -1,0 +1,183 @@
+//! Keeps the log for replicas that are down or behind, while it is cheaper than a copy.
+//!
+//! Every replica does this, because any of them may lead when the absent one returns. A leader knows which entries each
+//! member has. The others only know from node heartbeats when a member was last up to date:
+//!
+//! ```text
+//! log      1 2 3 4 5 6 7 8 9
+//!              ▲   ▲
+//!              │   node 3 is up to date for the last time
+//!              applied a little earlier: the later entries are the backlog of node 3
+//! ```
+//!
+//! A wrong estimate is safe. It only causes a copy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::time::{Duration, Instant};
+
+use crate::Group;
+use crate::core::Env;
+use crate::health::RecentHeartbeats;
+use crate::registry::GroupRegistry;
+use kvorum_storage::mvcc;
+use kvorum_types::{NodeId, ShardId};
+
+/// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.
+const DISK_DIVISOR: u64 = 8;
+/// One entry is allowed for this much of `Timing::log_caches_bytes`. It takes about twice as much in the index of the log.
+const CACHE_BYTES_PER_ENTRY: u64 = 64;
+/// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
+const LAG_FACTOR: u32 = 3;
+
+/// The entries of a group after an index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Backlog {
+    after: u64,
+    entries: u64,
+    size_bytes: u64,
+}
+
+/// The limits for all backlogs of a node.
+struct BacklogBudget {
+    entries: u64,
+    size_bytes: u64,
+}
+
+impl BacklogBudget {
+    /// Returns the largest backlog of each group that fits. Small backlogs come first. Those of one group share their entries.
+    fn admit(mut self, mut backlogs: Vec<(ShardId, Backlog)>) -> BTreeMap<ShardId, Backlog> {
+        backlogs.sort_by_key(|(_, backlog)| backlog.size_bytes);
+        let mut admitted: BTreeMap<ShardId, Backlog> = BTreeMap::new();
+        for (shard, backlog) in backlogs {
+            let smaller = admitted.get(&shard);
+            let added_entries = backlog.entries.saturating_sub(smaller.map_or(0, |smaller| smaller.entries));
+            let added_bytes = backlog.size_bytes - smaller.map_or(0, |smaller| smaller.size_bytes);
+            if added_entries <= self.entries && added_bytes <= self.size_bytes {
+                self.entries -= added_entries;
+                self.size_bytes -= added_bytes;
+                admitted.insert(shard, backlog);
+            }
+        }
+        admitted
+    }
+}
+
+/// An estimate of how much of the log another member has.
+struct MemberPosition {
+    has_through: u64,
+    /// The index that this replica had applied at `sampled_at`.
+    sampled_index: u64,
+    sampled_at: Instant,
+    /// `None` if the member is up to date, or is better served with a copy.
+    backlog: Option<Backlog>,
+}
+
+impl MemberPosition {
+    fn record_up_to_date(&mut self, purged_index: u64, applied_index: u64, max_lag: Duration) {
+        self.has_through = self.has_through.max(purged_index);
+        if self.sampled_at.elapsed() >= max_lag {
+            self.has_through = self.has_through.max(self.sampled_index);
+            self.sampled_index = applied_index;
+            self.sampled_at = Instant::now();
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct CatchUpLogs {
+    groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
+    kept_bytes: u64,
+}
+
+impl CatchUpLogs {
+    /// Sets [`Group::catch_up_after`] for `groups`, which must include all groups whose logs grow.
+    pub fn update(&mut self, registry: &GroupRegistry, groups: &[Arc<Group>]) {
+        let env = &registry.env;
+        let heartbeats = env.node_heartbeats.recent(env.timing.health_limit());
+        self.groups.retain(|shard, _| registry.group(*shard).is_some());
+        for group in groups {
+            self.observe(group, &heartbeats);
+        }
+        let mut backlogs = Vec::new();
+        for (shard, members) in &self.groups {
+            backlogs.extend(members.values().filter_map(|member| Some((*shard, member.backlog?))));
+        }
+        let admitted = self.budget(env).admit(backlogs);
+        for group in groups {
+            *group.catch_up_after.lock() = admitted.get(&group.id()).map(|backlog| backlog.after);
+        }
+        self.kept_bytes = admitted.values().map(|backlog| backlog.size_bytes).sum();
+        metrics::gauge!("kvorum_log_backlog_bytes").set(self.kept_bytes as f64);
+    }
+
+    fn budget(&self, env: &Env) -> BacklogBudget {
+        let free_bytes = env.disk_budget.left_bytes().unwrap_or(u64::MAX).saturating_add(self.kept_bytes);
+        BacklogBudget {
+            entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
+            size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
+        }
+    }
+
+    fn observe(&mut self, group: &Group, heartbeats: &RecentHeartbeats) {
+        let core = group.core();
+        let metrics = core.metrics();
+        let applied_index = group.applied_index();
+        let purged_index = core.log.bounds().map_or(applied_index, |(first, _)| first.saturating_sub(1));
+        let membership = metrics.membership_config.membership();
+        let members = self.groups.entry(group.id()).or_default();
+        members.retain(|node, _| membership.get_node(node).is_some());
+        for (node, _) in membership.nodes().filter(|(node, _)| **node != group.node()) {
+            let member = members.entry(*node).or_insert_with(|| MemberPosition {
+                has_through: purged_index,
+                sampled_index: applied_index,
+                sampled_at: Instant::now(),
+                backlog: None,
+            });
+            member.backlog = None;
+            if let Some(matched) = metrics.replication.as_ref().and_then(|nodes| *nodes.get(node)?) {
+                member.has_through = matched.index;
+            } else if group.env.transport.is_connected(*node)
+                && heartbeats.get(node).is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()))
+            {
+                member.record_up_to_date(
+                    purged_index,
+                    applied_index,
+                    group.env.timing.health_limit() * LAG_FACTOR,
+                );
+                continue;
+            }
+            let after = member.has_through;
+            let size_bytes = core.log.bytes_after(after);
+            if (purged_index..applied_index).contains(&after) && is_cheaper_than_copy(group, size_bytes) {
+                member.backlog = Some(Backlog { after, entries: applied_index - after, size_bytes });
+            }
+        }
+    }
+}
+
+fn is_cheaper_than_copy(group: &Group, backlog_bytes: u64) -> bool {
+    // The size of a shard omits its newest rows, so a backlog of the usual size of the log is always kept.
+    backlog_bytes <= group.env.timing.log_keep_bytes / 3
+        || backlog_bytes <= mvcc::approximate_bytes(&**group.engine(), group.state().stored_range())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_backlogs_are_given_up_first_and_those_of_one_group_count_once() {
+        let backlog = |shard, entries| {
+            (ShardId(shard), Backlog { after: 100 - entries, entries, size_bytes: 10 * entries })
+        };
+        let admitted = |entries, size_bytes| {
+            let all = vec![backlog(1, 50), backlog(1, 10), backlog(2, 20)];
+            Vec::from_iter(BacklogBudget { entries, size_bytes }.admit(all))
+        };
+        assert_eq!(admitted(70, 700), [backlog(1, 50), backlog(2, 20)]);
+        assert_eq!(admitted(69, 700), [backlog(1, 10), backlog(2, 20)]);
+        assert_eq!(admitted(70, 299), [backlog(1, 10)]);
+    }
+}

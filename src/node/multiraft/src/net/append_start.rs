@@ -1,0 +1,114 @@
+//! The first requests of an append stream.
+//!
+//! openraft searches for the end of a follower's log with requests that carry megabytes of entries. The follower rejects most
+//! of them, or has their entries already. So we first ask with empty *probes*:
+//!
+//! ```text
+//! request    after 4: 5 6 7 8
+//! probes     4? yes   5? yes   7? no   6? yes
+//! sent       after 6: 7 8
+//! ```
+//!
+//! The next requests are split into pieces of growing size, so that a connection that soon breaks has delivered some entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::RPCError;
+use openraft::raft::AppendError;
+
+use super::append_stream::{AppendRequest, AppendResult, decode_result, encode, entries_bytes, unreachable};
+use crate::disk_budget::SMALL_APPEND_BYTES;
+use crate::transport::PeerConnection;
+use crate::{LogId, TypeConfig, Vote};
+use kvorum_raft_log::entry::counted_bytes;
+use kvorum_types::ShardId;
+
+/// A smaller request is not worth further round trips.
+const MIN_PROBED_BYTES: u64 = 8 * 1024;
+
+pub(super) struct LogProber<'a> {
+    pub connection: &'a Arc<PeerConnection>,
+    pub group: ShardId,
+    pub stall: Duration,
+}
+
+impl LogProber<'_> {
+    /// Removes the entries that the follower has, or returns its rejection of the request. The last entry always remains,
+    /// so that only the response to a request with entries confirms that they are on disk.
+    pub async fn trim(
+        &self,
+        request: &mut AppendRequest,
+    ) -> Result<Option<AppendError<TypeConfig>>, RPCError<TypeConfig>> {
+        if entries_bytes(request) < MIN_PROBED_BYTES {
+            return Ok(None);
+        }
+        if let Err(rejection) = self.probe(request.vote, request.prev_log_id).await? {
+            return Ok(Some(rejection));
+        }
+        let mut unknown = 0..request.entries.len() - 1;
+        // Usually, the follower lacks even the first entry.
+        let mut position = 0;
+        while !unknown.is_empty() {
+            let probed = Some(request.entries[position].log_id);
+            if self.probe(request.vote, probed).await?.is_ok() {
+                request.prev_log_id = probed;
+                unknown.start = position + 1;
+            } else {
+                unknown.end = position;
+            }
+            position = unknown.start.midpoint(unknown.end);
+        }
+        request.entries.drain(..unknown.start);
+        Ok(None)
+    }
+
+    /// Each probe has its own stream, because a rejection ends it.
+    async fn probe(&self, vote: Vote, prev_log_id: Option<LogId>) -> AppendResult {
+        let request = AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        let opened = tokio::time::timeout(self.stall, self.connection.open_append(self.group.0)).await;
+        let mut call = opened.map_err(unreachable)?.map_err(unreachable)?;
+        let mut timer = call.stall_timer(self.stall);
+        let exchange = async {
+            call.send(encode(&request)).await?;
+            call.recv().await
+        };
+        tokio::select! {
+            biased;
+            answer = exchange => decode_result(answer),
+            () = timer.expired() => Err(unreachable(format!("no response to a probe within {:?}", self.stall))),
+        }
+    }
+}
+
+/// Splits requests into pieces of about a quarter of what the stream has sent before.
+#[derive(Default)]
+pub(super) struct SlowStart {
+    sent_bytes: u64,
+}
+
+impl SlowStart {
+    pub fn split(&mut self, mut request: AppendRequest) -> impl Iterator<Item = AppendRequest> + use<> {
+        let mut pieces = Vec::new();
+        while let Some(count) = self.next_piece(&request) {
+            let entries: Vec<_> = request.entries.drain(..count).collect();
+            let last = entries.last().map(|entry| entry.log_id);
+            pieces.push(AppendRequest { entries, ..request });
+            request.prev_log_id = last;
+        }
+        pieces.into_iter().chain([request])
+    }
+
+    /// Returns the number of entries in the next piece, or `None` if it is the whole request.
+    fn next_piece(&mut self, request: &AppendRequest) -> Option<usize> {
+        // A follower would accept smaller pieces even on a full disk.
+        let piece_end_bytes = self.sent_bytes + SMALL_APPEND_BYTES.max(self.sent_bytes / 4);
+        for (position, entry) in request.entries.iter().enumerate() {
+            if self.sent_bytes >= piece_end_bytes {
+                return Some(position);
+            }
+            self.sent_bytes += counted_bytes(entry);
+        }
+        None
+    }
+}
