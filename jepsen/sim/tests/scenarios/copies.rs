@@ -262,7 +262,7 @@ async fn interrupt_move(victim: Victim) {
     );
     assert!(row_bytes <= copy.total_bytes * 11 / 10);
     // These are mostly heartbeats, reports, the writes above, and the encoding of the rows.
-    assert!(other_bytes <= copy.total_bytes / 8);
+    assert!(other_bytes <= copy.total_bytes / 9);
 }
 
 #[test]

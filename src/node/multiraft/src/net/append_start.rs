@@ -34,8 +34,8 @@ pub(super) struct LogProber<'a> {
 }
 
 impl LogProber<'_> {
-    /// Removes the entries that the follower has, or returns its rejection of the request. The last entry always remains,
-    /// so that only the response to a request with entries confirms that they are on disk.
+    /// Removes the entries that the follower has, or returns its rejection of the request. Even if no entry remains,
+    /// the follower accepts the request only when the removed ones are on its disk.
     pub async fn trim(
         &self,
         request: &mut AppendRequest,
@@ -46,7 +46,7 @@ impl LogProber<'_> {
         if let Err(rejection) = self.probe(request.vote, request.prev_log_id).await? {
             return Ok(Some(rejection));
         }
-        let mut unknown = 0..request.entries.len() - 1;
+        let mut unknown = 0..request.entries.len();
         // Usually, the follower lacks even the first entry.
         let mut position = 0;
         while !unknown.is_empty() {

@@ -109,6 +109,8 @@ impl Cluster {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_is_kept_beyond_all_usual_limits_and_through_a_restart_of_the_leader() {
+    let sent = SentBytes::default();
+    let _recording = metrics::set_default_local_recorder(&sent);
     let mut cluster = Cluster::with_keys(Timing { log_keep_bytes: 4000, ..timing() }, INLINE_BYTES).await;
     cluster.stop_follower().await;
     let first_missed = cluster.group(node(1)).applied_index() + 1;
@@ -122,7 +124,10 @@ async fn the_log_is_kept_beyond_all_usual_limits_and_through_a_restart_of_the_le
     // Node 2 was a follower when node 3 stopped.
     let (leader, _) = cluster.leader(None).await;
     leader.transfer_leader(node(2), Duration::from_secs(5)).await.expect("transferred");
-    assert_eq!(cluster.return_follower(true).await, 0);
+    cluster.start_node(ABSENT).await;
+    cluster.converge().await;
+    assert_eq!(sent.0.load(Ordering::Relaxed), 0);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
