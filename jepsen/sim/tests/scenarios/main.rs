@@ -3,6 +3,7 @@
 mod backups;
 mod cancellation;
 mod commit_costs;
+mod copies;
 mod cut_links;
 mod deadlines;
 mod fairness;
