@@ -103,7 +103,8 @@ async fn a_follower_that_waits_for_a_snapshot_does_not_count() {
     let behind = (cluster.system_leader().await + 1) % 3;
     cluster.kill(behind);
     let (client, others) = (cluster.client().await, [(behind + 1) % 3, (behind + 2) % 3]);
-    // A log is purged at 144 MiB. Its snapshot then takes more than a minute.
+    // A log is purged at 144 MiB. Its snapshot then takes more than a minute. The values must be compressible, because
+    // a log that is smaller than the shard on disk is kept for the absent node.
     for number in 0..148 {
         client.put(format!("key/{number}"), vec![b'x'; 1 << 20]).await.expect("written");
     }
