@@ -241,8 +241,12 @@ impl BackupLocation {
         self.read_data(id, file, move |file, content| file.open(content, &label, key.as_ref())).await
     }
 
-    /// Like [`read_rows`](Self::read_rows), but doesn't decrypt or decode the file.
+    /// Like [`read_rows`](Self::read_rows), but doesn't decode an unencrypted file.
     pub(crate) async fn check_file(&self, id: &str, file: &DataFile) -> Result<FileContent<()>> {
+        if self.key.is_some() {
+            // An attacker can change a file without changing its checksum. Only decryption detects that.
+            return Ok(self.read_rows(id, file).await?.map(drop));
+        }
         self.read_data(id, file, |file, content| file.check(&content)).await
     }
 
