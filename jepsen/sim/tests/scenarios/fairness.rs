@@ -313,10 +313,7 @@ fn locks_that_overtake_waiters_starve_a_writer() {
     run(|| async {
         bugs::set(Some(Bug::LocksOvertakeWaiters));
         let starved = starved_by_readers().await;
-        assert!(
-            starved.iter().any(|report| report.contains("conflicted until the deadline")),
-            "{starved:#?}"
-        );
+        assert!(starved.iter().any(|report| report.contains("request: Put")), "{starved:#?}");
     });
 }
 
