@@ -36,6 +36,8 @@ pub fn run_with_tick<F: Future<Output = ()> + 'static>(tick: Duration, scenario:
         test.args([
             "--exact",
             "--nocapture",
+            // With more threads, the test runner waits with a timeout. With the replaced clock, that is a busy loop.
+            "--test-threads=1",
             "--include-ignored",
             std::thread::current().name().expect("the name of the test"),
         ]);
