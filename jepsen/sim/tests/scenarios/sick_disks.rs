@@ -1,6 +1,6 @@
 //! A sick disk does no more harm than a dead node (rule R14 in docs/architecture/rules.md).
 
-use kvorum_sim_hosts::DiskBehavior;
+use kvorum_sim_hosts::{DiskBehavior, Machine};
 use kvorum_types::bugs::{self, Bug};
 use tokio::time::sleep;
 
@@ -61,5 +61,26 @@ fn a_leader_that_stays_while_its_store_hangs_stops_the_cluster() {
     run(|| async {
         bugs::set(Some(Bug::StalledLeaderStays));
         works_while_the_leaders_store_hangs().await.expect_err("no progress");
+    });
+}
+
+#[test]
+fn a_node_whose_store_fails_while_it_joins_exits_instead_of_retrying() {
+    run(|| async {
+        let cluster = Scenario::start(3).await;
+        let machine = Machine::add();
+        let mut config = machine.node_config();
+        config.join = cluster.addresses();
+
+        // The node opens its store, but gets no answer yet.
+        cluster.machines.iter().for_each(|member| member.pause());
+        machine.start_node(config);
+        sleep(SECOND / 2).await;
+        machine.set_disk(DiskBehavior { error_ratio: 1.0, ..DiskBehavior::default() });
+        cluster.machines.iter().for_each(|member| member.resume());
+
+        sleep(15 * SECOND).await;
+        let error = machine.take_exit().expect("the node has exited").expect_err("a failure");
+        assert!(error.contains("a write to the data directory"), "{error}");
     });
 }

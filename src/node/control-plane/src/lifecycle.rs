@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -65,6 +65,8 @@ pub struct NodeLifecycle {
     member: watch::Sender<Option<Arc<RunningMember>>>,
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
+    /// Set if the store has stopped accepting writes before the node became a member.
+    store_failure: SetOnce<Error>,
     /// The memory for the calls on all ports.
     pub memory: Arc<MemoryLimit>,
     pub diagnostics: OnceLock<DiagnosticsSource>,
@@ -95,6 +97,7 @@ impl NodeLifecycle {
             own,
             member: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::new(()),
+            store_failure: SetOnce::new(),
             started: Instant::now(),
             stopping: CancellationToken::new(),
         })
@@ -293,6 +296,20 @@ impl NodeLifecycle {
                 self.own.grpc_addr
             ))
         })?;
+        let result = self.become_member(assignment).await;
+
+        // After a failed write, the store refuses all further ones until it is opened again. No retry could succeed.
+        if result.is_err()
+            && self.member.borrow().is_none()
+            && let Err(error) = self.store.engine.flush()
+        {
+            // Only the first failure is reported.
+            self.store_failure.set(error).ok();
+        }
+        result
+    }
+
+    async fn become_member(self: &Arc<Self>, assignment: NodeAssignment) -> Result<()> {
         let new = Membership { cluster_id: assignment.cluster, node_id: assignment.node };
         match self.membership.get().copied() {
             Some(membership) if membership != new => {
@@ -417,7 +434,13 @@ impl NodeLifecycle {
     /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
     pub async fn failed(&self) -> Error {
         let mut member = self.member.subscribe();
-        let Ok(Some(running)) = member.wait_for(Option::is_some).await.map(|member| member.clone()) else {
+        let joined = async { member.wait_for(Option::is_some).await.map(|member| member.clone()) };
+        let joined = tokio::select! {
+            biased;
+            joined = joined => joined,
+            error = self.store_failure.wait() => return self.write_failure(error),
+        };
+        let Ok(Some(running)) = joined else {
             return std::future::pending().await;
         };
         let member = &running.member;
@@ -433,15 +456,19 @@ impl NodeLifecycle {
         tokio::select! {
             error = rebuild::run(&self.security.connector, &self.config, member) => error,
             error = rebuild::rejoin_if_removed(&self.config, member) => error,
-            error = disk_failed => Error::unavailable(format!(
-                "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
-                 Check that the disk is healthy and has free space, and restart the node",
-                self.config.data_dir.display(),
-                error.message
-            )),
+            error = disk_failed => self.write_failure(&error),
             error = addresses::refused_as_duplicate(&self.config, member) => error,
             error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
         }
+    }
+
+    fn write_failure(&self, cause: &Error) -> Error {
+        Error::unavailable(format!(
+            "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
+             Check that the disk is healthy and has free space, and restart the node",
+            self.config.data_dir.display(),
+            cause.message
+        ))
     }
 
     /// Shuts the node down in the background, unless it is already stopping. Must be called when the owner of
