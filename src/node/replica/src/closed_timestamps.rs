@@ -39,8 +39,9 @@ const MAX_RECORDED: usize = 256;
 /// time since a timestamp was requested. The timestamp is deleted if the next newer one was requested less
 /// than `t / SPACING_FACTOR` later. Because of these gaps, computed ages are slightly too high.
 const SPACING_FACTOR: u32 = 16;
-/// Computed ages are increased by `age / DRIFT_FACTOR`, because this node's clock may run too slowly.
-const DRIFT_FACTOR: u32 = 64;
+/// Computed ages are increased by `age / DRIFT_FACTOR`, because this node's clock may run too slowly. This covers
+/// a clock that is 9 % too slow. chrony changes the speed by up to 8.3 % while it corrects the time.
+const DRIFT_FACTOR: u32 = 10;
 
 /// A closed-timestamp update: a replica that has applied the log up to `index` has all changes up to
 /// `closed`.
@@ -238,8 +239,8 @@ mod tests {
         assert_eq!(ages.age(ts(1000), start, awake), Some(ms(0)));
         assert_eq!(
             ages.age(ts(5000), start + ms(640), awake),
-            Some(ms(650)),
-            "includes a margin for clock drift"
+            Some(ms(704)),
+            "the real age, if the clock is 9 % too slow"
         );
         assert_eq!(ages.age(ts(1000), start + ms(640), ms(600)), None, "the machine was suspended");
         // The oracle's clock advances by only 1 ms in 30 s.
@@ -264,7 +265,7 @@ mod tests {
             let age = ages.age(ts(at), now, ms(10_000_000)).expect("recorded");
             let real = ms(steps * 200);
             assert!(
-                age >= real && age <= real * 6 / 5 + ms(1),
+                age >= real && age <= real * 13 / 10 + ms(1),
                 "{steps} steps ago: {age:?}, really {real:?}"
             );
         }
