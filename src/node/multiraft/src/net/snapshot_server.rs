@@ -33,6 +33,8 @@ const STAGED_TTL: Duration = Duration::from_secs(15 * 60);
 const STAGED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A comparison reads at most this multiple of a range's size from the base, which is larger after many deletions.
 const MAX_BASE_FACTOR: u64 = 4;
+/// How long an installation waits until the replica has applied its committed entries.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a replica between the calls of a sender.
 pub(crate) struct IncomingCopy {
@@ -80,6 +82,10 @@ pub fn check(identity: &LocalIdentity, head: &v1::SnapshotHead) -> Result<(), St
 /// Tells the sender that repeating the call won't help.
 fn aborted(error: Error) -> Status {
     Status::aborted(error.message)
+}
+
+fn not_running(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("the replica is not running: {error}"))
 }
 
 /// Answers one call. `chunks` are those after the header.
@@ -309,11 +315,19 @@ impl SnapshotCall {
         let (mut received, _space) = if applied.last_log_id <= core.replica.applied().last_log_id {
             (ReceivedSnapshot::without_rows(applied), None)
         } else {
+            let keeps_rows = !kept.ranges().is_empty();
             let assemble = move |env: &Env| {
                 ReceivedSnapshot::assemble(&*env.engine, applied, kept, digest)?
                     .reserve(&*env.engine, &env.rows.reserved_ranges)
             };
             let received = group.env.run_blocking("checking a snapshot", assemble).await.map_err(aborted)?;
+            if keeps_rows {
+                // Entries that wait in Raft's queues would be applied after this check, and the installation would then fail.
+                let committed = core.raft.with_raft_state(|state| state.local_committed().copied()).await;
+                if let Some(committed) = committed.map_err(not_running)? {
+                    group.wait_applied(committed.index, APPLY_TIMEOUT).await.map_err(aborted)?;
+                }
+            }
             received.check_kept(&core.replica.applied()).map_err(aborted)?;
             let space = group.env.disk_budget.hold(received.largest_staged_bytes.min(MAX_RANGE_BYTES));
             (received, Some(space.map_err(aborted)?))
@@ -322,8 +336,7 @@ impl SnapshotCall {
         *group.space_backoff.lock() = SpaceBackoff::default();
         let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
-        let response =
-            installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
+        let response = installed.map_err(not_running)?;
         group.incoming_copy.lock().kept = KeptRanges::default();
         if response.vote != vote {
             tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
