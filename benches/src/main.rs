@@ -180,6 +180,14 @@ async fn wait_for_signal() -> Box<dyn Error + Send + Sync> {
     }
 }
 
+/// Some libraries give the reason for an error only in its source.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", with_causes(cause)),
+        None => error.to_string(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -215,13 +223,5 @@ mod tests {
             parse(valid).unwrap_or_else(|error| panic!("{valid:?}: {error}"));
         }
         parse(&["--rounds", "0"]).expect_err("too few rounds");
-    }
-}
-
-/// Some libraries give the reason for an error only in its source.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(cause) => format!("{error}: {}", with_causes(cause)),
-        None => error.to_string(),
     }
 }
