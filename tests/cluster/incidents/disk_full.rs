@@ -161,8 +161,10 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
         eventually("the follower has shrunk its log", async || disk.check_short_log()).await;
     }
     catch_up(&cluster).await;
-    // However slowly the node compacts, it now can't get enough space without deletions.
-    disk.fill(24);
+    // However slowly the node compacts, it now can't get enough space without deletions. Its reserve counts as
+    // free space, and still exists if the disk has never been full.
+    let reserve_mib = disk.mount.join("data/reserve").metadata().map_or(0, |file| file.len() >> 20);
+    disk.fill(24 - reserve_mib);
     wait_for_problem(small, ProblemKind::DiskFull).await;
     let status = small.status().await.expect("a status");
     assert!(status.disk_free_bytes.expect("measured") < status.disk_total_bytes.expect("measured") / 4);
