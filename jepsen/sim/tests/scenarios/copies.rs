@@ -1,5 +1,7 @@
 //! Counts the bytes that nodes send while a replica catches up or moves. The counts include all messages of all nodes.
 
+use std::time::Duration;
+
 use kvorum_client::Client;
 use kvorum_node::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
@@ -291,7 +293,7 @@ fn a_move_repeats_at_most_a_tenth_after_a_kill_of_all_nodes() {
 }
 
 /// Moves a shard that usually is a single range. All links to the receiver are narrow.
-async fn move_over_bad_links(kbit_per_s: u64, resets_connections: bool) {
+async fn move_over_bad_links(kbit_per_s: u64, resets_connections: bool, time_limit: Duration) {
     let mut cluster = LoadedCluster::start(800, |_| {}).await;
     let moved = cluster.prepare_move().await;
     cluster.narrow_links_to(RECEIVER, kbit_per_s);
@@ -304,15 +306,20 @@ async fn move_over_bad_links(kbit_per_s: u64, resets_connections: bool) {
         () = cluster.keep_resetting_connections(RECEIVER), if resets_connections => {}
     }
     eprintln!("{kbit_per_s} kbit/s: {} bytes were sent in {:?}", cluster.take_sent_bytes(), began.elapsed());
-    assert!(began.elapsed() < 60 * SECOND);
+    assert!(began.elapsed() < time_limit);
+}
+
+#[test]
+fn a_move_finishes_at_128_kbit_per_s() {
+    run(|| move_over_bad_links(128, false, 180 * SECOND));
 }
 
 #[test]
 fn a_move_finishes_although_a_chunk_takes_longer_than_a_ping_may() {
-    run(|| move_over_bad_links(400, false));
+    run(|| move_over_bad_links(400, false, 60 * SECOND));
 }
 
 #[test]
 fn a_move_finishes_although_no_connection_lasts_for_a_whole_range() {
-    run(|| move_over_bad_links(1000, true));
+    run(|| move_over_bad_links(1000, true, 60 * SECOND));
 }
