@@ -96,8 +96,10 @@ async fn run(args: &Args) -> Result<()> {
     for &section in options.sections() {
         let (name, began, mut results) = (section.name(), Instant::now(), Results::default());
         let core_times = CoreTimes::now()?;
-        let error =
-            Box::pin(measure(section, options, &mut results)).await.err().map(|error| with_causes(&*error));
+        let error = Box::pin(measure(section, options, &mut results))
+            .await
+            .err()
+            .map(|error| kvorum_types::error_chain::describe(&*error));
         let targets = targets::compare(section, options, &results);
         if !results.is_empty() || error.is_some() {
             has_results = true;
@@ -177,14 +179,6 @@ async fn wait_for_signal() -> Box<dyn Error + Send + Sync> {
     match received.await {
         Ok(()) => "stopped by a signal".into(),
         Err(error) => error.into(),
-    }
-}
-
-/// Some libraries give the reason for an error only in its source.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(cause) => format!("{error}: {}", with_causes(cause)),
-        None => error.to_string(),
     }
 }
 

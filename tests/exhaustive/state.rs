@@ -119,7 +119,9 @@ impl State {
         let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
         let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn, &versions)).collect();
         for (key, first) in versions.iter().filter_map(|(key, all)| Some((key, all.first()?))) {
-            if let Some(record) = first.clone().into_record().filter(|_| first.commit_ts == INITIAL_TS) {
+            if first.commit_ts == INITIAL_TS
+                && let Some(record) = first.clone().into_record()
+            {
                 let put = TxnWrite::put(key.clone(), record.value, record.expiry);
                 history.push(OperationRecord {
                     id: Some(first.id),

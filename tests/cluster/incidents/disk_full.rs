@@ -146,7 +146,8 @@ async fn write_until_refused(cluster: &Cluster, disk: &SmallDisk, value_bytes: u
 async fn fill_and_delete(nodes: usize, value_bytes: usize) {
     let disk = SmallDisk::mount();
     let cluster = disk.cluster(nodes).await;
-    let (client, small) = (cluster.client().await, &cluster.nodes[nodes - 1]);
+    let client = cluster.client().await;
+    let small = &cluster.nodes[nodes - 1];
     client.put("kept", "1").await.expect("written");
     if nodes == 1 {
         write_until_refused(&cluster, &disk, value_bytes).await;

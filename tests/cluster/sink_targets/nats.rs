@@ -217,7 +217,8 @@ async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test --all"]
 async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
-    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
     source.put(&[("k/a", "1")]).await;
     let running = source.run(nats.sink(&source)).await;
     nats.delete().await;
@@ -235,7 +236,8 @@ async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test --all"]
 async fn streams_that_drop_acknowledged_messages_are_rejected() {
-    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
     nats.create(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
     assert_fails(nats.sink(&source), Invalid, "interest retention").await;
     nats.delete().await;
@@ -279,7 +281,8 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test"]
 async fn another_stream_or_subject_needs_a_rebuild() {
-    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
     source.run(nats.sink(&source)).await.stop().await;
     let url = format!("nats://{}", nats.addresses[0]);
     for (stream, subject) in [(Some("other".to_owned()), None), (None, Some("other".to_owned()))] {
@@ -292,7 +295,8 @@ async fn another_stream_or_subject_needs_a_rebuild() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test"]
 async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
-    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
     let proxy = NatsProxy::start(nats.addresses[0].clone()).await;
     let running = source.run(source.sink("shop", &proxy.url, &Options::default())).await;
     let error = |code: u16, err_code: u16, description: &str| {
@@ -346,7 +350,8 @@ async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test"]
 async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
-    let (source, nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
     source.put(&[("k/a", "1")]).await;
     source.run(nats.sink(&source)).await.stop().await;
 

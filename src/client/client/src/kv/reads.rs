@@ -271,7 +271,7 @@ impl MultiGet<'_> {
         Ok(left)
     }
 
-    /// Lets one node choose the timestamp, and read the shards of which it has replicas. Returns the other keys.
+    /// Sends the keys to one node, which chooses the timestamp and reads its local replicas. Returns the unread keys.
     async fn fetch_from_one_node(&mut self, mut groups: Vec<Vec<usize>>) -> Result<Vec<usize>> {
         let connection = &self.client.connection;
         groups.sort_by_cached_key(|group| &self.keys[group[0]]);

@@ -33,7 +33,8 @@ impl OfflineReplica {
     /// `Corrupt` if an entry or record is damaged.
     pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
         let has = |kind| records::has(view, shard, kind);
-        let (is_installing, mut has_diverged) = (has(RecordKind::Installing)?, has(RecordKind::Diverged)?);
+        let is_installing = has(RecordKind::Installing)?;
+        let mut has_diverged = has(RecordKind::Diverged)?;
         let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
             return Ok(None);
         };
